@@ -20,17 +20,40 @@ HOUSE = Path(__file__).parents[1]
 ROOT = HOUSE / "src/thinwire"
 PROJECT = tomllib.loads((HOUSE / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-INSTALLED = PROJECT["dependencies"] + EXTRAS["dev"] + EXTRAS["frameworks"]
+INSTALLED = PROJECT["dependencies"] + [
+    each for name in ("dev", "frameworks", "federated") for each in EXTRAS[name]
+]
 """What `make` installs."""
 
 PINS = "".join(path.read_text() for path in sorted(HOUSE.glob("requirements*.txt")))
 
 PACKAGES = sorted(ROOT.rglob("__init__.py"))
 
-PACKAGE_OF = {"PIL": "pillow", "sklearn": "scikit-learn", "zmq": "pyzmq"}
+PACKAGE_OF = {
+    "PIL": "pillow",
+    "sklearn": "scikit-learn",
+    "yaml": "pyyaml",
+    "faster_coco_eval": "faster-coco-eval",
+}
 """Import name to distribution, where they differ."""
 
-OPTIONAL = ("pandas", "pillow", "scipy", "transformers", "lightning", "pytorch_lightning")
+OPTIONAL = (
+    "pandas",
+    "pillow",
+    "scipy",
+    "transformers",
+    "lightning",
+    "pytorch_lightning",
+    "accelerate",
+    "torchvision",
+    "timm",
+    "safetensors",
+    "scikit-learn",
+    "pyyaml",
+    "faster-coco-eval",
+    "flwr",
+    "cryptography",
+)
 """Of the extras: imported where it is used, with an error that says what to install."""
 
 

@@ -19,11 +19,15 @@ from thinwire.cli import (
     describe,
     energy,
     everyday,
+    fed_data,
+    fed_deploy,
+    fed_train,
     machines,
     placing,
     reproducing,
     research,
     serving,
+    skin,
     topology,
 )
 from thinwire.cli._help import Verbs
@@ -60,8 +64,19 @@ def _options(
 ) -> None: ...
 
 
+_fed = typer.Typer(
+    no_args_is_help=True,
+    rich_markup_mode="markdown",
+    help="Federated learning on images that stay at their sites.",
+)
+fed_data.add_to(_fed)
+fed_train.add_to(_fed)
+fed_deploy.add_to(_fed)
+
 everyday.add_to(app)
 serving.add_to(app)
+app.add_typer(_fed, name="fed", rich_help_panel="Images")
+skin.add_to(app)
 describe.add_to(app)
 machines.add_to(app)
 energy.add_to(app)
