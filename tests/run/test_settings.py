@@ -276,3 +276,13 @@ def test_a_methods_own_tuned_settings_give_way_to_the_users():
     found = assigned("localsgd,localsgd:every=5", recipes=recipes)
     assert [(each.method.every, each.train.lr) for each in found] == [(3, 0.5), (5, 0.5)]
     assert assigned("localsgd", {"method.every": 7}, recipes)[0].method.every == 7
+
+
+def test_a_users_module_may_have_the_name_of_a_built_in_method(tmp_path, monkeypatch):
+    (tmp_path / "slowmo.py").write_text("from thinwire.methods import LocalSGD as Mine")
+    (tmp_path / "ddp.py").write_text("raise SystemExit('a training script')")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert MethodSpec.parse("slowmo:Mine:every=3").build() == LocalSGD(every=3)
+    del sys.modules["slowmo"]
+    with pytest.raises(InputError, match="KEY=VALUE"):
+        MethodSpec.parse("ddp:bucket_bytes").build()

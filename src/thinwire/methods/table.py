@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import importlib.util
 import inspect
+import sys
 import types
 import typing
 from collections.abc import Mapping
@@ -121,10 +123,10 @@ def load_method(name: str) -> type[Method]:
             raise InputError(f"method = {name!r}: {nearest(name, METHODS)}, or module:Class")
         return METHODS[name]
     module_name, _, class_name = name.partition(":")
-    if module_name in METHODS:
+    if module_name in METHODS and not _defines(name, module_name, class_name):
         raise InputError(
             f"method = {name!r}: {class_name!r} is no setting; settings are written KEY=VALUE, as "
-            "in ssgd:accumulate=8"
+            f"in ssgd:accumulate=8. No module {module_name} on Python's path defines it either"
         )
     found = getattr(_import(name, module_name), class_name, None)
     if not (isinstance(found, type) and issubclass(found, Method)):
@@ -135,6 +137,14 @@ def load_method(name: str) -> type[Method]:
     if inspect.get_annotations(found) and "__dataclass_fields__" not in vars(found):
         raise InputError(f"method = {name!r}: put @dataclass(frozen=True, kw_only=True) above it")
     return found
+
+
+def _defines(name: str, module_name: str, class_name: str) -> bool:
+    """Whether the user has this class in a module that is named like a built-in method."""
+    if class_name in METHODS[module_name].__dataclass_fields__ or not class_name.isidentifier():
+        return False  # a mistyped setting must not run a script such as ddp.py
+    exists = module_name in sys.modules or importlib.util.find_spec(module_name) is not None
+    return exists and hasattr(_import(name, module_name), class_name)
 
 
 def _import(name: str, module_name: str) -> types.ModuleType:
