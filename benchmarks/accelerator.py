@@ -5,7 +5,7 @@
 Runs on any machine in at most eight minutes. Without an accelerator it goes through the same parts
 on the CPU, with small models, and says what that leaves unchecked.
 
-1. Parity: every method trains a small model on the device and on the CPU, two processes. Where the
+1. Parity: 13 methods train a small model on the device and on the CPU, two processes. Where the
    device rounds differently, the difference is held to 1e-4 of the largest parameter.
 2. Selection: adding a gradient of 25M and 125M to the memory and taking the 0.1 % largest out,
    beside `torch.topk` of the magnitudes and a copy of the whole vector to pinned main memory.
@@ -56,17 +56,23 @@ PARITY: dict[str, dict[str, Any]] = {
     "powersgd": {"rank": 2},
     "qsgd": {},
     "localsgd": {"every": 2},
+    "diloco": {"every": 2},
+    "streaming": {"every": 4, "fragments": 2},
+    "sparseloco": {"every": 2},
 }
 WAYS: dict[str, dict[str, Any]] = {
     "DDP": {},
     "ssgd": {},
     "topk": {"density": 0.001},
     "gtopk": {"density": 0.001},
+    "diloco": {"every": 3},  # a round in each three steps that are timed together
+    "streaming": {"every": 3, "fragments": 3},
+    "sparseloco": {"every": 3},
 }
 SIZES = {"25M": (512, 8), "125M": (1024, 10)}
 SMALL_SIZES = {"0.4M": (64, 8), "2M": (128, 10)}
 ROUNDS = 7
-STEP_BUDGET = 70.0
+STEP_BUDGET = 35.0
 """Seconds after which no further round of a model begins."""
 
 
@@ -176,17 +182,19 @@ def way_to_step(way: str, shape: tuple[int, int], device: torch.device) -> Calla
     return step
 
 
-def steps(rank: int, size: int, shape: tuple[int, int], group: str) -> dict[str, list[float]]:
+def steps(
+    rank: int, size: int, shape: tuple[int, int], group: str, ways: list[str]
+) -> dict[str, list[float]]:
     """Seconds of a step in each round, by way."""
     device = device_of(rank)
     if device.type == "cuda":
         torch.cuda.set_device(device)
     dist.init_process_group(group)
-    calls = {way: way_to_step(way, shape, device) for way in WAYS}
+    calls = {way: way_to_step(way, shape, device) for way in ways}
     for call in calls.values():
         for _ in range(2):
             call()
-    times: dict[str, list[float]] = {way: [] for way in WAYS}
+    times: dict[str, list[float]] = {way: [] for way in ways}
     began = time.perf_counter()
     for _ in range(ROUNDS):
         for way, call in calls.items():
@@ -254,12 +262,21 @@ def told(times: dict[str, list[float]], first: str) -> list[str]:
     return lines
 
 
+def two_ranks(program: Callable[..., Any], *args: Any) -> list[Any]:
+    """What the program returns in each of two processes; exits with the reason if one fails."""
+    environment = {"OMP_NUM_THREADS": str(max(1, (os.cpu_count() or 2) // 2))}
+    results = run_processes(program, 2, *args, env=environment, deadline=170)
+    for rank, result in enumerate(results):
+        if not isinstance(result, dict):
+            raise SystemExit(f"{program.__name__} failed on rank {rank}: {result!r}")
+    return results
+
+
 def training(device: torch.device, cards: int, group: str) -> dict[str, Any]:
     """Measure and print parts 1 to 3."""
     real = device.type != "cpu"
-    environment = {"OMP_NUM_THREADS": str(max(1, (os.cpu_count() or 2) // 2))}
     found: dict[str, Any] = {}
-    first, second = run_processes(parity, 2, env=environment, deadline=150)
+    first, second = two_ranks(parity)
     found["parity"] = {method: first[method][0] for method in PARITY}
     print("1. Largest difference to the CPU after 5 steps, relative:")
     for method, (difference, total) in first.items():
@@ -274,9 +291,12 @@ def training(device: torch.device, cards: int, group: str) -> dict[str, Any]:
 
     print(f"3. A step, two processes, DDP over {group}:")
     for size, shape in (SIZES if real else SMALL_SIZES).items():
-        times, _ = run_processes(steps, 2, shape, group, env=environment, deadline=170)
-        found[f"step of {size}"] = times
-        print(f" {size} parameters", *told(times, "DDP"), sep="\n", flush=True)
+        baseline, *others = WAYS
+        # In two groups: the card would not hold all models of both ranks at once.
+        for name, ways in (("step", others[:3]), ("local step", others[3:])):
+            times, _ = two_ranks(steps, shape, group, [baseline, *ways])
+            found[f"{name} of {size}"] = times
+            print(f" {size} parameters, a {name}", *told(times, baseline), sep="\n", flush=True)
     if cards == 1:
         print("NOT checked with one card: NCCL, and a card for each process")
     return found

@@ -37,6 +37,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """Processes of tests, and the workers of pytest-xdist, are forked with torch imported."""
     # Where a shell has started this in the background, Ctrl-C is ignored, and by all it starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if session.config.option.markexpr != "device":
+        # Examples and frameworks take any card that they see, and tests expect the CPU's bits.
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
     programs.install()
     programs.active = bool(getattr(session.config.option, "numprocesses", 0))
 

@@ -48,9 +48,8 @@ def refuse_in_backward(what: str, in_hook: bool = False) -> None:
 
 
 def _device_types() -> tuple[str, ...]:
-    accelerator = (
-        torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    )
+    # Asking whether it is available would bar CUDA in every process forked from this one.
+    accelerator = torch.accelerator.current_accelerator()
     return ("cpu",) if accelerator is None else ("cpu", accelerator.type)
 
 

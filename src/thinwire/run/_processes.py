@@ -252,10 +252,18 @@ def _place(rank: int, size: int, line: int) -> dict[str, str]:
         "LOCAL_RANK": str(rank),
         "WORLD_SIZE": str(size),
         "LOCAL_WORLD_SIZE": str(size),
+        "GROUP_RANK": "0",
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": "0",
         "PYTHONUNBUFFERED": "1",
     }
+    cards = torch.cuda.device_count()
+    if 0 < cards < size:
+        # Scripts take LOCAL_RANK as their card's index, so each rank becomes a host with one card.
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        card = visible.split(",")[rank % cards].strip() if visible else str(rank % cards)
+        place |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
+        place["CUDA_VISIBLE_DEVICES"] = card
     if size > 1 and "OMP_NUM_THREADS" not in os.environ:
         place["OMP_NUM_THREADS"] = "1"  # torchrun's rule: equal bits need equal threads
     return place

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import pickle
 import signal
 import traceback
@@ -144,6 +145,11 @@ def threads_of(job: Job) -> Iterator[None]:
 
 def _run(job: Job, make_task: Callable[[], Task], keep_weights: bool) -> str:
     assert _PROCESS is not None
+    if _PROCESS.task is None:
+        _PROCESS.task = make_task()
+        if type(_PROCESS.task).__module__.startswith("thinwire.tasks."):
+            # Built-in tasks train on the CPU, but Adam starts CUDA wherever it sees a card.
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
     return _run_in(_PROCESS, job, make_task, keep_weights, lambda: None)
 
 
