@@ -18,7 +18,10 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.first_use import before_first_use
 
-__all__ = ["Flat", "Layer", "digest", "is_finite"]
+__all__ = ["PIECE", "Flat", "Layer", "digest", "is_finite", "pieces"]
+
+PIECE = 1 << 18
+"""Elements of a large vector that are worked on at a time, so that temporaries stay in cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +42,21 @@ class Layer:
         return self.stop - self.start
 
 
+def pieces(x: torch.Tensor) -> list[slice]:
+    """Slices of at most `PIECE` elements that cover a vector; one for a vector without data."""
+    if x.is_meta:
+        return [slice(0, len(x))]
+    return [slice(start, min(start + PIECE, len(x))) for start in range(0, len(x), PIECE)]
+
+
 def digest(params_P: torch.Tensor) -> str:
     """16 hex digits that differ when any bit of the parameters differs ("meta" without data)."""
     if params_P.is_meta:
         return "meta"
-    data = params_P.detach().cpu().contiguous().view(torch.uint8).numpy()
-    return hashlib.blake2b(data.tobytes(), digest_size=8).hexdigest()
+    found = hashlib.blake2b(digest_size=8)
+    for piece in params_P.detach().reshape(-1).split(PIECE):
+        found.update(piece.cpu().contiguous().view(torch.uint8).numpy().data)
+    return found.hexdigest()
 
 
 def is_finite(x: torch.Tensor) -> bool:
@@ -66,6 +78,7 @@ class Flat:
             uses the vectors calls `pull` and `push`.
 
     Attributes:
+        model: as given.
         params_P: all parameters, in the order of `model.parameters()`; a leaf that an optimizer
             can step.
         grad_P: all gradients.
@@ -86,6 +99,7 @@ class Flat:
         *,
         apart: bool = False,
     ):
+        self.model = model
         self._takes_apart = apart
         self.sparse: set[int] = set()
         self._lay_out(model, only)

@@ -62,13 +62,16 @@ class OwnOptimizer:
             direction: (P,), or as long as the part.
             part: of the parameters; the others and their momentum stay.
         """
-        params = self.params[part]
         with self._comm.phase("apply"):
-            if self._weight_decay:
-                direction = direction.add(params, alpha=self._weight_decay)
-            if self._moving is not None:
-                moving = self._moving[part].mul_(self._momentum).add_(direction)
-                ahead = self._nesterov
-                direction = direction.add(moving, alpha=self._momentum) if ahead else moving
-            params.add_(direction, alpha=-self._rate())
-            self._comm.spend(step_work(params))
+            self.step(direction, part)
+            self._comm.spend(step_work(self.params[part]))
+
+    def step(self, direction: torch.Tensor, part: slice) -> None:
+        """As `apply`, without virtual time: for a caller that charges many pieces at once."""
+        params = self.params[part]
+        if self._weight_decay:
+            direction = direction.add(params, alpha=self._weight_decay)
+        if self._moving is not None:
+            moving = self._moving[part].mul_(self._momentum).add_(direction)
+            direction = direction.add(moving, alpha=self._momentum) if self._nesterov else moving
+        params.add_(direction, alpha=-self._rate())

@@ -12,8 +12,9 @@ from typing import Literal, Protocol, runtime_checkable
 import torch
 
 from thinwire import collectives
+from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.errors import InputError
-from thinwire.flat import Layer
+from thinwire.flat import Flat, Layer, pieces
 from thinwire.means import Means
 from thinwire.messages import Received
 from thinwire.parts import OwnSamples, Samples
@@ -24,6 +25,7 @@ from thinwire.server import Server
 from thinwire.stepping import step_work
 from thinwire.trainee import OverRanks, Trainee, Training
 from thinwire.wire.base import Comm
+from thinwire.wire.staging import on_accelerator, to_host
 
 __all__ = [
     "Batch",
@@ -98,6 +100,11 @@ class _HasAllData(Protocol):
     def batch_of(self, rank: int, step: int, stream: Samples | None) -> Batch: ...
 
 
+@runtime_checkable
+class _HasModel(Protocol):
+    flat: Flat
+
+
 class Worker(Training):
     """What `Method.worker` is given.
 
@@ -160,6 +167,24 @@ class Worker(Training):
         return self.replica.layers
 
     @property
+    def model(self) -> torch.nn.Module | None:
+        """The module that is trained; None where only a vector is."""
+        return self.replica.flat.model if isinstance(self.replica, _HasModel) else None
+
+    @property
+    def stream(self) -> Samples | None:
+        """The order of a task's samples; None in a user's loop."""
+        return self._stream
+
+    @property
+    def frozen(self) -> list[Layer]:
+        """The layers of `params` that this rank has frozen since the training began."""
+        if not isinstance(self.replica, _HasModel):
+            return []
+        pairs = zip(self.layers, self.replica.flat.params, strict=True)
+        return [layer for layer, param in pairs if not param.requires_grad]
+
+    @property
     def steps(self) -> int:
         """Steps done; not from zero where a run is gone on with."""
         return self._steps
@@ -186,16 +211,21 @@ class Worker(Training):
         setattr(self.state, name, tensor)
         return tensor
 
-    def remember_model(self, name: str) -> torch.Tensor:
+    def remember_model(self, name: str, *, on_host: bool = False) -> torch.Tensor:
         """Remember a copy of the parameters that the method keeps alike on all ranks, such as the
         global model of an outer optimizer; in float32 for a model of half precision.
 
         Unlike a clone it gets the weights that a user's loop loads before its first step, and those
         of layers that are unfrozen later.
+
+        Args:
+            name: of the attribute in `state`.
+            on_host: keep it in host memory, also where the parameters are on an accelerator.
         """
         self.models.append(name)
         dtype = torch.promote_types(self.params.dtype, torch.float32)
-        return self.remember(name, self.params.to(dtype, copy=True), ranks="alike")
+        device = "cpu" if on_host and on_accelerator(self.params) else self.params.device
+        return self.remember(name, self.params.to(device, dtype, copy=True), ranks="alike")
 
     def resume(self, steps: int, state: Mapping[str, torch.Tensor]) -> None:
         """Begin where another run was; called before the program.
@@ -350,6 +380,32 @@ class Worker(Training):
                 return self._group.all_reduce(x)
         with self.phase("merge"):
             return collectives.all_reduce(self.comm, x)
+
+    def all_reduce_in_pieces(
+        self,
+        like: torch.Tensor,
+        make: Callable[[slice], torch.Tensor],
+        use: Callable[[slice, torch.Tensor], object],
+    ) -> None:
+        """As `all_reduce`, of a vector that is computed and used piece by piece while other pieces
+        travel. A small vector is one piece. Blocks.
+
+        Args:
+            like: has the length and dtype of the vector.
+            make: returns this worker's values of a piece, as a new tensor in host memory.
+            use: is given each piece and its sum once, after `make`; must not write to the sum.
+        """
+        whole = slice(0, len(like))
+        with self.phase("apply"):
+            if self.size == 1:
+                for part in pieces(like):
+                    use(part, make(part))
+            elif self._group is not None:  # NCCL sums only on the device
+                use(whole, *to_host(self.all_reduce_(make(whole).to(self.params.device))))
+            elif len(like) <= PIECES_ABOVE * self.size or like.is_meta:
+                use(whole, self.all_reduce_(make(whole)))
+            else:
+                all_reduce_in_pieces(self.comm, like, make, use)
 
     def all_gather(self, x: torch.Tensor) -> list[torch.Tensor]:
         """Every worker's `x`, by rank; all must have one size. Blocks."""

@@ -34,7 +34,7 @@ from thinwire.collectives._vector import copy, fill, packet, receive, vector
 from thinwire.errors import InputError, nearest
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import DTYPES, Packet
-from thinwire.wire.staging import host_buffer, on_accelerator, to_host
+from thinwire.wire.staging import on_accelerator, to_host
 
 __all__ = [
     "ALL_GATHERS",
@@ -150,11 +150,12 @@ def broadcast(comm: Comm, x: torch.Tensor, root: int = 0, tag: Tag = "broadcast"
     _check_dtype(x)
     if comm.size == 1 or not x.numel():
         return x
+    # Not through pinned memory: torch would keep a block of the model's size for good.
     if comm.rank == root:
-        flat = _flat(x)
+        flat = _flat(x.cpu() if on_accelerator(x) else x)
         broadcast_down(comm, flat, copy(flat) if x.is_cpu else flat, root, tag)
         return x
-    flat = host_buffer(x).view(-1) if on_accelerator(x) else _flat(x)
+    flat = torch.empty(x.numel(), dtype=x.dtype, device="cpu") if on_accelerator(x) else _flat(x)
     broadcast_down(comm, flat, None, root, tag)
     return _store(x, flat)
 

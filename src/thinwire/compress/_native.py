@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import functools
+import importlib
 from types import ModuleType
 
-__all__ = ["kernels", "loaded"]
+import torch
+
+__all__ = ["kernels", "loaded", "round_kernels"]
 
 
 @functools.cache
@@ -15,11 +18,22 @@ def kernels() -> ModuleType | None:
 
     numba raises RuntimeError where it finds no folder to keep compiled code in.
     """
+    return _load("_numba")
+
+
+def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
+    """`thinwire.compress._numba_rounds`, for a float32 vector in host memory that has at least so
+    many elements. Smaller ones aren't worth loading numba."""
+    suited = x.is_cpu and x.dtype == torch.float32 and x.is_contiguous() and not x.requires_grad
+    return _load("_numba_rounds") if suited and x.numel() >= least else None
+
+
+@functools.cache
+def _load(name: str) -> ModuleType | None:
     try:
-        from thinwire.compress import _numba
+        return importlib.import_module(f"thinwire.compress.{name}")
     except (ImportError, RuntimeError):
         return None
-    return _numba
 
 
 def loaded() -> bool:

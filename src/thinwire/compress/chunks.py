@@ -4,7 +4,7 @@ A tensor counts as a matrix with its first dimension as rows, and a vector as ro
 the edges are smaller. In *chunk order* the elements of each chunk follow each other; a layer keeps
 its place in the flat vector.
 
-Shape suffixes: P all parameters, K kept entries.
+Shape suffixes: P all parameters, N workers, K kept entries, U those that any worker has kept.
 """
 
 from __future__ import annotations
@@ -13,16 +13,23 @@ import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from types import ModuleType
 
+import numpy as np
 import torch
 
+from thinwire.compress._native import round_kernels
 from thinwire.compress.topk import check_density
+from thinwire.errors import InputError
 from thinwire.flat import Layer
 from thinwire.wire.staging import to_host
 
-__all__ = ["SIDE", "Chunks"]
+__all__ = ["SIDE", "Chunks", "sum_entries"]
 
 SIDE = 64
+
+_COMPILED_FROM = 1 << 21
+"""Elements from which compiled loops select. They may break ties otherwise than `torch.topk`."""
 
 _FEWEST = 8
 """Entries of a chunk of a small tensor, such as a bias: about the bytes of its table of values."""
@@ -75,12 +82,21 @@ class Chunks:
         self._regions = [region for regions in by_layer for region in regions]
         self.kept = [sum(r.shape[0] * r.shape[1] * r.k for r in own) for own in by_layer]
         self.numel = layers[-1].stop
+        self._table = np.array([(r.start, r.stride, *r.shape, r.k) for r in self._regions])
+
+    def _kernels(self, x_P: torch.Tensor) -> ModuleType | None:
+        return None if self._cosine else round_kernels(x_P, max(self.numel, _COMPILED_FROM))
 
     def largest(self, x_P: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Rising indices in chunk order, and their values: selected on the vector's device, and
         returned in main memory."""
-        if x_P.is_meta:
-            return x_P.new_empty(sum(self.kept), dtype=torch.int64), x_P.new_empty(sum(self.kept))
+        native = self._kernels(x_P)
+        if native or x_P.is_meta:
+            value_K = x_P.new_empty(sum(self.kept))
+            index_K = torch.empty_like(value_K, dtype=torch.int64)
+            if native:
+                native.largest(x_P.numpy(), self._table, index_K.numpy(), value_K.numpy())
+            return index_K, value_K
         indices, values, at = [], [], 0
         for region in self._regions:
             chunks = region.of(x_P)
@@ -112,6 +128,33 @@ class Chunks:
                 down, across = _bases(region, x_P)
                 chunks = down.T @ chunks @ across
             region.of(x_P).add_(chunks)
+
+    def add_sum(
+        self, x_P: torch.Tensor, index_NK: torch.Tensor, value_NK: torch.Tensor, scale: float
+    ) -> None:
+        """Add `scale` times the sum of several workers' `largest`, whose values are float32.
+
+        Raises:
+            InputError: the entries were selected from other chunks.
+        """
+        assert index_NK.shape == value_NK.shape == (len(index_NK), sum(self.kept))
+        native = self._kernels(x_P)
+        if native is None:
+            index_U, sum_U, _ = sum_entries(index_NK, value_NK)
+            self.add_to(x_P, index_U, sum_U * scale)
+        elif not native.add_sum(
+            x_P.numpy(), self._table, index_NK.numpy(), value_NK.numpy(), scale
+        ):
+            raise InputError("an entry lies outside its chunk: all ranks need the same model")
+
+
+def sum_entries(index_NK: torch.Tensor, value_NK: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    """The rising indices that any worker has kept, their sums, and how many have kept each."""
+    if len(index_NK) == 1 or index_NK.is_meta:
+        return index_NK[0], value_NK[0], torch.ones_like(index_NK[0])
+    index_U, place, senders_U = index_NK.flatten().unique(return_inverse=True, return_counts=True)
+    # bincount adds one after the other, here by rank: all round alike.
+    return index_U, place.bincount(value_NK.flatten()), senders_U
 
 
 def _regions(layer: Layer, density: float) -> Iterator[_Region]:

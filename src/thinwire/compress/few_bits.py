@@ -7,15 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 
+from thinwire.compress._native import round_kernels
 from thinwire.compress.qsgd import pack_bits, unpack_bits
 
 __all__ = ["BLOCK", "from_e3m0", "from_two_bits", "to_e3m0", "to_two_bits"]
 
 BLOCK = 256
 """Values of four bits that share a scale."""
+
+_COMPILED_FROM = 1 << 17
+"""Values from which compiled loops are used; they give the same bits."""
 
 _MAGNITUDES = (0.0, *(2.0**power for power in range(-6, 1)))
 
@@ -27,10 +32,13 @@ def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     >>> from_e3m0(*to_e3m0(torch.tensor([8.0, -3.9, 1.2, 0.01])), 4).tolist()
     [8.0, -4.0, 1.0, 0.0]
     """
-    count = x.numel()
-    if x.is_meta or not count:
+    count, native = x.numel(), round_kernels(x, _COMPILED_FROM)
+    if native or x.is_meta or not count:
         codes = x.new_empty(-(-count // 2), dtype=torch.uint8)
-        return codes, x.new_empty(-(-count // BLOCK), dtype=torch.float32)
+        scales = x.new_empty(-(-count // BLOCK), dtype=torch.float32)
+        if native:
+            native.to_e3m0(x.numpy(), BLOCK, codes.numpy(), scales.numpy())
+        return codes, scales
     sizes = F.pad(x.float(), (0, -count % BLOCK)).view(-1, BLOCK).abs()
     scales, levels = sizes.amax(dim=1), sizes.new_tensor(_MAGNITUDES)
     sizes /= scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None]
@@ -41,9 +49,14 @@ def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 def from_e3m0(codes: torch.Tensor, scales: torch.Tensor, count: int) -> torch.Tensor:
     """The `count` float32 values that `to_e3m0` has coded."""
+    values = scales.new_empty(count)
     if codes.is_meta or not count:
-        return scales.new_empty(count)
+        return values
     levels = scales.new_tensor([*_MAGNITUDES, *(-each for each in _MAGNITUDES)])
+    fit = len(codes) == -(-count // 2) and len(scales) == -(-count // BLOCK)
+    if fit and (native := round_kernels(values, _COMPILED_FROM)):
+        native.from_e3m0(codes.numpy(), scales.numpy(), BLOCK, levels.numpy(), values.numpy())
+        return values
     values = levels[unpack_bits(codes, 4, count).int()]
     return values.mul_(scales.repeat_interleave(BLOCK)[:count])
 
@@ -63,6 +76,10 @@ def to_two_bits(value_K: torch.Tensor, counts: Sequence[int]) -> tuple[torch.Ten
     if value_K.is_meta:
         codes = value_K.new_empty(-(-len(value_K) // 4), dtype=torch.uint8)
         return codes, value_K.new_empty(4 * len(counts), dtype=torch.bfloat16)
+    if len(value_K) == sum(counts) and (native := round_kernels(value_K, _COMPILED_FROM)):
+        bin_K, means = torch.empty_like(value_K, dtype=torch.uint8), np.zeros((len(counts), 4))
+        native.to_two_bits(value_K.numpy(), np.array(counts), bin_K.numpy(), means)
+        return pack_bits(bin_K, 2), torch.from_numpy(means).flatten().bfloat16()
     layer_K, value_K = torch.repeat_interleave(torch.tensor(counts)), value_K.double()
     centred_K = value_K - _means(layer_K, value_K, len(counts))[layer_K]
     width_L = 1.5 * _means(layer_K, centred_K.square(), len(counts)).sqrt()
@@ -73,8 +90,13 @@ def to_two_bits(value_K: torch.Tensor, counts: Sequence[int]) -> tuple[torch.Ten
 
 def from_two_bits(codes: torch.Tensor, table: torch.Tensor, counts: Sequence[int]) -> torch.Tensor:
     """The float32 values that `to_two_bits` has coded."""
+    value_K = table.new_empty(sum(counts), dtype=torch.float32)
     if codes.is_meta:
-        return table.new_empty(sum(counts), dtype=torch.float32)
+        return value_K
+    if len(codes) == -(-len(value_K) // 4) and (native := round_kernels(value_K, _COMPILED_FROM)):
+        means = table.float().view(len(counts), 4)
+        native.from_two_bits(codes.numpy(), means.numpy(), np.array(counts), value_K.numpy())
+        return value_K
     layer_K = torch.repeat_interleave(torch.tensor(counts))
     return table.float()[4 * layer_K + unpack_bits(codes, 2, len(layer_K))]
 

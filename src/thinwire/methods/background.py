@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
 import torch
 
 from thinwire.collectives import all_gather_buffers, all_reduce
 from thinwire.compress.cost import dequantise_work, quantise_work
-from thinwire.compress.few_bits import from_e3m0, to_e3m0
+from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
+from thinwire.flat import pieces
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["start_sum"]
+__all__ = ["Reader", "start_sum", "start_sum_in_pieces"]
+
+Reader: TypeAlias = Callable[[slice], torch.Tensor]
+"""Returns a piece of a vector."""
 
 
 def start_sum(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], torch.Tensor]:
+    """As `start_sum_in_pieces`; the wait returns the whole sum."""
+    wait = start_sum_in_pieces(w, x, bits, key)
+    return lambda: wait()(slice(0, len(x)))
+
+
+def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], Reader]:
     """Begin an all-reduce; never blocks.
 
     With 4 bits each worker gets one part of all vectors, adds them in float32, and sends the sum to
@@ -31,45 +42,65 @@ def start_sum(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], t
 
     Returns:
         What waits for the sum: the same bits on all workers, with the device and dtype of `x`.
+        Its pieces are decoded when they are read.
     """
     if w.size == 1:
         alone = x.clone()
-        return lambda: alone
+        return lambda: alone.__getitem__
     if bits == 32:
         (own,) = Packet.of(x).buffers
         dense = w.comm.start(lambda comm: all_reduce(comm, own), key)
-        return lambda: dense.wait().to(x.device)
+        return lambda: dense.wait().to(x.device).__getitem__
     parts = x.tensor_split(w.size)
     counts = [len(part) for part in parts]
     with w.phase("encode"):
         coded = [to_host(*to_e3m0(part)) for part in parts]
         w.comm.spend(quantise_work(len(x)))
-    task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, counts[comm.rank]), key)
+    mine = pieces(parts[w.rank]) or [slice(0, 0)]
+    task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
 
-    def wait() -> torch.Tensor:
-        sums = zip(task.wait(), counts, strict=True)
+    def wait() -> Reader:
+        sums = task.wait()
         with w.phase("merge"):
             w.comm.spend(dequantise_work(len(x)))
-            found = [from_e3m0(c.to(x.device), s.to(x.device), n) for (c, s), n in sums]
-            return torch.cat(found).to(x.dtype)
+
+        def read(piece: slice) -> torch.Tensor:
+            found, start, stop = [], piece.start, piece.stop
+            for each, count in zip(sums, counts, strict=True):
+                if stop >= 0 and start <= count:
+                    found.append(_decode(each, slice(max(start, 0), min(stop, count))))
+                start, stop = start - count, stop - count
+            return (found[0] if len(found) == 1 else torch.cat(found)).to(x)
+
+        return read
 
     return wait
 
 
+def _decode(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:
+    (codes, scales), start, stop = coded, piece.start - piece.start % BLOCK, piece.stop
+    codes, scales = codes[start // 2 : -(-stop // 2)], scales[start // BLOCK : -(-stop // BLOCK)]
+    return from_e3m0(codes, scales, stop - start)[piece.start - start :]
+
+
 def _sum_of_parts(
-    comm: Comm, coded: Sequence[tuple[torch.Tensor, ...]], count: int
+    comm: Comm, coded: Sequence[tuple[torch.Tensor, ...]], mine: Sequence[slice]
 ) -> list[tuple[torch.Tensor, ...]]:
-    """Codes and scales of each part's sum; this worker's part has `count` values."""
+    """Codes and scales of each part's sum; `mine` are the pieces of this worker's part."""
     others = [(comm.rank + i) % comm.size for i in range(1, comm.size)]
     for rank in others:
         comm.post(rank, Packet(coded[rank], "gradient"), "part")
-    codes, scales = coded[comm.rank]
-    total = from_e3m0(codes, scales, count)
+    came, sums, count = [], [], mine[-1].stop
     for rank in others:
         packet = comm.wait(rank, "part").packet
         assert packet is not None
-        codes, scales = packet.buffers
-        total.add_(from_e3m0(codes, scales, count))
+        came.append(packet.buffers)
+    for piece in mine:
+        total = _decode(coded[comm.rank], piece)
+        for theirs in came:
+            total.add_(_decode(theirs, piece))
+        sums.append(to_e3m0(total))
     comm.spend(dequantise_work(count * comm.size))
     comm.spend(quantise_work(count))
-    return all_gather_buffers(comm, to_e3m0(total), tag="sums")
+    buffers = [torch.cat(each) for each in zip(*sums, strict=True)]
+    return all_gather_buffers(comm, buffers, tag="sums")

@@ -1,6 +1,6 @@
 """The exchange of methods that send the largest entries of every chunk of a memory.
 
-Shape suffixes: P all parameters, K kept entries, U those that any worker has kept.
+Shape suffixes: P all parameters, N workers, K kept entries, U those that any worker has kept.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import torch
 
 from thinwire.collectives import all_gather_buffers
 from thinwire.compress import decode_indices, encode_indices
-from thinwire.compress.chunks import Chunks
+from thinwire.compress.chunks import Chunks, sum_entries
 from thinwire.compress.cost import code_work, merge_work, scan_work, selection_work
 from thinwire.compress.few_bits import from_two_bits, to_two_bits
 from thinwire.worker import Worker
 
-__all__ = ["Gathered", "exchange_largest"]
+__all__ = ["Gathered", "exchange_largest", "gather_largest"]
 
 
 class Gathered(NamedTuple):
@@ -34,6 +34,14 @@ class Gathered(NamedTuple):
 
 
 def exchange_largest(w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: int) -> Gathered:
+    """As `gather_largest`, with the entries summed over the workers. Blocks."""
+    with w.phase("merge"):
+        return Gathered(*sum_entries(*gather_largest(w, chunks, memory_P, bits)))
+
+
+def gather_largest(
+    w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: int
+) -> tuple[torch.Tensor, torch.Tensor]:
     """Send a memory's largest entries to all, and take from it what they stand for. Blocks.
 
     Args:
@@ -41,6 +49,9 @@ def exchange_largest(w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: in
         chunks: of its model.
         memory_P: changed in place; what rounding has taken from an entry stays in it.
         bits: of a value: 2, or 32.
+
+    Returns:
+        Indices and values of all workers, (N, K).
     """
 
     def values(*buffers: torch.Tensor) -> torch.Tensor:
@@ -51,7 +62,8 @@ def exchange_largest(w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: in
         w.comm.spend(selection_work(chunks.numel))
     with w.phase("encode"):
         coded = to_two_bits(value_K, chunks.kept) if bits == 2 else (value_K.float(),)
-        chunks.add_to(memory_P, index_K, -values(*coded))
+        value_K = values(*coded)
+        chunks.add_sum(memory_P, index_K[None], value_K[None], -1.0)
         buffers = encode_indices(index_K, chunks.numel), *coded
         w.comm.spend(code_work(len(index_K)))
     with w.phase("merge"):
@@ -59,10 +71,8 @@ def exchange_largest(w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: in
         count = w.size * len(index_K)
         for work in (code_work(count), merge_work(count), scan_work(chunks.numel)):
             w.comm.spend(work)
-        if memory_P.is_meta:
-            return Gathered(index_K, value_K, index_K)
-        indices = torch.cat([decode_indices(each[0], chunks.numel) for each in came])
-        index_U, place, senders_U = indices.unique(return_inverse=True, return_counts=True)
-        # bincount adds one after the other, here by rank: all round alike.
-        sum_U = place.bincount(torch.cat([values(*each[1:]) for each in came]))
-        return Gathered(index_U.long(), sum_U, senders_U)
+        index_NK, value_NK = index_K.repeat(w.size, 1), value_K.repeat(w.size, 1)
+        for rank, (code, *rest) in enumerate(came):
+            if rank != w.rank and not memory_P.is_meta:
+                index_NK[rank], value_NK[rank] = decode_indices(code, chunks.numel), values(*rest)
+        return index_NK, value_NK

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -11,16 +12,17 @@ import torch
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.outer import GlobalModel, outside
 from thinwire.methods.rounds import (
     ELASTIC,
     Pace,
-    average,
     check_outer,
     check_rounds,
     local_rounds,
     long_look,
 )
-from thinwire.worker import Worker
+from thinwire.wire.staging import on_accelerator
+from thinwire.worker import Worker, step_work
 
 __all__ = ["DiLoCo"]
 
@@ -29,9 +31,10 @@ __all__ = ["DiLoCo"]
 class DiLoCo(Method):
     """Each worker steps by itself; their mean change in a round is an outer optimizer's gradient.
 
-    Traffic as Local SGD's, and it loses less by long rounds. Two more vectors of memory. Tolerates
-    slow links, with `pace="speed"` slow machines, and with `site_every` it uses fast links inside
-    the sites. The inner optimizer is the run's, AdamW in the paper; its state stays local.
+    Traffic as Local SGD's, and it loses less by long rounds. Two more vectors in host memory.
+    Tolerates slow links, with `pace="speed"` slow machines, and with `site_every` it uses fast
+    links inside the sites. The inner optimizer is the run's, AdamW in the paper; its state stays
+    local.
 
     Update rule: H_r inner steps from θ to x_r; `Δ = Σ_r s_r · (θ − x_r)`, s_r the worker's share
     of the samples; `u ← μ·u + Δ`; `θ ← θ − η · (Δ + μ·u)`.
@@ -100,41 +103,47 @@ class DiLoCo(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        theta, mu = w.remember_model("theta"), self.outer_momentum
+        theta, mu = w.remember_model("theta", on_host=True), self.outer_momentum
         outer = w.optimizer(theta, lr=self.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike")
-        levels = self._two_levels if self.site_every else self._one_level
-        for done, delta in levels(w, theta):
-            if done % self.every:
-                theta.sub_(delta)
+
+        def to_mean(delta: torch.Tensor, part: slice) -> None:
+            theta[part].sub_(delta)
+
+        for done, share in self._two_levels(w) if self.site_every else self._one_level(w):
+            model, short = GlobalModel(w, theta), done % self.every
+            update = partial(model.update, to_mean if short else outer.step)
+            if self.site_every:
+                whole = slice(0, len(theta))
+                with w.phase("merge"):
+                    delta = all_reduce_by_sites(w.comm, model.delta(share, whole), self._sites(w))
+                    update(whole, delta)
+                del delta
             else:
-                outer.apply(delta)
-            w.params.copy_(theta)
+                w.all_reduce_in_pieces(theta, partial(model.delta, share), update)
+            if not short:
+                with w.phase("apply"):
+                    w.comm.spend(step_work(theta))
 
-    def _one_level(self, w: Worker, theta: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
-        """After each round, the steps done and Δ."""
+    def _one_level(self, w: Worker) -> Iterator[tuple[int, float]]:
+        """After each round, the steps done and this worker's share of its samples."""
         for ended in local_rounds(w, self.every, self.pace):
-            yield ended.done, average(w, theta - w.params, ended)
+            yield ended.done, ended.shares[w.rank]
 
-    def _two_levels(self, w: Worker, theta: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
+    def _two_levels(self, w: Worker) -> Iterator[tuple[int, float]]:
         """The same, with the models of a site averaged in between."""
         sites, share = self._sites(w), 1 / w.size
-
-        def delta() -> torch.Tensor:
-            with w.phase("merge"):
-                return all_reduce_by_sites(w.comm, (theta - w.params) * share, sites)
-
         apart = bool(w.steps % self.every)
         for ended in local_rounds(w, self.site_every, self.pace):
             share = ended.shares[w.rank]
             apart = bool(ended.done % self.every) and ended.done < w.plan.steps
             if not apart:
-                yield ended.done, delta()
+                yield ended.done, share
                 continue
             here = sum(s for s, at in zip(ended.shares, sites, strict=True) if at == sites[w.rank])
             with w.phase("merge"):
-                w.params.copy_(all_reduce_in_site(w.comm, w.params * (share / here), sites))
+                _average_in_site(w, share / here, sites)
         if apart:  # a user's loop has ended right after an average inside the sites
-            yield w.plan.steps, delta()
+            yield w.plan.steps, share
 
     def _sites(self, w: Worker) -> Sequence[int]:
         if self.site_size or w.size == 1:
@@ -145,3 +154,10 @@ class DiLoCo(Method):
                 "number of consecutive ranks at a site, or a cluster with [[sites]]"
             )
         return w.plan.sites
+
+
+def _average_in_site(w: Worker, share: float, sites: Sequence[int]) -> None:
+    own = w.params.cpu() if on_accelerator(w.params) else w.params
+    mean = all_reduce_in_site(w.comm, own * share, sites)
+    for span in outside(slice(0, len(mean)), w.frozen):
+        w.params[span].copy_(mean[span])

@@ -7,7 +7,14 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.methods.rounds import ELASTIC, Pace, average, check_rounds, local_rounds, long_look
+from thinwire.methods.rounds import (
+    ELASTIC,
+    Pace,
+    average_models,
+    check_rounds,
+    local_rounds,
+    long_look,
+)
 from thinwire.worker import Worker
 
 __all__ = ["LocalSGD"]
@@ -72,4 +79,4 @@ class LocalSGD(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         for ended in local_rounds(w, self.every, self.pace):
-            w.params.copy_(average(w, w.params, ended))
+            average_models(w, ended)

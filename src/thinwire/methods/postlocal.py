@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.methods.rounds import LOCAL, average, check_rounds, local_rounds
+from thinwire.methods.rounds import LOCAL, average_models, check_rounds, local_rounds
 from thinwire.worker import Worker
 
 __all__ = ["PostLocalSGD"]
@@ -71,4 +71,4 @@ class PostLocalSGD(Method):
             w.apply(w.all_reduce_(w.gradient(batch).mul_(batch.weight)))
             w.evaluate(w.steps + 1)
         for ended in local_rounds(w, self.every):
-            w.params.copy_(average(w, w.params, ended))
+            average_models(w, ended)

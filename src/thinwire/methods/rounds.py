@@ -15,10 +15,11 @@ import torch
 from thinwire.batches import split_batch
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Traits, Wishes
+from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average", "check_outer", "check_rounds",
-           "local_rounds", "long_look"]  # fmt: skip
+__all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average", "average_models", "check_outer",
+           "check_rounds", "local_rounds", "long_look"]  # fmt: skip
 
 Pace: TypeAlias = Literal["equal", "speed"]
 
@@ -86,6 +87,17 @@ def average(w: Worker, x_P: torch.Tensor, ended: Round) -> torch.Tensor:
     """The mean of a vector over the workers, weighted by their samples of a round. Blocks."""
     with w.phase("apply"):
         return w.all_reduce_(x_P * ended.shares[w.rank])
+
+
+def average_models(w: Worker, ended: Round) -> None:
+    """Replace the parameters by their `average`, without a copy of them. Blocks."""
+    x_P, share = w.params, ended.shares[w.rank]
+    if w.size > 1:
+        w.all_reduce_in_pieces(
+            x_P,
+            lambda part: to_host(x_P[part])[0] * share,
+            lambda part, mean: x_P[part].copy_(mean),
+        )
 
 
 def long_look(wishes: Wishes) -> Look:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 import torch
 
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.methods.rounds import LOCAL, average, check_outer, check_rounds, local_rounds
+from thinwire.methods.outer import GlobalModel
+from thinwire.methods.rounds import LOCAL, check_outer, check_rounds, local_rounds
 from thinwire.worker import Worker, step_work
 
 __all__ = ["SlowMo"]
@@ -19,8 +21,8 @@ __all__ = ["SlowMo"]
 class SlowMo(Method):
     """Local SGD whose rounds add up in a momentum that follows the learning rate.
 
-    Traffic as Local SGD's; two more vectors of memory. Unlike DiLoCo's, its momentum shrinks at
-    once when the learning rate falls. The inner optimizer's state is kept from round to round.
+    Traffic as Local SGD's; two more vectors in host memory. Unlike DiLoCo's, its momentum shrinks
+    at once when the learning rate falls. The inner optimizer's state is kept from round to round.
 
     Update rule: H inner steps from θ to x_r; `u ← β·u + Σ_r s_r · (θ − x_r) / γ`;
     `θ ← θ − α·γ·u`.
@@ -67,15 +69,19 @@ class SlowMo(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        theta = w.remember_model("theta")
+        theta = w.remember_model("theta", on_host=True)
         u = w.remember("momentum", torch.zeros_like(theta), ranks="alike")
         rates = w.remember("rates", torch.zeros((), dtype=torch.float64), ranks="alike")
+
+        def step(delta: torch.Tensor, part: slice) -> None:
+            if gamma := float(rates):
+                u[part].mul_(self.outer_momentum).add_(delta, alpha=1 / gamma)
+                delta = u[part] * (self.outer_lr * gamma)
+            theta[part].sub_(delta)
+
         for ended in local_rounds(w, self.every, stepped=lambda: rates.add_(w.lr)):
-            delta, gamma = average(w, theta - w.params, ended), float(rates)
+            model, share = GlobalModel(w, theta), ended.shares[w.rank]
+            w.all_reduce_in_pieces(theta, partial(model.delta, share), partial(model.update, step))
             with w.phase("apply"):
-                if gamma:
-                    u.mul_(self.outer_momentum).add_(delta, alpha=1 / gamma)
-                    delta = u * (self.outer_lr * gamma)
-                w.params.copy_(theta.sub_(delta))
                 w.comm.spend(step_work(theta))
             rates.zero_()

@@ -6,12 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
+import torch
+
 from thinwire.compress import memory_for
 from thinwire.compress.chunks import Chunks
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
+from thinwire.flat import pieces
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.methods.chunked import exchange_largest
+from thinwire.methods.chunked import gather_largest
+from thinwire.methods.outer import GlobalModel
 from thinwire.methods.rounds import (
     ELASTIC,
     Pace,
@@ -20,6 +24,7 @@ from thinwire.methods.rounds import (
     local_rounds,
     long_look,
 )
+from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
 __all__ = ["SparseLoCo"]
@@ -30,7 +35,7 @@ class SparseLoCo(Method):
     """Rounds as DiLoCo's, but a worker sends less than 1/200 of the model in each.
 
     Traffic per worker and round: about 9.5 bits for one entry in 64, to P−1 others. Two more
-    vectors of memory. Tolerates the slowest links; needs many rounds, since each changes few
+    vectors in host memory. Tolerates the slowest links; needs many rounds, since each changes few
     parameters. The error memory takes the place of outer momentum.
 
     Update rule: H_r inner steps from θ to x_r; `e_r ← β·e_r + s_r·(θ − x_r)`;
@@ -97,11 +102,15 @@ class SparseLoCo(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        theta, chunks = w.remember_model("theta"), Chunks(w.layers, self.density)
+        theta, chunks = w.remember_model("theta", on_host=True), Chunks(w.layers, self.density)
         error = w.remember("memory", memory_for(theta), ranks="sum")
         for ended in local_rounds(w, self.every, self.pace):
-            error.mul_(self.decay).add_(theta - w.params, alpha=ended.shares[w.rank])
-            index, total, _ = exchange_largest(w, chunks, error, self.bits)
+            with w.phase("select"):
+                for part in pieces(theta):
+                    delta = torch.sub(theta[part], *to_host(w.params[part]))
+                    error[part].mul_(self.decay).add_(delta, alpha=ended.shares[w.rank])
+                for layer in GlobalModel(w, theta).idle:
+                    error[layer.start : layer.stop] = 0
             with w.phase("apply"):
-                chunks.add_to(theta, index, total * -self.outer_lr)
+                chunks.add_sum(theta, *gather_largest(w, chunks, error, self.bits), -self.outer_lr)
                 w.params.copy_(theta)

@@ -10,10 +10,13 @@ from typing import Any, ClassVar
 import torch
 
 from thinwire.errors import InputError
-from thinwire.methods.background import start_sum
+from thinwire.flat import pieces
+from thinwire.methods.background import Reader, start_sum_in_pieces
 from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
+from thinwire.methods.outer import outside
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
-from thinwire.worker import Worker
+from thinwire.wire.staging import to_host
+from thinwire.worker import Worker, step_work
 
 __all__ = ["StreamingDiLoCo"]
 
@@ -23,14 +26,15 @@ class StreamingDiLoCo(Method):
     """DiLoCo whose fragments take turns, each travelling behind the next few steps.
 
     Traffic as DiLoCo's times `bits` / 32, in bursts that are `fragments` times smaller. Nobody
-    waits if `delay` steps last as long as a fragment travels. Three more vectors of memory.
-    Replicas differ until the end, where they are averaged; their mean is what is tested.
+    waits if `delay` steps last as long as a fragment travels. Two more vectors and a fragment in
+    host memory. Replicas differ until the end, where they are averaged; their mean is tested.
 
     Update rule, for each fragment every H steps: start `Δ = Σ_r s_r · (θ − x_r)`; τ steps later
     `u ← μ·u + Δ`, `θ ← θ − η · (Δ + μ·u)` and `x_r ← α·x_r + (1 − α)·θ`.
 
     Departures from the paper: fragments are equal parts of the flat parameters, not sets of
     blocks; with 4 bits the sum is rounded, too, so that traffic doesn't grow with the workers.
+    The default η is DiLoCo's 0.7; the paper's experiments use 0.4.
 
     Args:
         every: H, at least `fragments`.
@@ -129,49 +133,78 @@ class _Stream:
 
     def __init__(self, method: StreamingDiLoCo, w: Worker):
         self._method, self._w, mu = method, w, method.outer_momentum
-        self._theta = theta = w.remember_model("theta")
+        self._theta = theta = w.remember_model("theta", on_host=True)
         self._outer = w.optimizer(
             theta, lr=method.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike"
         )
-        self._sent = w.remember("sent", torch.zeros_like(theta), ranks="sum")
         self._fragment = w.remember("fragment", torch.tensor(-1), ranks="alike")
         self._steps_left = w.remember("steps_left", torch.tensor(0), ranks="alike")
         ends = [len(theta) * f // method.fragments for f in range(method.fragments + 1)]
         self._parts = [slice(a, b) for a, b in itertools.pairwise(ends)]
-        self._wait: Callable[[], torch.Tensor] | None = None
+        self._wait: Callable[[], Reader] | None = None
+        self._remember_sent()
+
+    def _remember_sent(self) -> None:
+        """Keep room for one fragment's outer gradient, and restore the one that was under way."""
+        w, theta, fragment = self._w, self._theta, int(self._fragment)
+        before = vars(w.state).pop("sent", None)
+        numel = w.remember("numel", torch.tensor(len(theta)), ranks="alike")
+        self._sent = w.remember("sent", theta.new_zeros(-(-len(theta) // len(self._parts))), "sum")
+        if before is not None and fragment >= 0:
+            part = self._parts[fragment]
+            if len(before) == len(theta):  # a checkpoint that has it at its place in the model
+                self._sent_of(part).copy_(before[part])
+            elif numel == len(theta):
+                self._sent.copy_(before)
+            else:  # layers were unfrozen, which has moved the fragments
+                self._write_delta(part)
+        numel.fill_(len(theta))
 
     def start(self, fragment: int) -> None:
         """Send a fragment's outer gradient."""
         part = self._parts[fragment]
-        self._sent[part] = self._delta(part)
+        self._write_delta(part)
         self._fragment.fill_(fragment)
         self._steps_left.fill_(self._method.delay)
-        self._wait = self._start_sum(self._sent[part])
+        self._wait = self._start_sum(part)
 
     def wait_if_due(self, passed: int) -> None:
         """Count steps that have passed; after the delay, take the outer step and mix."""
         fragment = int(self._fragment)
         if fragment < 0 or int(self._steps_left.sub_(passed)) > 0:
             return
-        part = self._parts[fragment]
-        wait = self._wait or self._start_sum(self._sent[part])
-        self._outer.apply(wait(), part)
-        local = self._w.params[part]
-        local.lerp_(self._theta[part].to(local.dtype), 1 - self._method.mixing)
-        self._sent[part] = 0
+        w, part, frozen = self._w, self._parts[fragment], self._w.frozen
+        read = (self._wait or self._start_sum(part))()
+        with w.phase("apply"):
+            for piece in pieces(self._theta[part]):
+                place = slice(part.start + piece.start, part.start + piece.stop)
+                self._outer.step(read(piece), place)
+                for span in outside(place, frozen):
+                    local = w.params[span]
+                    local.lerp_(self._theta[span].to(local), 1 - self._method.mixing)
+            w.comm.spend(step_work(self._theta[part]))
+        self._wait = None
         self._fragment.fill_(-1)
 
     def exchange_rest(self) -> None:
         """Make all replicas their mean."""
         for part in self._parts:
-            self._theta[part] -= self._start_sum(self._delta(part))()
+            self._write_delta(part)
+            theta, read = self._theta[part], self._start_sum(part)()
+            for piece in pieces(theta):
+                theta[piece].sub_(read(piece))
         self._w.params.copy_(self._theta)
 
-    def _delta(self, part: slice) -> torch.Tensor:
-        w = self._w
-        return (self._theta[part] - w.params[part]) * (w.plan.shares[w.rank] / w.plan.global_batch)
+    def _sent_of(self, part: slice) -> torch.Tensor:
+        return self._sent[: part.stop - part.start]
 
-    def _start_sum(self, x: torch.Tensor) -> Callable[[], torch.Tensor]:
+    def _write_delta(self, part: slice) -> None:
+        w, theta = self._w, self._theta[part]
+        local, share = w.params[part], w.plan.shares[w.rank] / w.plan.global_batch
+        for piece in pieces(theta):
+            torch.sub(theta[piece], *to_host(local[piece]), out=self._sent[piece]).mul_(share)
+
+    def _start_sum(self, part: slice) -> Callable[[], Reader]:
         # With the length: a sum from before layers were unfrozen may still be under way.
         key = f"fragment of {len(self._theta)}"
-        return start_sum(self._w, x, self._method.bits, key)
+        return start_sum_in_pieces(self._w, self._sent_of(part), self._method.bits, key)

@@ -26,9 +26,9 @@ def on_accelerator(x: torch.Tensor) -> bool:
 def host_buffer(like: torch.Tensor) -> torch.Tensor:
     """Main memory for a copy of a tensor of an accelerator, pinned where that can be had."""
     try:
-        return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=True)
     except RuntimeError:  # a back end without, or the system lets no more be pinned
-        return torch.empty(like.shape, dtype=like.dtype)
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu")
 
 
 class HostCopy:

@@ -1,0 +1,71 @@
+"""An all-reduce of a vector that never exists as a whole.
+
+Each piece is computed just before it is sent, and used as soon as its sum is known. That work
+overlaps with the transfer of other pieces, and the memory needed doesn't grow with the vector.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable
+
+import torch
+
+from thinwire.collectives._schedule import SEGMENTS, dealt
+from thinwire.collectives._vector import packet, receive
+from thinwire.flat import PIECE
+from thinwire.wire.base import Comm, Tag
+
+__all__ = ["PIECES_ABOVE", "all_reduce_in_pieces"]
+
+PIECES_ABOVE = SEGMENTS * PIECE
+"""Elements per worker above which the segments of `all_reduce` are larger than pieces."""
+
+_WINDOW = 16
+"""Pieces in flight on each link: 16 MiB of float32 fill 1 Gbit/s at a round trip of 250 ms."""
+
+
+def all_reduce_in_pieces(
+    comm: Comm,
+    like: torch.Tensor,
+    make: Callable[[slice], torch.Tensor],
+    use: Callable[[slice, torch.Tensor], object],
+    tag: Tag = "pieces",
+) -> None:
+    """Sum over two or more workers, in the order of the ring, so with the same bits.
+
+    Args:
+        comm: this worker's endpoint.
+        like: has the length and dtype of the vector.
+        make: returns this worker's values of a piece, as a new tensor in host memory.
+        use: is given each piece and its sum once, after `make`; must not write to the sum.
+        tag: of the packets, equal on all ranks.
+    """
+    rank, size = comm.rank, comm.size
+    count = -(-len(like) // (size * PIECE))
+    lengths = (n for chunk in dealt(len(like), size) for n in dealt(chunk, count))
+    parts = [slice(*ends) for ends in itertools.pairwise(itertools.accumulate(lengths, initial=0))]
+    due: deque[tuple[int, int]] = deque()
+
+    def part_at(lap: int, hop: int) -> slice:
+        return parts[(rank - hop) % size * count + lap]
+
+    def post(lap: int, hop: int, x: torch.Tensor) -> None:
+        comm.post((rank + 1) % size, packet(x), tag)
+        due.append((lap, hop + 1))
+
+    for lap in range(min(_WINDOW, count)):
+        post(lap, 1, make(part_at(lap, 1)))
+    while due:
+        lap, hop = due.popleft()
+        part = part_at(lap, hop)
+        total = receive(comm, (rank - 1) % size, tag, like, part.stop - part.start)
+        if hop <= size:
+            total = make(part).add_(total)
+        if hop < 2 * size - 1:
+            post(lap, hop, total)
+        elif lap + _WINDOW < count:
+            post(lap + _WINDOW, 1, make(part_at(lap + _WINDOW, 1)))
+        if hop >= size:
+            use(part, total)
