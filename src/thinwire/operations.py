@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -14,30 +17,61 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from thinwire.flat import Layer
+from thinwire.passes import PRODUCTS
 
 __all__ = ["FlopCount", "Inputs", "backward_shares", "layer_shares", "without_data"]
 
 
+_KINDS = {
+    "convolution": "conv",
+    "attention": "attention",
+    "recurrent": "rnn|lstm",
+}
+"""Kinds of products by patterns of their names; the others are "matmul"."""
+
+_MEMORY_KINDS = {
+    "": "empty|_unsafe_view|_local_scalar|record_function",
+    "random": "bernoulli|dropout|^rand|^normal|^uniform",
+    "function": "softmax|gelu|silu|mish|softplus|^(tanh|sigmoid|exp|log|erf|sin|cos|elu)_?$",
+    "norm": "(batch|layer|group|rms)_norm",
+    "pool": "pool|upsample",
+}
+"""The same of other operations, which are "elementwise" by default. "" moves no data."""
+
+_LOOKUPS = ("embedding", "gather", "index", "index_select", "nll_loss_forward")
+"""They read only as much as they return."""
+
+_HEAVY = re.compile(r"mm$|matmul|linear$|conv(?!ert)|attention|attn|rnn|fft|cdist|svd|solve|scan")
+"""Operations that are worth a warning if they have no formula."""
+
+_LARGE_WEIGHT = 1 << 16
+
+
 class FlopCount(TorchDispatchMode):
-    """Counts, while active, the operations of matrix products, convolutions and attention.
+    """Counts the operations that run while it is active.
 
     Attributes:
-        total: two for each multiply-add.
+        amounts: by a key of `passes.OPERATIONS`.
+        uncounted: names of operations and layers whose arithmetic has no formula.
     """
+
+    supports_higher_order_operators = True
 
     def __init__(self) -> None:
         super().__init__()
-        from torch.utils.flop_counter import flop_registry  # a quarter second that few need
+        self.amounts: Counter[str] = Counter()
+        self.uncounted: dict[str, None] = {}
 
-        self.total = 0
-        aten = torch.ops.aten
-        self._formulas = {
-            **flop_registry,
-            aten._scaled_dot_product_flash_attention_for_cpu: flop_registry[
-                aten._scaled_dot_product_flash_attention
-            ],
-            aten.convolution_backward: _convolution_backward,
-        }
+    @property
+    def total(self) -> int:
+        """Two for each multiply-add of matrix products, convolutions, attention and RNNs."""
+        return sum(self.amounts[kind] for kind in PRODUCTS)
+
+    def weighted(self, weights: Mapping[str, float]) -> float:
+        """FLOP at the rate of a node with these `operation_weights`; without any, `total`."""
+        return float(
+            sum(n * weights.get(kind, kind in PRODUCTS) for kind, n in self.amounts.items())
+        )
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
@@ -45,10 +79,78 @@ class FlopCount(TorchDispatchMode):
         """Run an operation and add what it costs."""
         given = kwargs or {}
         out = func(*args, **given)
-        formula = self._formulas.get(func._overloadpacket)
+        name, kind, formula = _classify(func)
+        self.amounts["call"] += 1
         if formula is not None:
-            self.total += formula(*args, **given, out_val=out)
+            self.amounts[kind] += formula(*args, **given, out_val=out)
+            if kind in ("matmul", "convolution"):
+                self.amounts[f"{kind}_bytes"] += _nbytes((args, out))
+        elif kind:
+            self.amounts[kind] += _nbytes((out if name in _LOOKUPS else args, out))
+            if _HEAVY.search(name) and "flatten" not in name:
+                self.uncounted[name.removesuffix("_backward")] = None
         return out
+
+    @contextlib.contextmanager
+    def checking_layers(self, model: nn.Module) -> Iterator[None]:
+        """Within, a layer with a large matrix that runs no counted product is `uncounted`.
+
+        This finds kernels that bypass torch's dispatcher.
+        """
+        totals: list[int] = []
+
+        def after(layer: nn.Module, *_: Any) -> None:
+            if totals.pop() == self.total:
+                self.uncounted[type(layer).__name__] = None
+
+        with contextlib.ExitStack() as hooks:
+            for layer in filter(_should_multiply, model.modules()):
+                if layer is not model:
+                    before = layer.register_forward_pre_hook(lambda *_: totals.append(self.total))
+                    hooks.enter_context(before)
+                    hooks.enter_context(layer.register_forward_hook(after))
+            yield
+
+
+def _should_multiply(layer: nn.Module) -> bool:
+    if re.search("Embed|Position|Norm|Param|Script", type(layer).__name__):
+        return False
+    return any(p.dim() > 1 and p.numel() >= _LARGE_WEIGHT for p in layer.parameters(recurse=False))
+
+
+def _nbytes(values: Any) -> int:
+    tensors = (x for x in tree_leaves(values) if isinstance(x, torch.Tensor))
+    return sum(x.numel() * x.itemsize for x in tensors if x.layout == torch.strided)
+
+
+@functools.cache
+def _classify(func: Any) -> tuple[str, str, Callable[..., int] | None]:
+    """An operation's name, its kind, and the formula of its FLOP if it is a product."""
+    from torch.utils.flop_counter import flop_registry  # a quarter second that few need
+
+    packet = getattr(func, "_overloadpacket", func)
+    name = packet.__name__
+    formula = _FORMULAS.get(name) or flop_registry.get(packet)
+    if getattr(func, "is_view", False):
+        return name, "", None
+    kinds, other = (_KINDS, "matmul") if formula else (_MEMORY_KINDS, "elementwise")
+    return name, next((k for k, words in kinds.items() if re.search(words, name)), other), formula
+
+
+def _product(x: torch.Tensor, *_: Any, out_val: Any, **__: Any) -> int:
+    """Of `x` and a matrix in any packing: each result sums over a row of `x`."""
+    return 2 * x.shape[-1] * sum(out.numel() for out in tree_leaves(out_val)[:1] if out is not None)
+
+
+def _attention(
+    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, **__: Any
+) -> int:
+    return 2 * math.prod(query.shape[:-1]) * key.shape[-2] * (key.shape[-1] + value.shape[-1])
+
+
+def _recurrent(x: torch.Tensor, weights: Sequence[torch.Tensor]) -> int:
+    """Each position of each sequence meets each matrix once."""
+    return 2 * math.prod(x.shape[:-1]) * sum(w.numel() for w in weights if w.dim() == 2)
 
 
 def _convolution_backward(
@@ -59,6 +161,31 @@ def _convolution_backward(
     transposed, mask = rest[4], rest[7]
     pixels = math.prod((x if transposed else grad).shape[2:])
     return 2 * len(x) * pixels * weight.numel() * (bool(mask[0]) + bool(mask[1]))
+
+
+_FORMULAS: dict[str, Callable[..., int]] = {
+    "convolution_backward": _convolution_backward,
+    "_scaled_dot_product_flash_attention_for_cpu": _attention,
+    # Five products for the forward pass's two: it computes the scores again.
+    "_scaled_dot_product_flash_attention_for_cpu_backward": (
+        lambda _, *args, **__: 5 * _attention(*args) // 2
+    ),
+    "mkldnn_rnn_layer": lambda x, *args, **_: _recurrent(x, args[:2]),
+    "mkldnn_rnn_layer_backward": lambda x, *args, **_: 2 * _recurrent(x, args[:2]),
+    **dict.fromkeys(("_cudnn_rnn", "miopen_rnn"), lambda x, w, *_, **__: _recurrent(x, w)),
+    **dict.fromkeys(
+        ("_cudnn_rnn_backward", "miopen_rnn_backward"), lambda x, w, *_, **__: 2 * _recurrent(x, w)
+    ),
+    **dict.fromkeys(
+        (
+            *("_int_mm", "_weight_int4pack_mm", "_weight_int4pack_mm_for_cpu"),
+            *("_weight_int8pack_mm", "gemm_4bit", "gemv_4bit", "int8_linear_matmul"),
+            *("int8_scaled_mm", "int8_mixed_scaled_mm"),
+        ),
+        _product,
+    ),
+}
+"""What torch's own table lacks, by names in torch and bitsandbytes."""
 
 
 class Inputs(NamedTuple):

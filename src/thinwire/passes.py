@@ -16,6 +16,8 @@ __all__ = [
     "CODE_PASSES",
     "KERNELS",
     "MERGE_PASSES",
+    "OPERATIONS",
+    "PRODUCTS",
     "SCATTER_PASSES",
     "SELECT_PASSES",
     "SELECT_SAMPLE",
@@ -44,6 +46,17 @@ KERNELS = {
     "code": "coding sorted indices, or reading them again",
 }
 """Kinds of memory-bound work that a node may do at rates of their own (`Node.kernel_rates`)."""
+
+PRODUCTS = ("matmul", "convolution", "attention", "recurrent")
+"""Kinds of a model's operations that are counted in FLOP."""
+
+OPERATIONS = (
+    *PRODUCTS,
+    *("matmul_bytes", "convolution_bytes", "elementwise", "function", "norm", "pool", "random"),
+    "call",
+)
+"""What is counted in a script's passes (`Node.operation_weights`): FLOP of products, bytes read and
+written by products and by other operations, and the number of all operations."""
 
 SELECT_PASSES = 5
 """Over the 4-byte vector: add the gradient to the memory, collect what passes a threshold, put the

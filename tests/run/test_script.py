@@ -217,7 +217,8 @@ model, optimizer = tw.distribute(model, optimizer, method=name, **settings)
 for step in range(12):
     index = stream.take(*batch_slice(step, tw.rank(), (8,) * tw.size()))
     optimizer.zero_grad()
-    task.loss(model, x[index], y[index]).backward()
+    # A task is charged three forward passes, which includes the gradient of its inputs.
+    task.loss(model, x[index].requires_grad_(), y[index]).backward()
     optimizer.step()
 tw.finish()
 """

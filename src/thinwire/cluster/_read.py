@@ -69,7 +69,16 @@ _NODE_READERS: dict[str, Callable[[Any], Any]] = {
     "price": parse_price,
 }
 _TRACES = ("speed", "egress_scale", "ingress_scale")
-_DEFAULT_KEYS = (*_NODE_READERS, "kernel_rates", "gpu", "link", "inner", "away", *_TRACES)
+_DEFAULT_KEYS = (
+    *_NODE_READERS,
+    "kernel_rates",
+    "operation_weights",
+    "gpu",
+    "link",
+    "inner",
+    "away",
+    *_TRACES,
+)
 _NODE_KEYS = ("name", "count", *_DEFAULT_KEYS)
 _TOP_KEYS = (
     "schema",
@@ -291,6 +300,8 @@ def _node(table: Table, name: str) -> Node:
     if (kernels := table.table("kernel_rates")) is not None:
         kernels.only(tuple(KERNELS), "kernel_rates")
         fields["kernel_rates"] = {key: kernels.get(key, parse_rate, 0.0) for key in kernels.items}
+    if (weights := table.table("operation_weights")) is not None:
+        fields["operation_weights"] = {k: weights.get(k, number_of, 0.0) for k in weights.items}
     if (inner := table.table("inner")) is not None:
         fields["inner"] = _inner(inner)
     return table.build(Node, {}, name=name, away=_away(table), **fields)

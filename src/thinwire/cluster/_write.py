@@ -97,6 +97,8 @@ def _node_lines(node: Node) -> Iterator[str]:
             continue
         if isinstance(value, Trace):
             yield f"{key} = {_trace(value)}"
+        elif key == "operation_weights":
+            yield f"{key} = {{ {', '.join(f'{k} = {weight!r}' for k, weight in value.items())} }}"
         elif isinstance(value, Mapping):
             rates = (f"{kind} = {_quantity(rate, 'byte_rate')}" for kind, rate in value.items())
             yield f"{key} = {{ {', '.join(rates)} }}"

@@ -20,7 +20,7 @@ from thinwire.cluster._fields import (
 )
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError, nearest
-from thinwire.passes import KERNELS
+from thinwire.passes import KERNELS, OPERATIONS
 
 __all__ = ["Cluster", "Link", "Node", "Site"]
 
@@ -96,6 +96,8 @@ class Node:
         price: what an hour of it costs, in the currency of all others; None: unknown.
         away: seconds (from, until) in which the machine is not there, in order and apart. From 0:
             it joins late; until inf: it never returns.
+        operation_weights: for simulated scripts, how many of `flops` a unit of each of
+            `passes.OPERATIONS` counts as. By default a FLOP of a product is 1 and the rest is 0.
     """
 
     name: str
@@ -117,6 +119,7 @@ class Node:
     power_network: float | None = None
     price: float | None = None
     away: tuple[tuple[float, float], ...] = ()
+    operation_weights: Mapping[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         check_name("name", self.name)
@@ -124,6 +127,11 @@ class Node:
         for key in ("memory_rate", "egress", "ingress"):
             check_number(key, getattr(self, key), "bytes per second", above=0.0)
         self._check_kernels()
+        for kind, weight in self.operation_weights.items():
+            if kind not in OPERATIONS:
+                hint = f"operation_weights: {kind!r}: {nearest(kind, OPERATIONS)}"
+                raise FieldError(("operation_weights",), hint)
+            check_number("operation_weights", weight, f"the weight of {kind}")
         check_whole("devices", self.devices, "devices of the node")
         check_number("slowdown", self.slowdown, "2 is half as fast", at_least=1.0)
         check_number("jitter", self.jitter, "relative standard deviation", below=1.0)

@@ -24,7 +24,6 @@ from thinwire.fibers import inside_backward
 from thinwire.flat import Layer
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._journal import Journal, VirtualBook
-from thinwire.loop._talk import ServerTalk
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import SSGD
 from thinwire.operations import Inputs, layer_shares
@@ -117,8 +116,7 @@ class Reducer:
     def attach(self, model: nn.Module) -> None:
         """Let the passes of the model inside DDP take virtual time."""
         self._model = model
-        as_overlap: Any = self  # which has more, for methods that send by layers
-        ForwardCost(self._comm, as_overlap).attach(model)
+        ForwardCost(self._comm, self).attach(model)
 
     # As torch's own.
 
@@ -269,12 +267,6 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
             for tensor, part in zip(alike, flat.split([t.numel() for t in alike]), strict=True):
                 tensor.detach().copy_(part.view_as(tensor))
 
-    def hand_out(module: nn.Module, **others: Any) -> None:
-        """The first model costs no time, as in `distribute`."""
-        talk = ServerTalk(wire(None))
-        for index, tensor in enumerate([*module.parameters(), *module.buffers()]):
-            talk.broadcast(tensor.data, index)
-
     replaced = {
         "Reducer": reducer,
         "Logger": _Logger,
@@ -285,7 +277,6 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
         setattr(dist, name, ours)
     replaced = {
         "_get_default_group": lambda: group,
-        "_sync_module_states": hand_out,
         "_verify_param_shape_across_processes": lambda *args, **kwargs: None,  # at the meeting
     }
     for name, ours in replaced.items():

@@ -19,6 +19,7 @@ import torch.distributed.distributed_c10d as c10d
 
 from thinwire import collectives
 from thinwire.errors import ThinwireError
+from thinwire.loop._cost import charging_backward
 from thinwire.run._ddp import replace_reducer
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
@@ -206,6 +207,8 @@ def install(session: Session) -> None:
     # Whatever else wants the default group, FullyShardedDataParallel for one.
     refuse = _refuser(session, "torch.distributed", _WHY_TRAFFIC)
     setattr(c10d, "_get_default_group", refuse)  # noqa: B010 - no attribute of the stubs
+    for name in ("backward", "grad"):
+        setattr(torch.autograd, name, charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations

@@ -184,6 +184,7 @@ def _recorded(
         recorder.write(start)
         recorder.write_many(activity_lines(run, server.spans, server.size))
         recorder.write_many(_logged(run, server.logged))
+        recorder.write_many(Note(run=run, time=at, text=note) for note, at in server.notes.items())
         spans = server.spans[:MAX_SPANS]
         recorder.write_many(
             Span(run=run, rank=rank, what=what, start=start / 1e9, end=end / 1e9, peer=peer,

@@ -254,6 +254,10 @@ class _Fit:
             flops=_digits(computing.rate),
             memory_rate=_digits(computing.memory.rate),
             kernel_rates=kernels,
+            operation_weights={
+                kind: _digits(seconds * computing.rate)
+                for kind, seconds in computing.operations.items()
+            },
             egress=egress,
             ingress=ingress,
             jitter=jitter if jitter >= _MIN_JITTER else 0.0,
@@ -291,6 +295,11 @@ class _Fit:
             rank, "memory_rate",
             f"adding vectors of 64 MB: spread {computing.memory.seconds.relative:.0%}, "
             f"{computing.memory.seconds.count} times",
+        )  # fmt: skip
+        self._note(
+            rank, "operation_weights",
+            "for simulated scripts: single float32 layers, timed and given in units of flops;",
+            "remove this line if you set flops to another device's",
         )  # fmt: skip
         self._note(rank, "jitter", "from the quartiles of the steps above, as if normal")
 

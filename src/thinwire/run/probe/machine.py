@@ -14,6 +14,7 @@ from thinwire.run.doctor.local import in_time
 from thinwire.run.probe.compute import StepTimer, Subject
 from thinwire.run.probe.cores import wait_for_cores
 from thinwire.run.probe.kernels import measure_kernels, measure_memory
+from thinwire.run.probe.operations import measure_operations
 from thinwire.run.probe.report import Computing, Kernel
 from thinwire.run.probe.stats import Spread
 
@@ -39,6 +40,7 @@ class Machine:
         self._problem = problem
         self._memory = Kernel(nbytes=0.0, seconds=Spread())
         self._kernels: dict[str, Kernel] = {}
+        self._operations: dict[str, float] = {}
         self._kept = subject if isinstance(subject, Computing) else None
 
     def measure(self, share: int = 1) -> None:
@@ -87,6 +89,8 @@ class Machine:
         numel = self._measured().num_params or 1 << 20
         for kind, kernel in measure_kernels(numel, request.kernels * 3 / 4, alone):
             self._kernels[kind] = kernel
+        if request.kernels >= 1.0:  # their three rounds don't fit into less
+            self._operations = measure_operations(request.kernels, alone)
 
     def found(self) -> Computing:
         """What there is by now; no steps where something went wrong."""
@@ -99,4 +103,6 @@ class Machine:
             )
         else:
             steps = self._timer.found()
-        return msgspec.structs.replace(steps, memory=self._memory, kernels=dict(self._kernels))
+        return msgspec.structs.replace(
+            steps, memory=self._memory, kernels=dict(self._kernels), operations=self._operations
+        )

@@ -46,6 +46,7 @@ class Computing(msgspec.Struct, kw_only=True, frozen=True):
         ready: by tensor, median time into the backward pass at which its gradient is complete.
         memory: plain addition of two vectors far larger than the caches.
         kernels: by a key of `passes.KERNELS`, measured on vectors of the model's size.
+        operations: seconds for a unit of each of `passes.OPERATIONS`.
         waited: part of the time in which its threads were ready and other programs had the cores,
             where that is in the times; 0 where it could be left out of them.
         problem: empty, or why something is missing.
@@ -69,6 +70,7 @@ class Computing(msgspec.Struct, kw_only=True, frozen=True):
     ready: list[float | None] = []
     memory: Kernel = Kernel(nbytes=0.0, seconds=Spread())
     kernels: dict[str, Kernel] = {}
+    operations: dict[str, float] = {}
     waited: float = 0.0
     problem: str = ""
     card: str = ""

@@ -49,7 +49,7 @@ class Request:
         interface: name or address; None is the one that leads to the master.
         deadline: seconds for which absent ranks are waited for.
         compute: seconds for the model's steps.
-        kernels: seconds for memory and codecs.
+        kernels: seconds for memory and codecs, and as many for single layers.
         compute_limit: seconds after which a rank that still computes is given up.
         wire: limits of a pair.
         crowd: seconds for which all talk at once.

@@ -260,6 +260,15 @@ class Proxy:
         self._compute()
         self._server.log(self._view, kind, step, values)
 
+    def _note(self, text: str) -> None:
+        self._server.note(text)
+
+    def _weights(self) -> None:
+        world = self._server.world
+        assert world is not None
+        self._answer(dict(world.processors[self._view.endpoint.node].node.operation_weights))
+        self._server.step_back(self._comm)
+
     def _begin(self, key: str | None, step: int, settings: Any) -> None:
         self._server.council(key).begin(self._peer.rank, step, settings)
 

@@ -97,6 +97,7 @@ class ClockServer:
         about: what each rank's last meeting said of itself.
         digests: the parameters' digests that the ranks shared last, by rank.
         logged: what rank 0 had to tell, in the order of virtual time.
+        notes: the ranks' warnings, each with the virtual seconds at which it first came.
     """
 
     def __init__(
@@ -135,6 +136,7 @@ class ClockServer:
         self.about: dict[str, Any] = {}
         self.digests: list[str] = []
         self.logged: list[Logged] = []
+        self.notes: dict[str, float] = {}
 
     @property
     def size(self) -> int:
@@ -273,6 +275,12 @@ class ClockServer:
             if last.kind == "measure":
                 last.values.update(values)
                 break
+
+    def note(self, text: str) -> None:
+        """Warn, unless that has been said."""
+        if text not in self.notes:
+            self.notes[text] = self._now() / NS
+            self._warn(text)
 
     def council(self, key: str | None) -> Council:
         """Of the meeting with this key."""

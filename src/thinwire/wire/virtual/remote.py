@@ -326,6 +326,15 @@ class RemoteComm(Comm):
         self._session.tell(self, "log", kind, step, dict(values))
         self._session.flush()
 
+    def note(self, text: str) -> None:
+        """A warning for the user and the record, where it appears once."""
+        self._session.tell(self, "note", text)
+
+    def operation_weights(self) -> dict[str, float]:
+        """Of this rank's node, see `Node`. Blocks in real time only."""
+        (weights,), _ = self._session.call(self, "weights")
+        return weights
+
     def begin_step(self, step: int, settings: Any) -> None:
         """See `Council.begin`."""
         self._session.tell(self, "begin", self.key, step, settings)
