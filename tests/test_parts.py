@@ -45,7 +45,7 @@ def test_a_file_has_a_list_for_each_worker(tmp_path):
         parts_of(str(path), TARGETS, 3, 0)
 
 
-@pytest.mark.parametrize("text", ["dirichlet:0", "classes:11", "classes", "iid", "dirichlet:x"])
+@pytest.mark.parametrize("text", ["dirichlet:0", "classes:11", "classes", "even", "dirichlet:x"])
 def test_another_rule_is_refused_with_the_valid_ones(text):
     with pytest.raises(InputError, match="valid: dirichlet:ALPHA"):
         parts_of(text, TARGETS, 3, 0)

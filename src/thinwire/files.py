@@ -36,7 +36,7 @@ _OTHER_KINDS = (
 _FENCE = re.compile(r"\s*```[^`\n]*\n(.*?)\n?```\s*", re.DOTALL)
 
 
-def read_text(path: str | os.PathLike[str], *, table: bool = False) -> str:
+def read_text(path: str | os.PathLike[str], *, table: bool = False, limit: int = 0) -> str:
     r"""The text of a user's file, whatever system and editor it was saved with.
 
     UTF-8 and UTF-16, with or without a byte order mark and whatever the locale says; line ends
@@ -46,17 +46,19 @@ def read_text(path: str | os.PathLike[str], *, table: bool = False) -> str:
         path: the file; a pipe will do.
         table: of numbers. What is not UTF-8 is taken for Windows' Western code page, as Excel saves
             CSV files, and no-break spaces stay, for they group digits.
+        limit: the largest size in bytes, if not `MAX_SIZE`.
 
     Raises:
-        InputError: it can't be read, is larger than `MAX_SIZE`, or is no text.
+        InputError: it can't be read, is larger than `limit`, or is no text.
     """
+    limit = limit or MAX_SIZE
     try:
         with open(path, "rb") as file:
-            data = file.read(MAX_SIZE + 1)
+            data = file.read(limit + 1)
     except OSError as error:
         raise InputError(f"{path}: cannot be read: {error.strerror}") from None
-    if len(data) > MAX_SIZE:
-        raise InputError(f"{path}: larger than {MAX_SIZE >> 20} MiB, the most that is read")
+    if len(data) > limit:
+        raise InputError(f"{path}: larger than {limit >> 20} MiB, the most that is read")
     for start, kind in _OTHER_KINDS:
         if data.startswith(start):
             raise InputError(f"{path}: cannot be read: it is {kind}")

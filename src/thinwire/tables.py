@@ -87,20 +87,28 @@ class Sheet:
             raise InputError(f"{self.name}:{row.line}: {error}") from None
 
 
-def read_sheet(path: str | os.PathLike[str]) -> Sheet:
+def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int = 0) -> Sheet:
     """The table in a file.
+
+    Args:
+        path: the file.
+        words: its cells are mostly text, so the first line decides the separator.
+        limit: see `read_text`.
 
     Raises:
         InputError: it can't be read, see `read_text`.
     """
     name = os.fspath(path)
-    lines = read_text(path, table=True).split("\n")
+    lines = read_text(path, table=True, limit=limit).split("\n")
     if re.fullmatch(r"sep=.", lines[0]):
         lines[0] = ""
     # Comments keep their place, so that lines keep their numbers.
     lines = ["" if _COMMENT.match(line) else line for line in lines]
     filled = [line for line in lines if line.strip()][:_LOOK]
-    separator = max(_SEPARATORS, key=lambda each: _worth(filled, each))
+    if words and filled:
+        separator = max(_SEPARATORS[:-1], key=filled[0].count)
+    else:
+        separator = max(_SEPARATORS, key=lambda each: _worth(filled, each))
     try:
         rows = _split(lines, separator)
     except csv.Error as error:

@@ -1,0 +1,212 @@
+"""The one decoder of images and masks, for training, scoring and prediction alike."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from thinwire.errors import InputError
+from thinwire.extras import needs
+from thinwire.vision.images import IGNORE, Record
+
+with needs("pillow", "reading images"):
+    from PIL import ExifTags, Image
+
+__all__ = [
+    "COLOUR",
+    "MAX_PIXELS",
+    "ImageError",
+    "image_size",
+    "inspect",
+    "load_image",
+    "load_mask",
+    "mask_values",
+]
+
+MAX_PIXELS = 250_000_000
+"""The largest image. Its header is enough to refuse a larger one."""
+
+COLOUR = 1 << 24
+"""Added to 0xRRGGBB, to tell a mask's colours from its numbers."""
+
+# Pillow's own limit would refuse the photos of 200-megapixel phones.
+if Image.MAX_IMAGE_PIXELS:
+    Image.MAX_IMAGE_PIXELS = max(Image.MAX_IMAGE_PIXELS, MAX_PIXELS)
+
+_FORMATS = ("JPEG", "PNG", "BMP", "GIF", "PPM", "TIFF", "WEBP", "JPEG2000", "AVIF")
+"""Not all of Pillow's: it hands EPS files to Ghostscript."""
+
+_TURNS = {
+    2: Image.Transpose.FLIP_LEFT_RIGHT,
+    3: Image.Transpose.ROTATE_180,
+    4: Image.Transpose.FLIP_TOP_BOTTOM,
+    5: Image.Transpose.TRANSPOSE,
+    6: Image.Transpose.ROTATE_270,
+    7: Image.Transpose.TRANSVERSE,
+    8: Image.Transpose.ROTATE_90,
+}
+
+Source = Record | str | os.PathLike[str] | bytes
+Size = int | tuple[int, int] | None
+
+
+class ImageError(InputError):
+    """A file that can't be decoded."""
+
+    def __init__(self, file: str, problem: str):
+        super().__init__(file, problem)
+        self.file, self.problem = file, problem
+
+    def __str__(self) -> str:
+        return f"{self.file}: {self.problem}"
+
+
+def load_image(source: Source, size: Size = None, *, at_least: int = 0) -> Image.Image:
+    """An image in 8-bit RGB, turned upright, with transparency on white.
+
+    Args:
+        source: a record, a path or a file's bytes.
+        size: stretch it to this side, or width and height.
+        at_least: without `size`, let a large JPEG decode faster, to sides no shorter than this.
+
+    Raises:
+        ImageError: unreadable, damaged, or larger than `MAX_PIXELS`.
+    """
+    size = (size, size) if isinstance(size, int) else size
+    with _opened(source) as file:
+        if side := 2 * max(size) if size else at_least:
+            file.draft(None, (side, side))
+        image = _turned(_rgb(file), _orientation(file))
+    image.info.clear()  # so that nobody turns it twice, or saves a photo's position in a report
+    return image.resize(size, Image.Resampling.BILINEAR) if size else image
+
+
+def image_size(source: Source) -> tuple[int, int]:
+    """Width and height of the upright image."""
+    return inspect(source, decode=False)[0]
+
+
+def inspect(source: Source, *, decode: bool) -> tuple[tuple[int, int], int]:
+    """The upright size and the EXIF orientation. Decoding also finds truncated files."""
+    with _opened(source) as file:
+        (width, height), orientation = file.size, _orientation(file)
+        if decode:
+            file.draft(None, (1, 1))
+            file.load()
+    return ((height, width) if orientation >= 5 else (width, height)), orientation
+
+
+def load_mask(record: Record, size: Size = None) -> np.ndarray:
+    """Class indices or `IGNORE`, uint8, height by width; by default at the size of the image."""
+    mask = record.mask
+    if mask is None:
+        raise InputError(f"{record.path} has no mask")
+    if mask.path:
+        values = mask_values(mask.path)
+    else:
+        values = np.zeros(mask.size[::-1], np.int32)
+        for value, shape in mask.shapes:
+            values[_filled(shape, *mask.size)] = value
+    size = (size, size) if isinstance(size, int) else size or image_size(record)
+    image = _turned(Image.fromarray(values), mask.orientation)
+    values = np.asarray(image.resize(size, Image.Resampling.NEAREST))
+    classes = np.full(values.shape, IGNORE, np.uint8)
+    for value, index in mask.index.items():
+        classes[values == value] = index
+    return classes
+
+
+def mask_values(path: str) -> np.ndarray:
+    """The numbers in a mask file: palette indices, grey levels, or colours above `COLOUR`."""
+    with _opened(path) as file:
+        lossy = file.format == "JPEG"
+        image = _turned(file, _orientation(file))
+        values = np.asarray(image.convert("L") if image.mode == "1" else image)
+        if values.ndim == 3:
+            pixels = np.asarray(image.convert("RGBA"), np.int32)
+            red, green, blue, alpha = np.moveaxis(pixels, 2, 0)
+            values = np.where(
+                (red == green) & (red == blue), red, COLOUR | red << 16 | green << 8 | blue
+            )
+            if lossy:
+                values = pixels[..., :3].max(2)
+            elif not alpha.all():
+                values = np.where(alpha > 0, values, 0) if values[alpha > 0].any() else alpha
+        if values.dtype != np.uint8:
+            values = np.where(values == 65535, 255, values) if values.itemsize > 1 else values
+            values = values.astype(np.int32)
+        if 200 < values.max() <= 255 and values.min() >= 0:
+            # JPEG and smooth resizing put many levels along the edges of a black and white mask.
+            counts = np.array(Image.fromarray(values.astype(np.uint8)).histogram())
+            smooth = np.count_nonzero(counts[32:224]) > 8 and counts[1:255].max() < counts[255] / 4
+            if (lossy or smooth) and counts[32:224].sum() < values.size / 5:
+                return (values > 127).astype(np.uint8) * 255
+        if lossy and values.any():
+            raise ImageError(path, "JPEG blurs class numbers: save this mask as PNG")
+    return values
+
+
+def _filled(shape: Any, width: int, height: int) -> np.ndarray:
+    with needs("faster-coco-eval", "reading COCO masks"):
+        from faster_coco_eval.core import mask
+
+    coco: Any = mask
+    if isinstance(shape, list):
+        shape = coco.merge(coco.frPyObjects([p.tolist() for p in shape], height, width))
+    elif isinstance(shape["counts"], list):
+        shape = coco.frPyObjects(shape, height, width)
+    return coco.decode(shape).astype(bool)
+
+
+@contextmanager
+def _opened(source: Source) -> Iterator[Image.Image]:
+    source = source.path if isinstance(source, Record) else source
+    name = "image" if isinstance(source, bytes) else os.fspath(source)
+    Image.init()
+    formats = [each for each in _FORMATS if each in Image.OPEN]
+    try:
+        stream = io.BytesIO(source) if isinstance(source, bytes) else name
+        with Image.open(stream, formats=formats) as file:
+            if file.width * file.height > MAX_PIXELS:
+                raise Image.DecompressionBombError
+            yield file
+    except (ImageError, MemoryError):
+        raise
+    except (Image.DecompressionBombError, Image.DecompressionBombWarning):
+        raise ImageError(name, f"more than the limit of {MAX_PIXELS:,} pixels") from None
+    except Image.UnidentifiedImageError:
+        problem = "not an image in a format that is read (JPEG, PNG, TIFF, WebP, BMP, GIF, AVIF)"
+        raise ImageError(name, problem) from None
+    except Exception as error:  # Pillow's parsers raise many kinds on damaged files
+        raise ImageError(name, getattr(error, "strerror", None) or f"damaged: {error}") from None
+
+
+def _orientation(file: Image.Image) -> int:
+    if file.format == "TIFF":  # Pillow turns these itself
+        return 1
+    try:
+        orientation = file.getexif().get(ExifTags.Base.Orientation, 1)
+    except (SyntaxError, ValueError):  # damaged metadata leave the picture usable
+        return 1
+    return orientation if orientation in _TURNS else 1
+
+
+def _turned(image: Image.Image, orientation: int) -> Image.Image:
+    return image if orientation == 1 else image.transpose(_TURNS[orientation])
+
+
+def _rgb(image: Image.Image) -> Image.Image:
+    if image.mode[0] in "IF":  # Pillow would clip these at 255
+        values = np.nan_to_num(np.asarray(image, np.float32))
+        values -= min(values.min(), 0)
+        top = values.max()
+        white = next((level for level in (1, 255, 4095, 65535) if top <= level), top)
+        image = Image.fromarray((values * (255 / white)).round().astype(np.uint8))
+    elif image.has_transparency_data:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    return image.convert("RGB")

@@ -1,0 +1,189 @@
+"""The record that every reader produces for an image, and a set of such records."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from thinwire.errors import InputError, nearest
+
+__all__ = ["IGNORE", "TASKS", "Box", "Flaw", "ImageSet", "Mask", "Record", "in_order"]
+
+IGNORE = 255
+"""Mask pixels that count in neither loss nor metric."""
+
+_FIELDS = {
+    "classification": ("label", "classes"),
+    "detection": ("boxes", "box_classes"),
+    "segmentation": ("mask", "mask_classes"),
+}
+TASKS = tuple(_FIELDS)
+
+
+class Box(NamedTuple):
+    """Corners and COCO's `area`, as fractions of the upright image. Crowds are for scoring only."""
+
+    x0: float
+    y0: float
+    x1: float
+    y1: float
+    label: str
+    crowd: bool = False
+    area: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Mask:
+    """What `load_mask` needs.
+
+    Args:
+        path: an image file, or None for shapes.
+        shapes: pairs of a value and COCO polygons or run lengths, in drawing order.
+        size: width and height that the shapes refer to.
+        orientation: the EXIF turn that a mask drawn on the unturned image needs.
+        index: the class index of each value in this mask.
+    """
+
+    path: str | None = None
+    shapes: tuple[tuple[int, Any], ...] = field(default=(), hash=False)
+    size: tuple[int, int] = (0, 0)
+    orientation: int = 1
+    index: Mapping[int, int] = field(default_factory=dict, hash=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """One image and its labels. Pixels stay on disk until `load_image`.
+
+    Args:
+        path: the image file.
+        label: its class name.
+        split: "train", "val" or "test".
+        group: the patient or lesion, which drawn splits keep together.
+        client: the site that has it.
+        mask: see `load_mask`.
+        boxes: None if not annotated, empty for a background image.
+        columns: its row of a table, by lower-case column name.
+    """
+
+    path: str
+    label: str | None = None
+    split: str | None = None
+    group: str | None = None
+    client: str | None = None
+    mask: Mask | None = None
+    boxes: tuple[Box, ...] | None = None
+    columns: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+
+class Flaw(NamedTuple):
+    """A problem in a file, and whether the file or its image was skipped for it."""
+
+    file: str
+    problem: str
+    skipped: bool
+
+
+@dataclass(frozen=True, repr=False)
+class ImageSet:
+    """Records in a fixed order. Subsets keep the class lists, so indices never shift.
+
+    `category_ids` maps box classes to their numbers in COCO or YOLO files. `notes` say how the
+    files were understood.
+    """
+
+    root: Path
+    layout: str
+    records: tuple[Record, ...]
+    classes: tuple[str, ...] = ()
+    box_classes: tuple[str, ...] = ()
+    mask_classes: tuple[str, ...] = ()
+    category_ids: Mapping[str, int] = field(default_factory=dict)
+    flaws: tuple[Flaw, ...] = ()
+    notes: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def __iter__(self) -> Iterator[Record]:
+        return iter(self.records)
+
+    def __getitem__(self, index: int) -> Record:
+        return self.records[index]
+
+    def __repr__(self) -> str:
+        return f"<{len(self)} images in {self.root} ({self.layout}): {', '.join(self.tasks)}>"
+
+    @cached_property
+    def tasks(self) -> tuple[str, ...]:
+        """The tasks that some record has labels for. The first is the default."""
+        return tuple(t for t in TASKS if any(getattr(r, _FIELDS[t][0]) is not None for r in self))
+
+    def for_task(self, task: str) -> ImageSet:
+        """The records that are labelled for a task. Raises `InputError` if there are none."""
+        labels, _ = _fields(task)
+        if task not in self.tasks:
+            others = f", only for {' and '.join(self.tasks)}" if self.tasks else ""
+            raise InputError(f"{self.root} has no labels for {task}{others}")
+        return replace(self, records=tuple(r for r in self if getattr(r, labels) is not None))
+
+    def classes_of(self, task: str) -> tuple[str, ...]:
+        """A task's class names. Those of segmentation begin with the background."""
+        return getattr(self, _fields(task)[1])
+
+    def split(self, *names: str | None) -> ImageSet:
+        """The records of these splits."""
+        return replace(self, records=tuple(r for r in self if r.split in names))
+
+    def subset(self, indices: Iterable[Any]) -> ImageSet:
+        """The records at these positions."""
+        return replace(self, records=tuple(self.records[i] for i in indices))
+
+    def with_classes(self, task: str, names: Sequence[str]) -> ImageSet:
+        """The same images under a federation's class list, which must contain their classes."""
+        own = self.classes_of(task)
+        for name in own:
+            if name not in names:
+                raise InputError(f"unknown class {name!r}; {nearest(name, names)}")
+        records = list(self.records)
+        if task == "segmentation":
+            moved = {i: names.index(name) for i, name in enumerate(own)} | {IGNORE: IGNORE}
+            for i, record in enumerate(records):
+                if record.mask:
+                    index = {value: moved[old] for value, old in record.mask.index.items()}
+                    records[i] = replace(record, mask=replace(record.mask, index=index))
+        return replace(self, records=tuple(records), **{_fields(task)[1]: tuple(names)})
+
+    def labels(self) -> np.ndarray:
+        """Each record's index into `classes`, or -1."""
+        index = {name: i for i, name in enumerate(self.classes)}
+        return np.array([index[r.label] if r.label else -1 for r in self], dtype=np.int64)
+
+    def warnings(self, most: int = 5) -> list[str]:
+        """The notes and the first flaws, as lines to print."""
+        lines = [f"{f.file}: {f.problem}{'; skipped' * f.skipped}" for f in self.flaws[:most]]
+        if len(self.flaws) > most:
+            lines.append(f"{len(self.flaws) - most:,} more flaws: see `thinwire fed data --json`")
+        return [*self.notes, *lines]
+
+
+def in_order(names: Iterable[str | None]) -> tuple[str, ...]:
+    """The distinct names, sorted with their numbers by value.
+
+    >>> in_order(["c10", "c2", None, "c2"])
+    ('c2', 'c10')
+    """
+    distinct = {name for name in names if name}
+    return tuple(sorted(distinct, key=lambda n: (re.sub(r"\d+", lambda m: m[0].zfill(20), n), n)))
+
+
+def _fields(task: str) -> tuple[str, str]:
+    if task not in _FIELDS:
+        raise InputError(f"unknown task {task!r}; {nearest(task, TASKS)}")
+    return _FIELDS[task]

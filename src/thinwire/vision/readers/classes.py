@@ -1,0 +1,66 @@
+"""A folder for each class, possibly inside folders for splits and sites."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+
+from thinwire.vision.images import Record
+from thinwire.vision.readers.folder import SITE, SPLITS, Entry, Folder, own_folders, split_in
+
+__all__ = ["read_classes"]
+
+
+def read_classes(folder: Folder) -> list[Entry]:
+    """Label images by folder. Of two levels, the upper names sites if the lower repeats."""
+    images = folder.images
+    places = dict.fromkeys(map(os.path.dirname, images))
+    levels = {place: own_folders(folder.relative(f"{place}/"), splits=True) for place in places}
+    splits = _take_splits(levels)
+    levels = {place: names for place, names in levels.items() if names}
+    if not levels:
+        return []
+    paths = list(levels.values())
+    # One folder around everything is what unpacking an archive leaves.
+    while all(names[1:] and names[0] == paths[0][0] for names in paths):
+        for names in paths:
+            del names[0]
+    nested = Counter(name for _, name in {tuple(names[:2]) for names in paths if names[1:]})
+    shared = sum(count for count in nested.values() if count > 1)
+    sites = bool(nested) and (
+        2 * shared >= nested.total() or all(SITE.match(names[0]) for names in paths)
+    )
+    if nested:
+        form = "SITE/CLASS" if sites else "CLASS/SUBFOLDER"
+        folder.notes.append(f"Folders are read as {form}. If that is wrong, add a CSV table.")
+    entries = []
+    for path in images:
+        place = os.path.dirname(path)
+        if len(names := levels.get(place, [])) > sites:
+            client = names[0] if sites else None
+            entries.append(Entry(Record(path, names[sites], splits.get(place), client=client)))
+    return entries
+
+
+def _take_splits(levels: dict[str, list[str]]) -> dict[str, str | None]:
+    """Remove split folders from the paths. A class may be called "train" or "test tube" too."""
+    siblings: dict[tuple[str, ...], set[str]] = {}
+    for names in levels.values():
+        for depth, name in enumerate(names):
+            siblings.setdefault(tuple(names[:depth]), set()).add(name)
+    dividing = {
+        above
+        for above, names in siblings.items()
+        if 2 * len(set(map(split_in, names)) - {None}) > len(names)
+        or any(name.lower() in SPLITS and (*above, name) in siblings for name in names)
+    }
+    splits = {}
+    for place, names in levels.items():
+        for depth, name in enumerate(names):
+            if tuple(names[:depth]) in dividing and (split_in(name) or name == names[-1]):
+                splits[place] = split_in(name)
+                # Archives often repeat the folder, as in seg_train/seg_train/forest.
+                repeated = siblings.get(tuple(names[: depth + 1])) == {name}
+                del names[depth : depth + 1 + repeated]
+                break
+    return splits

@@ -1,0 +1,153 @@
+"""Images divided among clients, and into training and test sets."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+
+import numpy as np
+
+from thinwire.errors import InputError, nearest
+from thinwire.vision.images import IGNORE, ImageSet, in_order
+from thinwire.vision.readers.folder import column_name, own_folders
+
+__all__ = ["class_counts", "split_clients", "train_test"]
+
+_RULES = ("auto", "iid", "dirichlet:ALPHA", "classes:COUNT", "column:NAME", "folder", "FILE.json")
+
+
+def split_clients(
+    images: ImageSet,
+    rule: str,
+    clients: int | None = None,
+    *,
+    seed: int = 0,
+    task: str | None = None,
+    min_size: int | None = None,
+) -> dict[str, np.ndarray]:
+    """The positions of each client's images, by client name.
+
+    Args:
+        images: usually the training set.
+        rule: "iid", "dirichlet:0.5" and "classes:2" are drawn, and keep groups together.
+            "column:NAME", "client", "folder" and a JSON file say where each image is.
+            "auto" is "client" if the data name clients, and otherwise "iid".
+        clients: how many to draw; 4 by default.
+        seed: of the run.
+        task: whose classes the rule goes by.
+        min_size: the fewest images of a client; for Dirichlet 10, or half the mean if that is less.
+
+    Raises:
+        InputError: an unknown rule, or one that these images can't meet.
+    """
+    from thinwire.parts import divide, read_parts
+
+    if rule == "auto":
+        named = len(in_order(r.client for r in images))
+        rule = "client" if named > 1 and clients in (None, named) else "iid"
+    kind = rule.partition(":")[0]
+    if kind not in ("iid", "dirichlet", "classes"):
+        listed = rule.lower().endswith(".json")
+        found = read_parts(rule, len(images)) if listed else _by_name(images, rule)
+        if clients not in (None, len(found)):
+            raise InputError(f"split {rule!r} gives {len(found)} clients, not {clients}")
+        return found
+    clients = 4 if clients is None else clients
+    if clients < 1:
+        raise InputError(f"clients = {clients}: at least 1 is needed")
+    if min_size is None:
+        min_size = max(1, min(10, len(images) // (2 * clients))) if kind == "dirichlet" else 1
+    targets = _main_classes(images, task, seed)
+    try:
+        parts = divide(rule, targets, clients, seed, min_size=min_size, groups=_groups(images))
+    except InputError as error:
+        raise InputError(f"split {rule!r}: {error}") from None
+    if unused := len(images) - sum(map(len, parts)):
+        raise InputError(
+            f"split {rule!r}: {clients} clients don't cover {len(np.unique(targets))} classes, and "
+            f"{unused:,} images would be unused. Use more clients or more classes each"
+        )
+    return {f"client {i + 1:0{len(str(clients))}}": part for i, part in enumerate(parts)}
+
+
+def train_test(
+    images: ImageSet, *, fraction: float = 0.2, seed: int = 0, task: str | None = None
+) -> tuple[ImageSet, ImageSet]:
+    """Training and test images that share no patient or lesion.
+
+    The test set is the data's own, or else their validation set, or else `fraction` of each class.
+    """
+    images = images.for_task(task) if task else images
+    train, test = images.split("train", None), images.split("test") or images.split("val")
+    if train and test:
+        seen = {(r.client, r.group) for r in test if r.group}
+        return train.subset(i for i, r in enumerate(train) if (r.client, r.group) not in seen), test
+    _, first, group = np.unique(_groups(images), return_index=True, return_inverse=True)
+    classes = _main_classes(images, task, seed)[first]
+    order = np.lexsort((np.random.default_rng(seed).random(len(first)), classes))
+    order = order[np.diff(classes[order], prepend=-1) == 0]  # one of each class stays in training
+    count = min(len(order), max(round(fraction * len(first)), int(fraction > 0)))
+    held = np.isin(
+        group, order[((np.arange(count) + 0.5) * len(order) / max(count, 1)).astype(int)]
+    )
+    return images.subset(np.flatnonzero(~held)), images.subset(np.flatnonzero(held))
+
+
+def class_counts(images: ImageSet, task: str) -> np.ndarray:
+    """Images by classes: 1 for a label, the number of boxes, or 1 for each class in a mask."""
+    counts = np.zeros((len(images), len(images.classes_of(task))), np.int32)
+    for row, classes in zip(counts, _classes(images, task), strict=True):
+        for index in classes:
+            row[index] += 1
+    return counts
+
+
+def _classes(images: ImageSet, task: str) -> list[list[int]]:
+    index = {name: i for i, name in enumerate(images.classes_of(task))}
+    if task == "detection":
+        return [[index[box.label] for box in r.boxes or ()] for r in images]
+    if task == "segmentation":
+        return [sorted(set(r.mask.index.values()) - {IGNORE}) if r.mask else [] for r in images]
+    return [[index[r.label]] if r.label else [] for r in images]
+
+
+def _main_classes(images: ImageSet, task: str | None, seed: int) -> np.ndarray:
+    """One class for each image: the rarest that it shows, or a random one if it shows none."""
+    task = task or next(iter(images.tasks), "classification")
+    shown = _classes(images, task)
+    if task == "segmentation":
+        shown = [[index for index in classes if index] for classes in shown]
+    totals = Counter(index for classes in shown for index in classes)
+    if len(totals) < 2 and task != "classification" and "classification" in images.tasks:
+        return _main_classes(images, "classification", seed)
+    main = np.array([min(each, key=totals.__getitem__, default=-1) for each in shown], np.int64)
+    drawn = np.random.default_rng(seed).choice(main[main >= 0] if totals else [0], len(main))
+    return np.where(main < 0, drawn, main)
+
+
+def _groups(images: ImageSet) -> np.ndarray:
+    first: dict[str, int] = {}
+    return np.array([first.setdefault(r.group, i) if r.group else i for i, r in enumerate(images)])
+
+
+def _by_name(images: ImageSet, rule: str) -> dict[str, np.ndarray]:
+    if rule == "client":
+        names = [r.client for r in images]
+    elif rule == "folder":
+        top = os.path.commonpath([os.path.dirname(r.path) for r in images])
+        names = [next(iter(own_folders(r.path[len(top) + 1 :])), None) for r in images]
+    elif rule.startswith("column:"):
+        column = column_name(rule.removeprefix("column:"))
+        known = in_order(name for r in images for name in r.columns)
+        if column not in known:
+            hint = nearest(column, known) if known else "these images have no CSV table"
+            raise InputError(f"split {rule!r}: no such column; {hint}")
+        names = [r.columns.get(column) for r in images]
+    else:
+        raise InputError(f"unknown split {rule!r}; {nearest(rule, _RULES)}")
+    if not any(names):
+        raise InputError(f"split {rule!r} finds no clients in {images.root}: try iid")
+    members = defaultdict(list)
+    for i, name in enumerate(names):
+        members[name or "unknown"].append(i)
+    return {name: np.array(members[name]) for name in in_order(members)}
