@@ -75,7 +75,7 @@ def test_plain_values_come_back_as_they_were(tmp_path: Path):
     own = dict(found.own)
     assert own.pop("numpy") == 0.5
     assert own.pop("array").tolist() == [0, 1, 2]
-    assert own.pop("format") == 1
+    assert own.pop("format") == 2
     assert own == value
 
 

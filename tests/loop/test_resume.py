@@ -118,7 +118,7 @@ def test_a_method_that_cannot_be_gone_on_with_says_so(tmp_path: Path):
     with tw.distribute(model, optimizer, method=Forgetful()):
         optimizer.step()
         for call in (tw.state_dict, partial(tw.save, tmp_path, every=1000)):
-            with pytest.raises(InputError, match=r"Forgetful can't be gone on with"):
+            with pytest.raises(InputError, match=r"Forgetful does not support resuming"):
                 call()
 
 

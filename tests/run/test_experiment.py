@@ -222,7 +222,7 @@ def test_spans_are_kept_only_when_asked_for(make_job):
 
 def test_a_long_timeline_is_cut_at_a_limit(make_job, monkeypatch):
     whole = run(make_job(timeline=True)).of(Span)
-    monkeypatch.setattr(experiment, "MAX_SPANS", 20)
+    monkeypatch.setattr("thinwire.report.writer.MAX_SPANS", 20)
     assert run(make_job(timeline=True)).of(Span) == whole[:20]
 
 

@@ -10,19 +10,19 @@ import torch
 from thinwire.cluster import load_cluster
 from thinwire.collectives import barrier
 from thinwire.methods import build_method
-from thinwire.run._together import gather_reports
+from thinwire.report.writer import RunWriter, Totals
 from thinwire.run.experiment import Job, Programs
 from thinwire.run.settings import TrainSettings
+from thinwire.runtime.results import RankResult, gather_results
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 from thinwire.wire import Comm, Packet
-from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import connect
 
 pytestmark = pytest.mark.distributed
 
 
-def method_program(rank: int, size: int, name: str) -> tuple[list[Meter], float]:
+def method_program(rank: int, size: int, name: str) -> tuple[list[Totals], float]:
     torch.set_num_threads(1)
     job = Job(
         run="0",
@@ -37,15 +37,16 @@ def method_program(rank: int, size: int, name: str) -> tuple[list[Meter], float]
         programs = Programs(job, task, job.plan(task.num_train), lambda line: None)
         barrier(comm)  # rank 0's time is all of it: nobody waits before
         began = time.perf_counter()
-        done = programs.worker(comm)
+        programs.worker(comm)
         whole = time.perf_counter() - began
-        return [meter for meter, _, _ in gather_reports(comm, done, [])], whole
+        own = RankResult(totals=Totals.of(comm.meter))
+        return [each.totals for each in gather_results(comm, own, RunWriter("0"))], whole
 
 
 def test_the_phases_of_a_real_run_are_named_and_lie_within_its_time():
     (meters, whole), (others, _) = run_processes(method_program, 2, "gtopk", deadline=60)
     assert others == []  # rank 0 has them all
-    zero, one = (meter.phases.seconds() for meter in meters)
+    zero, one = (meter.phases for meter in meters)
     assert set(zero) == {
         "compute", "select", "send", "wait", "merge", "apply", "evaluate", "other"
     }  # fmt: skip
@@ -57,7 +58,7 @@ def test_the_phases_of_a_real_run_are_named_and_lie_within_its_time():
 def test_what_the_tasks_of_a_real_run_wait_is_no_waiting_of_its_program(name):
     (meters, whole), _ = run_processes(method_program, 2, name, deadline=60)
     for meter in meters:
-        assert meter.waited == meter.phases.seconds()["wait"] < whole
+        assert meter.waited == meter.phases["wait"] < whole
 
 
 def with_a_task(rank: int, size: int) -> tuple[dict[str, float], float]:

@@ -17,10 +17,19 @@ of `found.parts` those of this one.
 """
 
 from thinwire.checkpoints._copy import refuse_unsavable
-from thinwire.checkpoints._files import read_file
+from thinwire.checkpoints._files import read_file, save_model
 from thinwire.checkpoints._find import Found
 from thinwire.checkpoints._merge import merged
 from thinwire.checkpoints._ranks import Ranks, ranks_of
 from thinwire.checkpoints.store import Store
 
-__all__ = ["Found", "Ranks", "Store", "merged", "ranks_of", "read_file", "refuse_unsavable"]
+__all__ = [
+    "Found",
+    "Ranks",
+    "Store",
+    "merged",
+    "ranks_of",
+    "read_file",
+    "refuse_unsavable",
+    "save_model",
+]

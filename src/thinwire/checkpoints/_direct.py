@@ -22,7 +22,7 @@ class DirectFile:
     """A file that is written from its beginning to its end, through the cache where need be."""
 
     def __init__(self, path: str | os.PathLike[str]):
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC)
+        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o666)
         self._direct(True)
         self._piece = memoryview(mmap.mmap(-1, _PIECE))  # begins with a page, as the disk demands
         self._filled = 0

@@ -11,6 +11,7 @@ import contextlib
 import os
 import pickle
 import zipfile
+from collections import OrderedDict
 from collections.abc import Mapping
 from pathlib import Path
 from typing import IO, Any, cast
@@ -18,11 +19,21 @@ from typing import IO, Any, cast
 import torch
 
 from thinwire.checkpoints._direct import DirectFile
-from thinwire.errors import InputError
+from thinwire.errors import InputError, ThinwireError
 
-__all__ = ["FORMAT", "announce", "is_intact", "partial", "read_file", "sync_folder", "write_file"]
+__all__ = [
+    "FORMAT",
+    "announce",
+    "as_state_dict",
+    "is_intact",
+    "partial",
+    "read_file",
+    "save_model",
+    "sync_folder",
+    "write_file",
+]
 
-FORMAT = 1
+FORMAT = 2
 """Of what is in the files; readers refuse higher ones."""
 
 
@@ -36,6 +47,17 @@ def announce(path: Path) -> None:
     path.with_name(partial(path.name)).touch()
 
 
+def as_state_dict(weights: Mapping[str, Any]) -> dict[str, Any]:
+    """Weights for a file that `load_state_dict` takes: the format goes into torch's metadata."""
+    state = OrderedDict(weights)
+    vars(state)["_metadata"] = {**getattr(weights, "_metadata", {}), "thinwire": {"format": FORMAT}}
+    return state
+
+
+def _marker(value: Any) -> dict[str, int] | None:
+    return getattr(value, "_metadata", {}).get("thinwire")
+
+
 def write_file(path: Path, value: Mapping[str, Any]) -> None:
     """Write a file under its name only when all of it is on the disk.
 
@@ -46,7 +68,8 @@ def write_file(path: Path, value: Mapping[str, Any]) -> None:
     with contextlib.closing(DirectFile(unfinished)) as file:
         sink = _Sink(file)
         try:
-            torch.save({"format": FORMAT, **value}, cast(IO[bytes], sink))
+            marked = value if _marker(value) else {"format": FORMAT, **value}
+            torch.save(marked, cast(IO[bytes], sink))
             if sink.error is not None:
                 raise sink.error
             file.sync()
@@ -56,6 +79,21 @@ def write_file(path: Path, value: Mapping[str, Any]) -> None:
             raise
     unfinished.replace(path)
     sync_folder(path.parent)
+
+
+def save_model(path: Path, weights: Mapping[str, Any]) -> None:
+    """Write a state dict that plain torch loads, also on a machine without an accelerator.
+
+    Raises:
+        ThinwireError: it can't be written.
+    """
+    state = as_state_dict(weights)
+    state.update({name: x.cpu() for name, x in state.items() if torch.is_tensor(x)})
+    try:
+        path.parent.mkdir(exist_ok=True)
+        write_file(path, state)
+    except OSError as error:
+        raise ThinwireError(f"{path} cannot be written: {error.strerror}") from None
 
 
 class _Sink:
@@ -117,11 +155,12 @@ def read_file(source: Path | IO[bytes], name: str = "") -> dict[str, Any]:
         found = torch.load(source, map_location="cpu", weights_only=True)
     except Exception as error:
         raise InputError(f"{name} is no checkpoint of thinwire: {error}") from error
-    if not isinstance(found, dict) or not isinstance(found.get("format"), int):
+    version = (_marker(found) or found).get("format") if isinstance(found, dict) else None
+    if not isinstance(version, int):
         raise InputError(f"{name} is no checkpoint of thinwire")
-    if found["format"] > FORMAT:
+    if version > FORMAT:
         raise InputError(
-            f"{name} was written by a later version of thinwire (format {found['format']}, this "
+            f"{name} was written by a later version of thinwire (format {version}, this "
             f"one reads up to {FORMAT}): go on with that version"
         )
     return found

@@ -8,7 +8,7 @@ import os
 import secrets
 import shutil
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -50,6 +50,7 @@ class Store:
 
     Attributes:
         folder: as given.
+        ranks: as given.
         keep: as given; may be changed.
     """
 
@@ -57,7 +58,7 @@ class Store:
         if keep < 1:
             raise InputError(f"keep = {keep}: at least 1 checkpoint is needed")
         self.folder = Path(folder)
-        self._ranks = ranks
+        self.ranks = ranks
         self.keep = keep
         self._run = ""
         self._first = False
@@ -87,6 +88,7 @@ class Store:
         alike: Mapping[str, Any],
         own: Mapping[str, Any],
         optimizer: Mapping[str, Any] | None = None,
+        prepare: Callable[[Path], None] | None = None,
     ) -> bool:
         """Copy a state and begin to write it. All ranks call. Blocks for the copying, and for a few
         small messages between the ranks.
@@ -96,9 +98,10 @@ class Store:
 
         Args:
             steps: done.
-            alike: equal on all ranks; one of those that share a folder copies and writes it.
+            alike: equal on all ranks; the lowest of those that share a folder copies and writes it.
             own: this rank's.
             optimizer: equal on all ranks, too; another one writes it.
+            prepare: adds files to the checkpoint's folder first, on the rank that writes `alike`.
 
         Returns:
             Whether a write has begun, the same on all ranks.
@@ -109,7 +112,7 @@ class Store:
         whole = set.intersection(*(set(written) for _, written in told))
         name = Name(self._next, steps, self._run)
         self._next += 1
-        parts = {own_file(self._ranks.rank, self._ranks.size): own}
+        parts = {own_file(self.ranks.rank, self.ranks.size): own}
         parts |= {f: {MODEL: alike, OPTIMIZER: optimizer or {}}[f] for f in self._shared}
         copies: Copies = {}
         writing, problem = None, ""
@@ -121,6 +124,11 @@ class Store:
             problem = str(error)
         wanted = False
         try:
+            if prepare is not None and self._first and not problem:
+                try:
+                    prepare(self.folder / str(name))
+                except (OSError, RuntimeError, MemoryError) as error:
+                    problem = str(error)
             wanted = self._agreed(problem, f"the checkpoint of step {steps} is not written")
         finally:
             if writing is not None:
@@ -132,7 +140,7 @@ class Store:
     def _ended(self, name: Name, whole: set[int], error: Exception | None) -> None:
         """Called in the thread."""
         if error is not None:
-            _warn(f"rank {self._ranks.rank}: the checkpoint of step {name.steps} is not written: "
+            _warn(f"rank {self.ranks.rank}: the checkpoint of step {name.steps} is not written: "
                   f"{error}. The training goes on; earlier checkpoints stay")  # fmt: skip
             return
         self._written = [*self._written, name.number][-self.keep - 2 :]
@@ -142,52 +150,37 @@ class Store:
                 shutil.rmtree(self.folder / self._names.pop(old), ignore_errors=True)
 
     def _claim(self) -> bool:
-        """Learn who shares the folder, and how far the numbers in it are. One of those who share it
-        writes what is alike, and removes what is old."""
-        own = secrets.token_hex(3)
-        run = self._share(own, "checkpoint run")[0]
-        mark, first, second, last, problem = self.folder / f".{run}", False, "", 0, ""
+        """Learn which ranks share the folder, and the next number in it. The lowest of them writes
+        the model and removes old checkpoints; the second writes the optimizer."""
+        run = self._share(secrets.token_hex(3), "checkpoint run")[0]
+        rank, marks, last, problem = self.ranks.rank, self.folder / f".{run}", 0, ""
         try:
-            self.folder.mkdir(parents=True, exist_ok=True)
+            (marks / str(rank)).mkdir(parents=True, exist_ok=True)
             last = max((key.number for n in seen(self.folder) if (key := Name.read(n))), default=0)
-            with contextlib.suppress(FileExistsError):
-                mark.mkdir()
-                first = True
-                (mark / own).mkdir()
         except OSError as error:
             problem = str(error)
         self._next = 1 + max(self._share(last, "checkpoint number"))
-        if not first:
-            second = self._second(mark)
-        helped = self._share(second, "checkpoint helpers")
-        self._shared = (OPTIMIZER,) if second else ()
-        if first:
-            self._shared = (MODEL,) if own in helped else (MODEL, OPTIMIZER)
-            shutil.rmtree(mark, ignore_errors=True)
-        if not self._agreed(problem, "no checkpoint can be written"):
-            return False
-        self._run, self._first = run, first
-        return True
-
-    def _second(self, mark: Path) -> str:
-        """Offer to help the rank that has claimed the folder; its number, where no other has."""
-        with contextlib.suppress(OSError, ValueError):
-            (first,) = (each.name for each in mark.iterdir() if each.name != "helped")
-            (mark / "helped").mkdir()
-            return first
-        return ""
+        here = [r for r in range(self.ranks.size) if r == rank or os.path.isdir(marks / str(r))]
+        agreed = self._agreed(problem, "no checkpoint can be written")
+        self._first = rank == here[0]
+        if self._first:
+            shutil.rmtree(marks, ignore_errors=True)
+        writers = {MODEL: here[0], OPTIMIZER: here[:2][-1]}
+        self._shared = tuple(file for file, writer in writers.items() if writer == rank)
+        self._run = run if agreed else ""
+        return agreed
 
     def _agreed(self, problem: str, what: str) -> bool:
         """Whether no rank has a problem; rank 0 says which have."""
         told = self._share(problem, "checkpoint problem")
         problems = _by_rank(told)
-        if problems and self._ranks.rank == 0:
+        if problems and self.ranks.rank == 0:
             _warn(f"{what}: {problems}. The training goes on; earlier checkpoints stay")
         return not problems
 
     def _share(self, value: Any, name: str) -> list[Any]:
         try:
-            return self._ranks.share(value, name)
+            return self.ranks.share(value, name)
         except DeadlineError as error:
             raise DeadlineError(
                 f"{error}. All ranks must save, and load, at the same step"
@@ -210,6 +203,11 @@ class Store:
             InputError: there were some, but of each something is lost or damaged; or a later
                 version wrote it.
         """
+        if Name.read(self.folder.name) and (self.folder / MODEL).exists():
+            raise InputError(
+                f"{self.folder} is a single checkpoint: give the folder that holds it. To resume "
+                "from an older checkpoint, copy it into an empty folder"
+            )
         wait_for_writers(self.folder)
         own = seen(self.folder)
         damaged: dict[str, list[str]] = {}
@@ -217,8 +215,8 @@ class Store:
             choice, broken = newest(self._share(own, "checkpoints"))
             if choice is None:
                 break
-            reads = wanted(choice, self._ranks.size, whole)
-            mine = dict.fromkeys(r.file for r in reads if r.src == self._ranks.rank)
+            reads = wanted(choice, self.ranks.size, whole)
+            mine = dict.fromkeys(r.file for r in reads if r.src == self.ranks.rank)
             bad = [file for file in mine if not is_intact(self.folder / choice.name / file)]
             told = self._share(bad, "checkpoint damage")
             if not any(told):
@@ -238,18 +236,18 @@ class Store:
                     "this folder of any host, or begin anew with an empty one"
                 )
             return None
-        if losses and self._ranks.rank == 0:
+        if losses and self.ranks.rank == 0:
             _warn(f"{self.folder}: {losses}. The run goes on from {choice.name}, which is whole")
         self._names = {key.number: name for name in own if (key := Name.read(name))}
         return self._read(choice, whole)
 
     def _read(self, choice: Candidate, whole: bool) -> Found:
         """All ranks call: some read for others."""
-        rank, size = self._ranks.rank, self._ranks.size
+        rank, size = self.ranks.rank, self.ranks.size
         folder, files = self.folder / choice.name, {}
         reads = wanted(choice, size, whole)
         away = next((read for read in reads if read.src != read.dst), None)
-        if away is not None and self._ranks.comm is None:
+        if away is not None and self.ranks.comm is None:
             raise InputError(
                 f"{choice.name}/{away.file} is in the folder of rank {away.src}, not in that of "
                 f"rank {away.dst}: give all ranks one folder"
@@ -263,7 +261,7 @@ class Store:
                 if rank == src:
                     data = torch.from_file(str(folder / file), size=(folder / file).stat().st_size,
                                            dtype=torch.uint8)  # fmt: skip
-                data = self._ranks.pass_on(data, src, dst)
+                data = self.ranks.pass_on(data, src, dst)
                 if rank == dst:
                     name = f"{choice.name}/{file} of rank {src}"
                     sources[file] = io.BytesIO(data.numpy().tobytes()), name

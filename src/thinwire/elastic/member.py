@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -17,9 +17,10 @@ from thinwire.errors import PeerDiedError
 from thinwire.methods import Method
 from thinwire.parts import OwnSamples, Samples
 from thinwire.plan import Plan
-from thinwire.trainee import OverRanks
+from thinwire.runtime import MethodState, Runner, Snapshot
+from thinwire.runtime.frozen import frozen_digests
 from thinwire.wire.among import Among
-from thinwire.wire.base import Work
+from thinwire.wire.base import Tag, Work
 from thinwire.worker import Replica, Worker
 
 __all__ = ["Member"]
@@ -27,21 +28,6 @@ __all__ = ["Member"]
 
 class _Regrouped(Exception):
     """Ends a program at a roll call."""
-
-
-@dataclass(kw_only=True)
-class _Saved:
-    """A copy of all that a worker has after so many steps."""
-
-    steps: int
-    replica: dict[str, Any]
-    state: dict[str, torch.Tensor]
-    ranks: dict[str, OverRanks | None]
-    shared_rng: torch.Tensor
-
-    def only(self, *kinds: OverRanks) -> dict[str, torch.Tensor]:
-        """What the method remembers of these kinds."""
-        return {name: x for name, x in self.state.items() if self.ranks.get(name) in kinds}
 
 
 class Member:
@@ -77,43 +63,51 @@ class Member:
             method: resumable, with nothing under way between its periods.
             first: has the state to begin with.
         """
+        runner = Runner(method, self._replica, self._stream)
+        runner.worker, runner.steps = first, first.steps
+        return self.drive(runner)
+
+    def drive(self, runner: Runner) -> bool:
+        """As `train`, for a runner of this replica."""
         rank, roll = self._comm.rank, self._roll
-        self._rng = first.rng
-        self._save(first, first.steps)
-        roll.attend(first.steps)
+        self._runner = runner
+        self._save()
+        roll.attend(runner.steps)
         while not roll.last.over:
             self._hand_over(roll.last)
             if rank in roll.last.members:
-                self._run(method, roll.last)
+                self._run(roll.last)
             elif rank in roll.last.living:
                 roll.attend()
             else:
                 break
         return rank in roll.last.members
 
-    def _run(self, method: Method, decision: Decision) -> None:
+    def _run(self, decision: Decision) -> None:
         """The program, until a roll call ends it."""
-        worker, first = self._restored(decision), self._saved.steps
-        every = -(-self._every // method.period) * method.period
+        self._restore(decision)
+        runner = self._runner
+        worker, first, period = runner.worker, runner.steps, runner.method.period
+        every = -(-self._every // period) * period
 
-        def before_step(steps: int) -> None:
+        def between_steps() -> None:
+            steps = runner.steps
             if steps == first:  # by now the program has said what it remembers
-                self._saved.ranks = dict(worker.over_ranks)
+                self._saved.method.ranks = dict(worker.over_ranks)
             if steps == first or steps % every:
                 return
             new = self._roll.attend(steps)
             if not new.back:
-                self._save(worker, steps)
+                self._save()
             if new.number != decision.number:
                 raise _Regrouped
             if self.agreed is not None:
                 self.agreed(worker, steps)
             self._comm.depend_on(new.members)
 
-        worker.before_step = before_step
         self._comm.depend_on(decision.members)
         try:
-            method.worker(worker)
+            runner.run(between_steps)
         except _Regrouped:
             pass
         except PeerDiedError as error:
@@ -123,52 +117,72 @@ class Member:
                 worker.finish()
         self.begun += worker.begun
 
-    def _save(self, worker: Worker, steps: int) -> None:
-        replica, state = copy.deepcopy((self._replica.state_dict(), vars(worker.state)))
-        del replica["own"]["evaluated"]  # the record keeps its tests when steps are repeated
-        self._saved = _Saved(
-            steps=steps,
-            replica=replica,
-            state=state,
-            ranks=dict(worker.over_ranks),
-            shared_rng=worker.shared_rng.get_state(),
-        )
-        nbytes = sum(x.nbytes for x in tree_leaves((replica, state)) if torch.is_tensor(x))
+    def _save(self) -> None:
+        self._saved = saved = copy.deepcopy(self._runner.snapshot())
+        del saved.own["evaluated"]  # the record keeps its tests when steps are repeated
+        copied = tree_leaves((saved.params, saved.optimizers, saved.own, saved.method.state))
+        nbytes = sum(x.nbytes for x in copied if torch.is_tensor(x))
         self._comm.spend(Work(memory_bytes=2.0 * nbytes))
 
-    def _restored(self, decision: Decision) -> Worker:
-        saved, replica, members = self._saved, self._replica, decision.members
+    def _restore(self, decision: Decision) -> None:
+        saved, runner, replica, members = self._saved, self._runner, self._replica, decision.members
         replica.comm = Among(self._comm, members, decision.number)
         replica.plan = _plan_of(self._plan, members)
-        state = copy.deepcopy(saved.replica)  # an optimizer writes into the tensors that it loads
-        replica.load_state_dict(state | {"own": replica.state_dict()["own"] | state["own"]})
-        stream = self._stream
-        if isinstance(stream, OwnSamples):
-            stream = stream.among(members)
-        worker = Worker(replica.comm, replica, stream)
-        worker.resume(saved.steps, saved.only("alike", "sum"))
-        worker.rng = self._rng
-        worker.shared_rng.set_state(saved.shared_rng)
-        return worker
+        if isinstance(self._stream, OwnSamples):
+            runner.stream = self._stream.among(members)
+        now = runner.snapshot()
+        method = replace(saved.method, state=saved.method.only("alike", "sum"), rng=now.method.rng)
+        optimizers = copy.deepcopy(saved.optimizers)  # the snapshot may be needed again
+        own = now.own | saved.own
+        runner.restore(replace(saved, optimizers=optimizers, own=own, method=method))
 
     def _hand_over(self, decision: Decision) -> None:
         """Memories go from those who leave to rank 0, and its state to those who join. Blocks."""
-        comm, saved, tag = self._comm, self._saved, ("state", decision.number)
+        comm, method, tag = self._comm, self._saved.method, ("state", decision.number)
         if comm.rank in decision.leaving:
-            send_tree(comm, 0, saved.only("sum"), tag)
+            send_tree(comm, 0, method.only("sum"), tag)
         elif comm.rank in decision.joining:
-            came = receive_tree(comm, 0, tag)
-            if came is None:
-                raise PeerDiedError(0, f"rank 0 ended while rank {comm.rank} was joining")
-            self._saved = _Saved(**came)
+            self._join(tag)
         elif comm.rank == 0:
-            own = {key: saved.replica["own"][key] for key in ("updates", "buffers")}
-            given = replace(saved, replica=saved.replica | {"own": own}, state=saved.only("alike"))
             for rank in decision.joining:
-                send_tree(comm, rank, given, tag)
+                self._welcome(rank, tag)
             for rank in decision.leaving:
                 for name, memory in (receive_tree(comm, rank, tag) or {}).items():
-                    saved.state[name].add_(memory.to(saved.state[name].device))
+                    method.state[name].add_(memory.to(method.state[name].device))
+
+    def _welcome(self, rank: int, tag: Tag) -> None:
+        """Send the snapshot's shared part, and the frozen weights that the rank lacks."""
+        saved, method = self._saved, self._saved.method
+        given = {
+            "steps": method.steps,
+            "replica": {
+                "trained": {"params": saved.params, "optimizers": saved.optimizers},
+                "own": {key: saved.own[key] for key in ("updates", "buffers")},
+            },
+            "state": method.only("alike"),
+            "ranks": method.ranks,
+            "shared_rng": method.shared_rng,
+        }
+        if ours := self._frozen():
+            theirs = receive_tree(self._comm, rank, tag) or ours
+            differ = [name for name in ours if theirs.get(name) != ours[name]]
+            given["frozen"] = {name: self._replica.model.get_parameter(name) for name in differ}
+        send_tree(self._comm, rank, given, tag)
+
+    def _join(self, tag: Tag) -> None:
+        if ours := self._frozen():
+            send_tree(self._comm, 0, ours, tag)
+        if (came := receive_tree(self._comm, 0, tag)) is None:
+            raise PeerDiedError(0, f"rank 0 ended while rank {self._comm.rank} was joining")
+        for name, x in came.pop("frozen", {}).items():
+            self._replica.model.get_parameter(name).data.copy_(x)
+        body = came.pop("replica")
+        method = MethodState(**came, rng=self._saved.method.rng)
+        self._saved = Snapshot(**body["trained"], own=body["own"], method=method)
+
+    def _frozen(self) -> dict[str, str]:
+        """Digests to compare; simulated ranks build their models in one process."""
+        return {} if self._comm.simulated else frozen_digests(self._replica.model)
 
 
 def _plan_of(plan: Plan, members: Sequence[int]) -> Plan:

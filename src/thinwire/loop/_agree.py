@@ -12,7 +12,8 @@ import msgspec
 import torch
 
 from thinwire.errors import DeadlineError, InputError
-from thinwire.wire.base import ANY, Comm, Tag
+from thinwire.runtime.control import gather, packed, share, unpacked
+from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
 
 __all__ = [
@@ -40,52 +41,6 @@ DIFFER = (
 
 _START = 60.0
 """Seconds that a task may take to begin."""
-
-
-def share(comm: Comm, value: Any, tag: Tag) -> list[Any]:
-    """Every rank's value, by rank; all ranks call. Blocks.
-
-    Args:
-        comm: this rank's endpoint.
-        value: numbers, texts, lists and dicts.
-        tag: equal on all ranks.
-    """
-    packet = packed(value)
-    others = [r for r in range(comm.size) if r != comm.rank]
-    for peer in others:
-        comm.post(peer, packet, tag)
-    found = {comm.rank: value}
-    for peer in others:
-        found[peer] = unpacked(comm.wait(peer, tag).packet)
-    return [found[r] for r in range(comm.size)]
-
-
-def gather(comm: Comm, value: Any, tag: Tag) -> list[Any]:
-    """Every rank's value, by rank, at rank 0; nothing elsewhere. All ranks call. Rank 0 blocks
-    until the last has: they may end at very different times. None for one that has died.
-
-    Args:
-        comm: this rank's endpoint.
-        value: numbers, texts, lists and dicts.
-        tag: equal on all ranks.
-    """
-    if comm.rank:
-        comm.post(0, packed(value), tag)
-        return []
-    packets = (comm.wait(r, tag, math.inf).packet for r in range(1, comm.size))
-    return [value, *(None if packet is None else unpacked(packet) for packet in packets)]
-
-
-def packed(value: Any) -> Packet:
-    """Numbers, texts, lists and dicts as a packet."""
-    data = bytearray(msgspec.msgpack.encode(value))
-    return Packet((torch.frombuffer(data, dtype=torch.uint8),), kind="control")
-
-
-def unpacked(packet: Packet | None) -> Any:
-    """What `packed` was given."""
-    assert packet is not None
-    return msgspec.msgpack.decode(packet.buffers[0].numpy().tobytes())
 
 
 def settings_of(optimizer: torch.optim.Optimizer) -> Settings:

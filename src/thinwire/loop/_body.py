@@ -43,6 +43,7 @@ class LoopBody:
     come so far.
 
     Args:
+        model: the loop's.
         flat: the model's parameters that the optimizer steps.
         plan: how much there is to do; its length becomes known at the end.
         comm: for error messages.
@@ -56,6 +57,7 @@ class LoopBody:
         ready: whether the loop has made this step's gradient before the program asks for it; then
             `gradient` does not pause.
         journal: of the loop.
+        served: what the servers beside this rank train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
         in_vain: whether no rank has a gradient for this step: then `apply` takes what a method had
@@ -64,13 +66,16 @@ class LoopBody:
 
     def __init__(
         self,
+        model: nn.Module,
         flat: Flat,
         plan: Plan,
         comm: Comm,
         optimizer: Takeover,
         overlap: Overlap | None = None,
     ):
+        self.model = model
         self.flat = flat
+        self.served: list[ServedBody] = []
         self.plan = plan
         self.done = 0
         self._loss: Any = math.nan
@@ -83,7 +88,7 @@ class LoopBody:
         self.in_vain = False
         self.after_exchange: list[Callable[[], None]] = []
         self.journal: Journal | None = None
-        self._optimizer = optimizer.optimizer
+        self.optimizer = optimizer.optimizer
         self._step = optimizer.plain_step
         nothing = torch.empty(0)
         self._work = step_work(flat.grad_P)
@@ -97,7 +102,7 @@ class LoopBody:
     @property
     def lr(self) -> float:
         """See `Trainee`: of the first parameter group."""
-        return float(self._optimizer.param_groups[0]["lr"])
+        return float(self.optimizer.param_groups[0]["lr"])
 
     @property
     def params(self) -> torch.Tensor:
@@ -215,6 +220,22 @@ class LoopBody:
         logger.debug("rank %d, step %d: %s", self.comm.rank, self.comm.step, values)
         if self.journal is not None:
             self.journal.log(self.comm.step, values)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `StatefulBody`."""
+        return {
+            "trained": {"params": self.params, "optimizers": [self.optimizer.state_dict()]},
+            "own": {"servers": [served.state_dict() for served in self.served]},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """See `StatefulBody`."""
+        self.params.copy_(state["trained"]["params"])
+        self.flat.push()
+        self.optimizer.load_state_dict(state["trained"]["optimizers"][0])
+        self.optimizer._opt_called = True  # pyright: ignore  # or schedulers warn
+        for served, saved in zip(self.served, state["own"]["servers"], strict=False):
+            served.load_state_dict(saved)
 
 
 class ServedBody:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -9,12 +10,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire.errors import InputError
+from thinwire.errors import InputError, ThinwireError
 from thinwire.fibers import inside_backward, refuse_in_backward
 from thinwire.flat import Flat
 from thinwire.loop._agree import AbstractEnds, adopt, settings_of
 from thinwire.loop._beginning import begin_alike
-from thinwire.loop._body import ServedBody
+from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody
 from thinwire.loop._changes import Changes, follow_moves, refuse_wrapped
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._gradients import watch_gradients
@@ -22,7 +23,6 @@ from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import overlap_of
-from thinwire.loop._program import Program
 from thinwire.loop._refuse import optimized, refuse_outside_rounds
 from thinwire.loop._rules import Rules
 from thinwire.loop._same_data import FirstBatches
@@ -31,11 +31,16 @@ from thinwire.loop._stats import Counts, Stats, own_grads
 from thinwire.loop._steps import Decisions
 from thinwire.loop._talk import LoopComm, talk_over
 from thinwire.methods import Method
+from thinwire.runtime import MethodState, Runner
+from thinwire.runtime.frozen import note_origin
 from thinwire.wire.meter import Meter
 from thinwire.wire.virtual.remote import RemoteComm, RemoteTask
 from thinwire.worker import Optimizer, Plan, Worker
 
 __all__ = ["Loop"]
+
+_MAX_ROUNDS = 100
+"""Times that a program may ask for batches after their end before it is taken for endless."""
 
 
 class Loop:
@@ -61,8 +66,7 @@ class Loop:
         decisions: what the ranks settle together before a step.
         journal: what this rank tells of the training; None for nothing.
         servers: meters of the servers that run here.
-        served: what those servers train.
-        steps: done.
+        runner: runs the method's program.
         stride: how many the next one counts for, see `rounds`; None where none may be taken.
         stops: called when the loop ends, however it does, before it leaves the run.
     """
@@ -86,8 +90,6 @@ class Loop:
         self.closed = False
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
-        self.served: list[ServedBody] = []
-        self.steps = 0
         self.stride = None if method.paced else 1
         self._rules = rules
         self.stops: list[Callable[[], None]] = []
@@ -105,8 +107,8 @@ class Loop:
             evaluate_at="call",
         )
         self._overlap = overlap_of(method, model, flat, comm, rules.accumulate)
-        self._program = Program(method, flat, self._plan, comm, self._takeover, self._overlap)
-        self.body = self._program.body
+        self.body = LoopBody(model, flat, self._plan, comm, self._takeover, self._overlap)
+        self.runner = Runner(method, self.body)
         self._first_batches = FirstBatches(comm, method.traits.lockstep)
         self._ends: AbstractEnds | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
@@ -117,6 +119,11 @@ class Loop:
                 self._first_batches.exchanged,
             ]
 
+    @property
+    def steps(self) -> int:
+        """Steps done."""
+        return self.runner.steps
+
     # The beginning.
 
     def begin(self) -> None:
@@ -126,23 +133,24 @@ class Loop:
             self.decisions.round_alike = begin_alike(
                 self.talk, self.flat, self.model, self.comm.rank, self.method.traits.agree
             )
+        note_origin(self.model, {})
         if self.comm.rank == 0:
             for index in range(self.method.servers(self.comm.size)):
                 body = ServedBody(self.flat, self._plan, self.optimizer)
-                self.served.append(body)
+                self.body.served.append(body)
                 served = self.comm.serve(partial(body.serve, self.method), index)
                 if not isinstance(served, RemoteTask):
                     self.servers.append(served.comm.meter)
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
             self._ends = self.talk.ends(lambda: settings_of(self.optimizer))
-        self._program.resume()
+        self.runner.advance()
         self._attach()
         self._counts = Counts(self.method, self.flat, self.comm)
 
     def keep(self, journal: Journal) -> None:
         """Tell of the training from now on."""
         self.journal = self.body.journal = journal
-        for served in self.served:
+        for served in self.body.served:
             served.journal = journal
         self.body.timed = True
         self._watch_forward()
@@ -152,7 +160,7 @@ class Loop:
         """Numbers of the step that is under way, or else of the one just taken."""
         self.body.see(values)
         if self.journal is not None:
-            self.journal.log(self.steps + self._program.under_way, values)
+            self.journal.log(self.steps + (self.body.wants in (GRADIENT, APPLY)), values)
 
     def _attach(self) -> None:
         """Put ourselves before the forward pass, `step` and `zero_grad`."""
@@ -190,14 +198,14 @@ class Loop:
         refuse_wrapped(self.comm.size)
         self._drop_exchanged()
         self._first_batches.see((args, kwargs))
-        if self._program.awaits_batch:
-            self._program.resume(True)
+        if self.body.wants is BATCH:
+            self.runner.advance(True)
 
     def _on_ready(self, layer: int) -> None:
         """A backward pass has added to a gradient; called inside it."""
         assert self._overlap is not None
-        self._program.check()
-        with self._program.remembering_errors():
+        self._check_alive()
+        with self.runner.recording_errors():
             self._overlap.ready(layer)
 
     def _on_zero_grad(self, set_to_none: bool) -> None:
@@ -230,8 +238,8 @@ class Loop:
             with torch.enable_grad():
                 loss = closure()
         self._check()
-        if self._program.awaits_apply:
-            self._program.resume(True)
+        if self.body.wants is APPLY:
+            self.runner.advance(True)
             self._count_step()
         elif self._exchanged:  # by a method that takes no step each time
             self._exchanged = False
@@ -242,9 +250,18 @@ class Loop:
         self.optimizer._opt_called = True  # pyright: ignore[reportAttributeAccessIssue]
         return loss
 
+    def _check_alive(self) -> None:
+        if (error := self.runner.error) is not None:
+            raise InputError(f"rank {self.comm.rank}: training has failed before: {error}")
+        if not self.runner.paused:
+            raise InputError(
+                f"rank {self.comm.rank}: the program of {type(self.method).__name__} ended by "
+                f"itself after {self.worker.steps} steps; call tw.finish()"
+            )
+
     def _check(self) -> None:
         """What may have changed since `begin`."""
-        self._program.check()
+        self._check_alive()
         if self.stride is None:
             refuse_outside_rounds(self.method)
         self._changes.check()
@@ -264,11 +281,25 @@ class Loop:
         self._first_batches.step()
         if self._ends is not None:
             self._ends.begin(self.steps + 1)
-        self._program.take_step(ready=self._overlap is None, holds=holds)
+        self._take_step(holds)
+
+    def _take_step(self, holds: bool = False) -> None:
+        """Advance the program by one step; with `holds`, only up to the optimizer's. Blocks."""
+        body = self.body
+        body.holds = holds
+        try:
+            if body.wants is BATCH:
+                body.ready = self._overlap is None
+                self.runner.advance(True)
+                body.ready = False
+            if body.wants is GRADIENT:
+                self.runner.advance()
+        finally:
+            body.holds = False
 
     def _count_step(self) -> None:
         self.flat.settle()
-        self.steps += self.stride or 0
+        self.runner.steps += self.stride or 0
         if self.journal is not None:
             self.journal.stepped(self.steps, self.stride or 0)
 
@@ -280,14 +311,14 @@ class Loop:
         What comes out lies in the parameters' `grad`, in the tensors that were there, and may be
         changed until the step.
         """
-        if self.closed or self._exchanged or self._program.awaits_apply:
+        if self.closed or self._exchanged or self.body.wants is APPLY:
             return
         self._check()
         grads = [param.grad for param in self.flat.params]
         if not self._prepare():
             return
         self._run_step(holds=True)
-        if self._program.awaits_apply:
+        if self.body.wants is APPLY:
             self.flat.return_grad(grads)
         else:
             self._exchanged = True
@@ -295,8 +326,8 @@ class Loop:
 
     def _drop_exchanged(self) -> None:
         """Exchanged gradients whose step never came: the loop has skipped it."""
-        if self._program.awaits_apply:
-            self._program.resume(False)
+        if self.body.wants is APPLY:
+            self.runner.advance(False)
             self._count_step()
         self._exchanged = False
 
@@ -332,17 +363,17 @@ class Loop:
         """See `thinwire.loop.stats`."""
         return self._counts.stats(self.steps, self.decisions.skipped)
 
-    # Checkpoints, see `thinwire.loop._resume`.
+    # Checkpoints.
 
     @property
     def worker(self) -> Worker:
         """What the method's program was given."""
-        return self._program.worker
+        return self.runner.worker
 
     @property
     def inside_step(self) -> bool:
         """Whether the method is anywhere but before its next batch."""
-        return not self._program.awaits_batch
+        return self.body.wants is not BATCH
 
     @property
     def between_steps(self) -> bool:
@@ -352,9 +383,9 @@ class Loop:
         return not self.flat.has_news() or not any(bool(x.any()) for x in own_grads(self.flat))
 
     def go_on(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
-        """See `Program.go_on`."""
-        self.steps = steps
-        self._program.go_on(steps, state, rng, shared_rng)
+        """Restart the method from a state; see `MethodState`. May block."""
+        saved = MethodState(steps=steps, state=state, ranks={}, rng=rng, shared_rng=shared_rng)
+        self.runner.restart(saved)
 
     def _thaw(self) -> None:
         """Take in parameters that were frozen until now; all ranks do, at the same step."""
@@ -382,8 +413,8 @@ class Loop:
         if self.closed:
             return
         try:
-            if self._program.error is not None:
-                raise self._program.error
+            if self.runner.error is not None:
+                raise self.runner.error
             self._run_out()
             if self.journal is not None:
                 self.journal.end()
@@ -403,16 +434,30 @@ class Loop:
         self._first_batches.end()
         if self._ends is not None:
             self._follow(self._ends)
-        self._program.run_out()
+        self._end_program()
         if self._ends is not None and self.method.traits.agree:
             self.decisions.bring_together(own_steps)
+
+    def _end_program(self) -> None:
+        """Tell the program that no more batches come, and run it to its end. Blocks."""
+        for _ in range(_MAX_ROUNDS):
+            if not self.runner.paused:
+                return
+            self.flat.clear_grad()
+            # Without other ranks nobody has taken the step that a last forward pass began.
+            self.body.in_vain = self.body.wants is GRADIENT
+            self.runner.advance(False)
+        raise ThinwireError(
+            f"the program of {type(self.method).__name__} goes on asking for batches after their "
+            "end; end it when batches() gives none, or at w.plan.steps"
+        )
 
     def _follow(self, ends: AbstractEnds) -> None:
         """Take empty steps for as long as another rank takes real ones.
 
         A step that was begun by a forward pass but never taken is taken by all, in vain.
         """
-        ends.leave(self.steps, self.steps + self._program.awaits_gradient)
+        ends.leave(self.steps, self.steps + (self.body.wants is GRADIENT))
         while ends.beyond(self.steps):
             adopt(self.optimizer, ends.settings_at(self.steps + 1))
             self._empty_step()
@@ -424,8 +469,8 @@ class Loop:
 
     def _empty_step(self) -> None:
         self.flat.clear_grad()
-        self._program.take_step(ready=self._overlap is None)
-        self.steps += 1
+        self._take_step()
+        self.runner.steps += 1
 
     def close(self, error: BaseException | None) -> None:
         """Make model and optimizer ordinary again and leave the run: with a goodbye, or telling
@@ -438,7 +483,8 @@ class Loop:
         if error is not None:
             if self.journal is not None:
                 self.journal.fail(error)
-            self._program.kill()
+            with contextlib.suppress(Exception):
+                self.runner.kill()
             self.comm.__exit__(type(error), error, error.__traceback__)
         else:
             self.comm.__exit__(None, None, None)

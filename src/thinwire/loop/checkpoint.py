@@ -12,11 +12,11 @@ from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
 from thinwire.loop._extras import Randomness, has_state, restore, state_of
 from thinwire.loop._loop import Loop
-from thinwire.loop._resume import Pair, refuse_unresumable
 from thinwire.loop._running import running
-from thinwire.loop._stopping import WITHIN, Stopped, Stopping
 from thinwire.loop.public import finish
 from thinwire.observing import tell
+from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
+from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm
 
 __all__ = ["Start", "load", "save"]
@@ -130,10 +130,6 @@ class _Training:
             first.stops.append(self._stopping.leave)
 
     @property
-    def _pairs(self) -> list[Pair]:
-        return [Pair(loop, place) for place, loop in enumerate(running)]
-
-    @property
     def _steps(self) -> list[int]:
         return [loop.steps for loop in running]
 
@@ -194,7 +190,7 @@ class _Training:
 
     def _check_place(self) -> None:
         for loop in running:
-            refuse_unresumable(loop, "save()")
+            refuse_unresumable(loop.method, "save()")
             if not loop.between_steps:
                 raise InputError(
                     "save() inside a step: call it after optimizer.step() and before the next "
@@ -202,18 +198,12 @@ class _Training:
                 )
 
     def _write(self, store: Store, steps: int, values: Mapping[str, Any]) -> bool:
-        parts = [pair.parts() for pair in self._pairs]
-        return store.save(
-            steps,
-            alike={"pairs": [part.alike for part in parts]},
-            optimizer={"pairs": [part.optimizer for part in parts]},
-            own={
-                "pairs": [part.own for part in parts],
-                "randomness": self._randomness.state_dict(),
-                "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
-                "values": {k: v for k, v in values.items() if not has_state(v)},
-            },
-        )
+        extras = {
+            "randomness": self._randomness.state_dict(),
+            "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
+            "values": {k: v for k, v in values.items() if not has_state(v)},
+        }
+        return save_checkpoint(store, [loop.runner for loop in running], steps, extras)
 
     def _tell_once(self, what: str, text: str, speaker: int = 0) -> None:
         if what not in self._told:
@@ -225,20 +215,18 @@ class _Training:
 
     def load(self, folder: str | os.PathLike[str], values: Mapping[str, Any]) -> Start:
         for loop in running:
-            refuse_unresumable(loop, "load()")
+            refuse_unresumable(loop.method, "load()")
             if loop.steps or loop.inside_step:
                 raise InputError("load() after a step: call it right after distribute()")
         values = self._others(values)
         store = self._store(folder)
-        found = store.load(whole=any(pair.differs for pair in self._pairs))
+        runners = [loop.runner for loop in running]
+        found = load_checkpoint(store, runners, lambda found: self._check(found, values))
         plain = {k: v for k, v in values.items() if not has_state(v) and v is not None}
         if found is None:
             self._say(f"{store.folder} holds no checkpoint: the training begins at its first step")
             return Start(0, None, plain)
-        self._agree(self._problem(found, values))
         again = found.size == self._ranks.size
-        for pair in self._pairs:
-            pair.restore(found)
         for name, state in found.own["objects"].items():
             if values.get(name) is not None:
                 restore(values[name], state)
@@ -252,33 +240,16 @@ class _Training:
                   f"{'' if again else merged}")  # fmt: skip
         return Start(found.steps, found.path, {**plain, **found.own["values"]})
 
-    def _problem(self, found: Found, values: Mapping[str, Any]) -> str:
-        """Why it can't be gone on from, before anything is changed."""
-        try:
-            for pair in self._pairs:
-                pair.check(found)
-            pairs, objects = len(found.alike["pairs"]), found.own["objects"]
-            if pairs > len(self._pairs):
-                raise InputError(f"{found.path} is of another training: it has {pairs} models")
-            left = [name for name in objects if name not in values]
-            if left:
-                raise InputError(
-                    f"{found.path} has the state of {', '.join(left)}, which load() was not given: "
-                    f"add {left[0]}={left[0]}, or {left[0]}=None to begin anew with it"
-                )
-        except InputError as error:
-            return str(error)
-        absent = [k for k, v in values.items() if has_state(v) and k not in objects]
-        if absent:
+    def _check(self, found: Found, values: Mapping[str, Any]) -> None:
+        if (objects := found.own.get("objects")) is None:
+            raise InputError(f"{found.path} was not written by tw.save(): give another folder")
+        if left := [name for name in objects if name not in values]:
+            raise InputError(
+                f"{found.path} has the state of {', '.join(left)}, which load() was not given: "
+                f"add {left[0]}={left[0]}, or {left[0]}=None to begin anew with it"
+            )
+        if absent := [k for k, v in values.items() if has_state(v) and k not in objects]:
             self._say(f"{found.path} has no {', '.join(absent)}, which stays as it is")
-        return ""
-
-    def _agree(self, problem: str) -> None:
-        """End alike on all ranks."""
-        told = self._ranks.share(problem, "checkpoint fits")
-        for rank, text in enumerate(told):
-            if text:
-                raise InputError(text if len(set(told)) == 1 else f"rank {rank}: {text}")
 
     def _say(self, text: str) -> None:
         if self._ranks.rank == 0:

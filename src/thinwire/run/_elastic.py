@@ -27,7 +27,10 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
         port = str(probe.getsockname()[1])
     place = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     command = [sys.executable, "-m", "thinwire", *arguments]
-    ranks = [subprocess.Popen(command, env={**env, **place, "RANK": str(r)}) for r in range(count)]
+    ranks = [
+        subprocess.Popen(command, env={**env, **place, "RANK": str(r), "LOCAL_RANK": str(r)})
+        for r in range(count)
+    ]
     signal.signal(signal.SIGTERM, lambda *_: ranks[0].terminate())
     try:
         if count > 1:

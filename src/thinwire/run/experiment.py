@@ -11,15 +11,14 @@ from thinwire.batches import SampleStream, split_batch
 from thinwire.cluster import Cluster, Node
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
-from thinwire.errors import DeadlineError, DeadlockError, PeerDiedError, WorkerFailedError
 from thinwire.methods import Method
 from thinwire.optim import scale_lr
 from thinwire.parts import OwnSamples, Samples, parts_of
 from thinwire.plan import sites_of
-from thinwire.report.activity import activity_lines
-from thinwire.report.numbers import Numbers
-from thinwire.report.record import End, Eval, Line, Note, Run, Span, Step
+from thinwire.report.record import End, Line, Run
+from thinwire.report.writer import RunWriter, Totals, columns
 from thinwire.run.settings import TrainSettings, WireSettings
+from thinwire.runtime import Runner
 from thinwire.server import Taken
 from thinwire.wire.base import Comm
 from thinwire.wire.faults import FaultPlan
@@ -36,9 +35,6 @@ Emit = Callable[[Line], None]
 
 MAX_STEP_LINES = 200
 """Training-loss lines of one run in the record."""
-
-MAX_SPANS = 6000
-"""Timeline spans of one run in the record: enough to see the steps, small enough to draw."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,46 +176,64 @@ class Programs:
         self.job = job
         self.learner = learner
         self.plan = plan
-        self._emit = emit
+        self._record = RunWriter(job.run, emit)
         self._group = group
         self._begin = begin
         self._device = device
         self._stream = _samples(job, learner)
 
+    def runner(self, comm: Comm) -> Runner:
+        """A worker's runner, ready for `train`. May block."""
+        replica, regroups = self._replica(comm), self.job.regroups
+        node = self.job.cluster.nodes[self.job.placement[comm.rank]]
+        if node.away and not regroups:
+            replica.before_batch = lambda _: pause_while_away(comm, node)
+        runner = Runner(self.job.method, replica, self._stream, None if regroups else self._group)
+        self._begin(runner.worker, replica)
+        return runner
+
+    def train(
+        self,
+        runner: Runner,
+        roll: RollCall | None = None,
+        agreed: Callable[[Worker, int], None] | None = None,
+    ) -> Done:
+        """Run a worker to the end. Blocks.
+
+        Args:
+            runner: from `runner`.
+            roll: for a run that regroups.
+            agreed: called with the worker and the steps done wherever a checkpoint may be saved.
+        """
+        replica, phases = runner.body, runner.body.comm.meter.phases
+        assert isinstance(replica, Replica)
+        phases.restart()
+        if roll is None:
+            runner.run(agreed and (lambda: agreed(runner.worker, runner.steps)))
+            runner.worker.finish()
+            stayed, steps = True, runner.worker.begun
+        else:
+            member = Member(replica, self._stream, roll, self.job.wire.roll_call)
+            member.agreed = agreed
+            stayed, steps = member.drive(runner), member.begun
+        phases.stop()
+        return Done(digest=replica.digest if stayed else "", steps=steps)
+
     def worker(self, comm: Comm) -> Done:
         """Runs the method on a worker."""
         if self.job.regroups:
             return self.member(comm, RollCall(comm, self.job.cluster.nodes, self.note_of(comm)))
-        replica = self._replica(comm)
-        node = self.job.cluster.nodes[self.job.placement[comm.rank]]
-        if node.away:
-            replica.before_batch = lambda _: pause_while_away(comm, node)
-        worker = Worker(comm, replica, self._stream, self._group)
-        self._begin(worker, replica)
-        phases = comm.meter.phases
-        phases.restart()
-        self.job.method.worker(worker)
-        worker.finish()
-        phases.stop()
-        return Done(digest=replica.digest, steps=worker.begun)
+        return self.train(self.runner(comm))
 
     def member(
         self, comm: Comm, roll: RollCall, agreed: Callable[[Worker, int], None] | None = None
     ) -> Done:
-        """Runs the method on a worker of a run that regroups; see `Member` for the arguments."""
-        replica = self._replica(comm)
-        member = Member(replica, self._stream, roll, self.job.wire.roll_call)
-        member.agreed = agreed
-        first = Worker(comm, replica, self._stream)
-        self._begin(first, replica)
-        comm.meter.phases.restart()
-        stayed = member.train(self.job.method, first)
-        comm.meter.phases.stop()
-        return Done(digest=replica.digest if stayed else "", steps=member.begun)
+        """Runs the method on a worker of a run that regroups."""
+        return self.train(self.runner(comm), roll, agreed)
 
     def note_of(self, comm: Comm) -> Callable[[str], None]:
         """What puts a text into the record."""
-        return lambda text: self._emit(Note(run=self.job.run, time=comm.now(), text=text))
+        return lambda text: self._record.note(comm.now(), text)
 
     def server(self, comm: Comm) -> Done:
         """Runs the method on a server."""
@@ -229,30 +243,20 @@ class Programs:
         return Done(digest=replica.digest, taken=server.taken)
 
     def _replica(self, comm: Comm) -> Replica:
-        run, emit = self.job.run, self._emit
+        record, meter = self._record, comm.meter
         values: dict[str, float] = {}
-        numbers = Numbers(run, comm.rank, emit)
 
         def log(kind: str, given: dict[str, Any]) -> None:
             if kind == "eval":
-                emit(Eval(run=run, time=comm.now(), sent=comm.meter.sent, **given))
+                record.evaluation(time=comm.now(), sent=meter.sent, **given)
             elif kind == "values" and comm.rank:
-                numbers.log(comm.step, comm.now(), given)
+                record.values(comm.rank, comm.step, comm.now(), given)
             elif kind == "values":
                 values.update(given)
             elif comm.rank == 0:
-                line = Step(
-                    run=run,
-                    rank=comm.rank,
-                    step=comm.step,
-                    time=comm.now(),
-                    loss=given["loss"],
-                    sent=comm.meter.sent,
-                    computed=comm.meter.phases.so_far()["compute"] / 1e9,
-                    values=dict(values),
-                )
+                so_far = {"sent": meter.sent, "computed": meter.phases.so_far()["compute"] / 1e9}
+                record.step(comm.step, comm.now(), given["loss"], values=dict(values), **so_far)
                 values.clear()
-                emit(line)
 
         return Replica(self.learner, self.plan, comm, log, self._device)
 
@@ -297,22 +301,19 @@ def run_virtual(job: Job, learner: Learner, emit: Emit) -> End:
         emit(bad_end(job, error, meters, steps=steps, time=world.elapsed, wall=wall))
         raise
     done = [done[e.rank] or Done(digest="", steps=e.step) for e in world.endpoints]
-    _emit_spans(world, job.run, emit)
-    for line in activity_lines(job.run, world.spans or [], len(nodes)):
-        emit(line)
-    end = End(
-        run=job.run,
-        status="ok",
-        time=world.elapsed,
+    record = RunWriter(job.run, emit)
+    record.timeline(world.spans or [], len(nodes))
+    return record.end(
+        world.elapsed,
         joules=joules_of(world, job.placement),
         wall=time.perf_counter() - began,
         **summary(job, plan, [e.meter for e in world.endpoints], done),
     )
-    emit(end)
-    return end
 
 
-def summary(job: Job, plan: Plan, meters: list[Meter], done: Sequence[Done]) -> dict[str, Any]:
+def summary(
+    job: Job, plan: Plan, meters: Sequence[Meter | Totals], done: Sequence[Done]
+) -> dict[str, Any]:
     """The fields of an `End` line that meters and programs give, those of all endpoints."""
     size = len(plan.shares)
     digests = [each.digest for each in done]
@@ -340,17 +341,10 @@ def _taken(servers: Sequence[Taken], size: int) -> dict[str, Any]:
     }
 
 
-def _totals(meters: list[Meter], size: int) -> dict[str, Any]:
+def _totals(meters: Sequence[Meter | Totals], size: int) -> dict[str, Any]:
     """The fields that meters give: of `size` workers, then of servers."""
-    workers, servers = meters[:size], meters[size:]
-    return {
-        "sent": [m.sent for m in workers],
-        "messages": [m.messages_sent for m in workers],
-        "waited": [m.waited for m in workers],
-        "computed": [m.computed for m in workers],
-        "phases": [m.phases.seconds() for m in workers],
-        "server_sent": sum(m.sent for m in servers),
-    }
+    workers = [Totals.of(m) if isinstance(m, Meter) else m for m in meters[:size]]
+    return {**columns(workers), "server_sent": sum(m.sent for m in meters[size:])}
 
 
 def bad_end(
@@ -374,36 +368,8 @@ def bad_end(
         wall: real seconds.
         rank: whose failure it is where the error names nobody.
     """
-    if isinstance(error, PeerDiedError | WorkerFailedError):
-        rank = error.rank
-    elif isinstance(error, DeadlineError | DeadlockError):
-        rank = -1
-    failed = isinstance(error, Exception)
-    return End(
-        run=job.run,
-        status="failed" if failed else "interrupted",
-        time=time,
-        steps=max(steps, 0),
-        wall=wall,
-        error=str(error) or (type(error).__name__ if failed else ""),
-        failed_rank=rank if failed else -1,
-        **_totals(meters, len(job.placement)),
-    )
-
-
-def _emit_spans(world: World, run: str, emit: Emit) -> None:
-    for rank, what, start, end, peer, nbytes in (world.spans or [])[:MAX_SPANS]:
-        emit(
-            Span(
-                run=run,
-                rank=rank,
-                what=what,
-                start=start / 1e9,
-                end=end / 1e9,
-                peer=peer,
-                nbytes=nbytes,
-            )
-        )
+    totals = _totals(meters, len(job.placement))
+    return RunWriter(job.run).end(time, (), error, rank, steps=max(steps, 0), wall=wall, **totals)
 
 
 def joules_of(world: World, placement: list[int]) -> list[float]:

@@ -6,7 +6,6 @@ Processes are started by torchrun, or whatever starts torchrun; `--processes N` 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import signal
 import sys
@@ -16,38 +15,39 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
+from rich.console import Console
 
 from thinwire._version import __version__
+from thinwire.checkpoints import save_model
 from thinwire.cluster import Cluster, cluster_to_toml, load_cluster
 from thinwire.cluster.emulation import SleepingStopwatch, check_emulation
 from thinwire.collectives.native import NativeGroup, join_native
 from thinwire.cores import num_processors, threads_per_process
 from thinwire.elastic import RollCall
-from thinwire.energy.ranks import RankMeter, Reading, energy_fields, estimated_joules
-from thinwire.errors import InputError
-from thinwire.loop._agree import gather
+from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
+from thinwire.errors import InputError, ThinwireError
 from thinwire.observing import LastingStream, Observer, tell
 from thinwire.planner.measured import cautions, measured_beside
 from thinwire.planner.of_task import model_of
-from thinwire.report import End, Line, Note, RunView
-from thinwire.report.record import Values
+from thinwire.report import RunView, render
+from thinwire.report.heading import header
+from thinwire.report.writer import RunWriter, Totals
 from thinwire.run._elastic import quit_on_signal, start_independently
-from thinwire.run._recorded import Beginning, recording, report, view_of
 from thinwire.run._resuming import TaskCheckpoints, refuse_unresumable_run
-from thinwire.run._together import begin_alike, gather_reports
+from thinwire.run._together import begin_alike
 from thinwire.run.devices import choose_device
-from thinwire.run.experiment import Emit, Job, Programs, summary
+from thinwire.run.experiment import Done, Job, Programs, summary
 from thinwire.run.folders import claim_folder, refuse_used
 from thinwire.run.foresee import foresee
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, assign
+from thinwire.run.weights import KeptWeights
+from thinwire.runtime.results import RankResult, gather_results
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
 from thinwire.wire._address import host_id
 from thinwire.wire.among import Among
-from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm, connect
 from thinwire.worker import Plan, Replica, Worker
 
@@ -190,7 +190,7 @@ def run_here(request: Running) -> int:
     # torch imports its compiler with the first optimizer: seconds that are not the training's.
     ready.plan.optimizer.build(torch.nn.Parameter(torch.zeros(1)))
     energy = RankMeter(ready.device or torch.device("cpu"), host_id())
-    with view_of(job, ready.plan) if first else contextlib.nullcontext() as view:
+    with _view(job, ready.plan) if first else contextlib.nullcontext() as view:
         joined = connect(
             losses=job.wire.losses,
             deadline=job.wire.deadline,
@@ -203,14 +203,16 @@ def run_here(request: Running) -> int:
         )
         with joined as comm:
             folder = claim_folder(request.out, "run") if view else None
-            with _recording(ready, folder, comm, view) as emit:
+            with _recording(ready, folder, comm, view) as record:
                 energy.start()
                 try:
-                    _train(ready, comm, emit, energy)
+                    model = _train(ready, comm, record, energy, folder)
                 finally:
                     energy.stop()
     if folder is not None:
-        report(folder)
+        Observer("the report")(render, folder, console=_console(sys.stdout))
+    if model is not None:
+        LastingStream(sys.stdout).write(f"Model: {model}\n")
     return 0
 
 
@@ -288,30 +290,56 @@ def _expected(request: Running, job: Job) -> dict[str, str]:
     }
 
 
+def _view(job: Job, plan: Plan) -> RunView:
+    # Where nobody waits for the others, a rank knows its own pace only, and a server all of them.
+    whole = job.method.traits.synchronous or job.num_servers > 0
+    samples, whose = (plan.global_batch, "") if whole else (plan.shares[0], "rank 0")
+    return RunView(job.label, plan.steps, samples, whose=whose, console=_console(sys.stderr))
+
+
+def _console(stream: Any) -> Console:
+    lasting: Any = LastingStream(stream)
+    return Console(file=lasting)
+
+
+@contextlib.contextmanager
 def _recording(
     ready: _Ready, folder: Path | None, comm: SocketComm, view: RunView | None
-) -> contextlib.AbstractContextManager[Emit]:
-    """Rank 0 keeps the record of all."""
+) -> Iterator[RunWriter]:
+    """On rank 0, write the record and feed the display; a failure is recorded too."""
+    request, job, began = ready.request, ready.job, time.perf_counter()
     if view is None or folder is None:
-        return contextlib.nullcontext(lambda line: None)
-    request, job = ready.request, ready.job
-    beginning = Beginning(
-        job=job,
-        settings={
-            "verb": "run",
-            "task": request.task,
-            "methods": [job.label],
-            "given": dict(request.given),
-            "threads": ready.threads,
-            "device": str(ready.device or "cpu"),
-        },
-        num_params=sum(p.numel() for p in ready.task.model().parameters()),
-        predicted=ready.predicted,
-    )
-    return recording(beginning, folder, comm, view)
+        yield RunWriter(job.run)
+        return
+    settings = {
+        "verb": "run",
+        "task": request.task,
+        "methods": [job.label],
+        "given": dict(request.given),
+        "threads": ready.threads,
+        "device": str(ready.device or "cpu"),
+    }
+    num_params = sum(p.numel() for p in ready.task.model().parameters())
+    start = job.run_line("real", num_params, [node.name for node in job.cluster.nodes])
+    start.predicted = ready.predicted
+    record = RunWriter.open(folder, header(settings, cluster_to_toml(job.cluster)), start)
+    show = Observer("the progress display")
+    record.sinks.append(lambda line: show(view.feed, line))
+    show(view.begin, lambda: (comm.progress, comm.meter.sent, comm.meter.phases.seconds()))
+    try:
+        yield record
+    except BaseException as error:
+        steps, wall = max(comm.step - 1, 0), time.perf_counter() - began
+        record.end(comm.now(), [Totals.of(comm.meter)], error, comm.rank, steps=steps, wall=wall)
+        raise
+    finally:
+        record.close()
 
 
-def _train(ready: _Ready, comm: SocketComm, emit: Emit, energy: RankMeter) -> None:
+def _train(
+    ready: _Ready, comm: SocketComm, record: RunWriter, energy: RankMeter, folder: Path | None
+) -> Path | None:
+    """Train and record the end. Rank 0 has the folder, and returns the model's file in it."""
     began = time.perf_counter()
     job, plan = ready.job, ready.plan
     group = _native_group(job, comm)
@@ -321,7 +349,7 @@ def _train(ready: _Ready, comm: SocketComm, emit: Emit, energy: RankMeter) -> No
     def note(text: str) -> None:
         if comm.rank == 0:
             tell(text)
-            emit(Note(run=job.run, time=comm.now(), text=text))
+            record.note(comm.now(), text)
 
     resume, about = ready.request.resume, _expected(ready.request, job)
     about = {key: about[key] for key in ("method", "task", "seed", "train settings")}
@@ -335,31 +363,28 @@ def _train(ready: _Ready, comm: SocketComm, emit: Emit, energy: RankMeter) -> No
             begin_alike(comm, replica, note)
         elif not entrance.late:
             begin_alike(Among(comm, entrance.founders), replica, note)
-        if checkpoints is not None:
-            checkpoints.begin(worker, replica, job.method)
-        comm.meter.peers.clear()  # what was said until here is none of the training's traffic
 
-    logged: list[Values] = []  # rank 0, which keeps the record, writes it at the end
-
-    def keep(line: Line) -> None:
-        if isinstance(line, Values):
-            logged.append(line)
-
-    programs = Programs(
-        job, ready.task, plan, keep if comm.rank else emit, group, begin, ready.device
-    )
+    result, tested = RankResult(), KeptWeights(ready.task)
+    # The final model may be a server's, or the mean of all ranks': then it is the one tested last.
+    elsewhere = job.num_servers or not job.method.traits.agree
+    task = tested.as_task() if elsewhere else ready.task
+    emit = result.collect if comm.rank else record.write
+    programs = Programs(job, task, plan, emit, group, begin, ready.device)
     servers = (
         [comm.serve(programs.server, i) for i in range(job.num_servers)] if (comm.rank == 0) else []
     )
-    if entrance is None:
-        own = programs.worker(comm)
-    else:
+    roll = None
+    if entrance is not None:
         roll = RollCall(comm, job.cluster.nodes, note, entrance)
         if comm.rank:
             quit_on_signal(roll)
         elif (count := len(entrance.founders)) < comm.size:
             note(f"{count} of {comm.size} workers begin, and share batches of {plan.global_batch}")
-        own = programs.member(comm, roll, checkpoints.before_step if checkpoints else None)
+    runner = programs.runner(comm)
+    if checkpoints is not None:
+        checkpoints.begin(runner)
+    comm.meter.peers.clear()  # what was said until here is none of the training's traffic
+    own = programs.train(runner, roll, checkpoints and (lambda *_: checkpoints.save_if_due()))
     elapsed, before = comm.now(), 0
     if checkpoints is not None:
         checkpoints.end()
@@ -367,36 +392,42 @@ def _train(ready: _Ready, comm: SocketComm, emit: Emit, energy: RankMeter) -> No
     served = [server.wait() for server in servers]
     if servers:  # what they test last is of this run
         elapsed = comm.now()
-    reading = energy.stop()
+    result.energy = energy.stop()
     if group is not None:
         group.close()
-    results = gather_reports(comm, own, logged)
-    readings = Observer("gathering the energy")(gather, comm, reading, "energy")
-    if comm.rank == 0:
-        meters, done, told = zip(*results, strict=True)
-        for line in itertools.chain(*told):
-            emit(line)
-        for rank in (rank for rank, each in enumerate(done) if servers and not each.digest):
-            note(f"rank {rank} died and the others went on")
-        served_by = [server.comm.meter for server in servers]
-        fields = summary(job, plan, [*meters, *served_by], [*done, *served])
-        fields["steps"] -= before  # what is counted per step is of this part of the run
-        fields["samples"] -= before * plan.global_batch
-        if readings and None not in readings:  # of a rank that has died nothing is known
-            fields |= Observer("the energy meter")(_energy, job, readings, meters, elapsed) or {}
-        wall = time.perf_counter() - began
-        emit(End(run=job.run, status="ok", time=elapsed, wall=wall, **fields))
+    result.totals, result.digest = Totals.of(comm.meter, own.steps), own.digest
+    results = gather_results(comm, result, record)
+    if folder is None:
+        return None
+    done = [Done(digest=each.digest, steps=each.totals.steps) for each in results]
+    for rank in (rank for rank, each in enumerate(done) if servers and not each.digest):
+        note(f"rank {rank} died and the others went on")
+    meters = [*(each.totals for each in results), *(server.comm.meter for server in servers)]
+    fields = summary(job, plan, meters, [*done, *served])
+    fields["steps"] -= before  # what is counted per step is of this part of the run
+    fields["samples"] -= before * plan.global_batch
+    fields |= Observer("the energy meter")(_energy, job, results, elapsed) or {}
+    wall, file = time.perf_counter() - began, None
+    if not task.timing_only:
+        try:
+            save_model(folder / "model.pt", tested.last or runner.body.model.state_dict())
+            file = folder / "model.pt"
+        except ThinwireError as error:
+            note(f"the trained model is not saved: {error}")
+    record.end(elapsed, wall=wall, **fields)
+    return file
 
 
-def _energy(
-    job: Job, readings: list[Any], meters: Sequence[Meter], elapsed: float
-) -> dict[str, Any]:
+def _energy(job: Job, results: Sequence[RankResult], elapsed: float) -> dict[str, Any]:
     """The fields of the `End` line: measured joules, else those of the cluster's powers."""
-    estimates = []
-    for node, meter in zip(job.cluster.nodes, meters, strict=True):
-        busy = sum(seconds for name, seconds in meter.phases.seconds().items() if name != "wait")
-        estimates.append(estimated_joules(node, elapsed, busy, meter.sent))
-    return energy_fields(msgspec.convert(readings, list[Reading]), estimates)
+    readings, estimates = [], []
+    for node, result in zip(job.cluster.nodes, results, strict=True):
+        if result.energy is None:  # the rank has died
+            return {}
+        busy = sum(seconds for name, seconds in result.totals.phases.items() if name != "wait")
+        readings.append(result.energy)
+        estimates.append(estimated_joules(node, elapsed, busy, result.totals.sent))
+    return energy_fields(readings, estimates)
 
 
 def _native_group(job: Job, comm: SocketComm) -> NativeGroup | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 from typing import Any, cast
 from urllib.parse import quote
@@ -10,8 +9,7 @@ from urllib.parse import quote
 import torch
 from torch import nn
 
-from thinwire.errors import ThinwireError
-from thinwire.report.whole import write_whole
+from thinwire.checkpoints import save_model
 from thinwire.tasks import Task
 
 __all__ = ["KeptWeights", "weights_file"]
@@ -51,15 +49,14 @@ class KeptWeights:
 
     def evaluate(self, model: nn.Module) -> tuple[float, float]:
         """As `Task.evaluate`."""
-        self.last = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        params = model.named_parameters(remove_duplicate=False)
+        frozen = {name for name, param in params if not param.requires_grad}
+        self.last = {
+            name: x.to("cpu", copy=True) if torch.is_tensor(x) and name not in frozen else x
+            for name, x in model.state_dict().items()
+        }
         return self._task.evaluate(model)
 
     def save(self, path: Path) -> None:
         """Write the last weights as a state dict."""
-        data = io.BytesIO()
-        torch.save(self.last, data)
-        try:
-            path.parent.mkdir(exist_ok=True)
-            write_whole(path, data.getvalue())
-        except OSError as error:
-            raise ThinwireError(f"{path} cannot be written: {error.strerror}") from None
+        save_model(path, self.last)

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 import torch
@@ -16,13 +16,13 @@ import torch
 from thinwire.batches import SampleStream
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message
+from thinwire.runtime import Runner
 from thinwire.seeds import seed_for
 from thinwire.serve.address import Address
 from thinwire.serve.job import Setup, trusted
 from thinwire.serve.keys import Keys
 from thinwire.serve.link import Dialer, Link, RunOver
 from thinwire.serve.protocol import DIVERGED, MAX_NAME, Commit, Join, pack_numbers, unpack_numbers
-from thinwire.worker import Worker
 
 __all__ = ["Client", "ClientSettings"]
 
@@ -123,21 +123,27 @@ class Client:
         if number:  # worker 0 draws what one worker of the simulator draws
             setup.renew(number)
             seed = seed_for(seed, "worker", number)
-        stream, steps = SampleStream(setup.task.num_train, seed), 0
+        stream = SampleStream(setup.task.num_train, seed)
+        runner = Runner(
+            setup.method,
+            setup.replica,
+            stream,
+            program=lambda w: setup.method.work(w, self._commit),
+        )
+        runner.worker.rng.manual_seed(seed_for(setup.job.seed, "rng", number))
+        fresh = runner.method_state()
         while True:
-            self._worker = w = Worker(setup.replica.comm, setup.replica, stream)
-            w.rng.manual_seed(seed_for(setup.job.seed, "rng", number))
-            w.resume(steps, {})
+            self._worker = w = runner.worker
             answers = self._on_all(lambda shard: self._links[shard].fetch())
             state, (buffers, _) = answers[0]
             setup.load(buffers, _joined([tensors[1] for _, tensors in answers]))
             w.progress(state.samples)
             self._counted, self._waited, self._since = 0, 0.0, time.monotonic()
             self._start_again = False
-            setup.method.work(w, self._commit)
+            runner.run()
             if not self._start_again:
                 return
-            steps += w.begun
+            runner.restart(replace(fresh, steps=runner.steps + w.begun))
 
     def _commit(self, message: Message) -> Message | None:
         w, began = self._worker, time.monotonic()

@@ -11,8 +11,9 @@ from pathlib import Path
 
 from thinwire.report.heading import header
 from thinwire.report.reader import read_record
-from thinwire.report.record import End, Eval, Line, Note, Run, Step
+from thinwire.report.record import Eval, Line, Run
 from thinwire.report.recorder import Recorder, TrainingRecorder
+from thinwire.report.writer import RunWriter, Totals
 from thinwire.run.settings import MethodSpec
 from thinwire.serve.job import Setup
 from thinwire.serve.status import Status
@@ -49,7 +50,8 @@ class RunLog:
         self.losses: list[tuple[float, float]] = []
         self.last_eval: Eval | None = None
         self.recent: deque[str] = deque(maxlen=12)
-        self._run, self._setup, self._say = f"{self.label}/{setup.job.seed}", setup, say
+        self._setup, self._say = setup, say
+        self._record = RunWriter(f"{self.label}/{setup.job.seed}", self._write)
         self._lock = threading.RLock()
         self._notes = self._refusals = 0
         self._minute = -math.inf
@@ -68,7 +70,7 @@ class RunLog:
             return
         self._write(
             Run(
-                run=self._run,
+                run=self._record.run,
                 label=self.label,
                 method=job.method,
                 seed=job.seed,
@@ -89,7 +91,7 @@ class RunLog:
         self.say(text)
         self._notes += 1
         if always or self._notes <= _MAX_NOTES:
-            self._write(Note(run=self._run, time=self.clock(), text=text))
+            self._record.note(self.clock(), text)
 
     def refusal(self, text: str) -> None:
         """As `say`, at a limited rate: anybody who reaches the port can cause these."""
@@ -106,14 +108,11 @@ class RunLog:
         if (loss := status.loss) is not None:
             step, at = status.samples // self._setup.train.batch, status.elapsed
             self.losses.append((at, loss))
-            self._write(
-                Step(run=self._run, rank=0, step=step, time=at, loss=loss, values={**values})
-            )
+            self._record.step(step, at, loss, values={**values})
 
     def tested(self, status: Status, accuracy: float, loss: float) -> None:
         """Record a test of the model as it was at that status."""
-        self.last_eval = Eval(
-            run=self._run,
+        self.last_eval = self._record.evaluation(
             step=status.samples // self._setup.train.batch,
             time=status.elapsed,
             samples=status.samples,
@@ -121,32 +120,33 @@ class RunLog:
             accuracy=float(accuracy),
             loss=float(loss),
         )
-        self._write(self.last_eval)
 
-    def end(self, status: Status, outcome: str, error: str = "") -> None:
-        """Record the end: "ok", "failed" or "interrupted"."""
-        members, batch = status.members, self._setup.train.batch
-        self._write(
-            End(
-                run=self._run,
-                status=outcome,
-                error=error,
-                time=status.elapsed,
-                wall=status.elapsed,
-                steps=max((each.samples // batch for each in members), default=0),
-                samples=status.samples,
-                server_sent=status.sent,
-                nodes=[each.name for each in members],
-                sent=[each.sent for each in members],
-                messages=[each.commits for each in members],
-                waited=[each.waited for each in members],
-                computed=[each.computed for each in members],
-                phases=[{"compute": each.computed, "wait": each.waited} for each in members],
-                own_steps=[each.samples // batch for each in members],
-                commits=[each.commits for each in members],
-                staleness=[each.mean_staleness for each in members],
-                stalest=[each.stalest for each in members],
+    def end(self, status: Status, error: BaseException | None = None) -> None:
+        """Record the end of the run."""
+        members = status.members
+        workers = [
+            Totals(
+                sent=each.sent,
+                messages=each.commits,
+                waited=each.waited,
+                computed=each.computed,
+                phases={"compute": each.computed, "wait": each.waited},
+                steps=each.samples // self._setup.train.batch,
             )
+            for each in members
+        ]
+        self._record.end(
+            status.elapsed,
+            workers,
+            error,
+            wall=status.elapsed,
+            steps=max((each.steps for each in workers), default=0),
+            samples=status.samples,
+            server_sent=status.sent,
+            nodes=[each.name for each in members],
+            commits=[each.commits for each in members],
+            staleness=[each.mean_staleness for each in members],
+            stalest=[each.stalest for each in members],
         )
 
     def close(self) -> None:

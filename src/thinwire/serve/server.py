@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import io
 import math
 import secrets
 import threading
@@ -19,10 +18,9 @@ from typing import Any
 
 import torch
 
-from thinwire.checkpoints._files import is_intact, read_file, write_file
+from thinwire.checkpoints._files import is_intact, read_file, save_model, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.flat import is_finite
-from thinwire.report.whole import write_whole
 from thinwire.run.experiment import MAX_STEP_LINES
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter
@@ -145,12 +143,12 @@ class ElasticServer:
             self._observe()
             self._finish()
         except Exception as error:
-            self.log.end(self.status(), "failed", str(error))
+            self.log.end(self.status(), error)
             raise
-        except KeyboardInterrupt:
+        except KeyboardInterrupt as error:
             self.shard.close()
             self.save()
-            self.log.end(self.status(), "interrupted")
+            self.log.end(self.status(), error)
             self.log.say(f"saved {self._saved} commits; workers will wait for a restart")
             raise
         finally:
@@ -296,12 +294,7 @@ class ElasticServer:
         if not self._settings.shard:
             while not self._test(status):
                 time.sleep(1.0)
-            path, data = self._folder / "model.pt", io.BytesIO()
-            torch.save(self._setup.replica.model.state_dict(), data)
-            try:
-                write_whole(path, data.getvalue())
-            except OSError as error:
-                raise ThinwireError(f"{path} cannot be written: {error.strerror}") from None
+            save_model(self._folder / "model.pt", self._setup.replica.model.state_dict())
         if self._resumed:
             self.log.note(f"{status.lost} commits were lost in restarts", always=True)
-        self.log.end(status, "ok")
+        self.log.end(status)

@@ -18,8 +18,8 @@ from types import FrameType
 from typing import Any
 
 from thinwire.errors import ThinwireError
-from thinwire.loop._agree import packed, unpacked
 from thinwire.observing import tell
+from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 
 __all__ = ["EXIT_CODE", "WITHIN", "Stopped", "Stopping"]

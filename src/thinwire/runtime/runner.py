@@ -1,0 +1,165 @@
+"""Runs any method on any body over any communicator."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from thinwire.fibers import Fiber
+from thinwire.flat import Flat
+from thinwire.methods import Method
+from thinwire.parts import Samples
+from thinwire.runtime.frozen import FrozenWeights
+from thinwire.runtime.snapshot import MethodState, Snapshot
+from thinwire.wire.base import Comm
+from thinwire.worker import Body, Group, Worker
+
+__all__ = ["Runner", "StatefulBody"]
+
+
+class StatefulBody(Body, Protocol):
+    """A `Body` that can be saved and restored: a task's replica, or a user's loop."""
+
+    model: nn.Module
+    flat: Flat
+    optimizer: torch.optim.Optimizer
+    comm: Comm
+
+    def state_dict(self) -> dict[str, Any]:
+        """`{"trained": {"params": flat vector, "optimizers": [...]}, "own": {...}}`, not copied."""
+        ...
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        ...
+
+
+class Runner:
+    """One rank's program of a method.
+
+    A task calls `run`, which returns at the end of the training. A user's loop calls `advance`,
+    which returns whenever the body pauses for a batch or a gradient. Resuming, regrouping and
+    unfreezing layers all `restart` the program from its state.
+
+    Args:
+        method: the training method.
+        body: the model, its optimizer and the communicator.
+        stream: the order of a task's samples.
+        group: collectives to use instead of thinwire's.
+        program: replaces `method.worker`.
+
+    Attributes:
+        worker: the program's argument; a new one after each restart.
+        steps: done. Kept by `run` for its callback, and by whoever calls `advance`.
+        error: what ended a program that was advanced.
+        frozen: the model's frozen weights.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        body: StatefulBody,
+        stream: Samples | None = None,
+        group: Group | None = None,
+        program: Callable[[Worker], None] | None = None,
+    ):
+        self.method, self.body, self.stream = method, body, stream
+        self.worker = Worker(body.comm, body, stream, group)
+        self.steps = 0
+        self.error: BaseException | None = None
+        self.frozen = FrozenWeights(body.model, body.flat)
+        self._group = group
+        self._program = program or method.worker
+        self._fiber: Fiber | None = None
+
+    def run(self, between_steps: Callable[[], None] | None = None) -> None:
+        """Run the program to its end, with a callback wherever a snapshot may be taken. Blocks."""
+        if between_steps is not None:
+
+            def before_step(steps: int) -> None:
+                self.steps = steps
+                between_steps()
+
+            self.worker.before_step = before_step
+        self._program(self.worker)
+
+    def advance(self, answer: Any = None) -> None:
+        """Run the program to the body's next pause; the last pause returns `answer`. May block."""
+        if self._fiber is None:
+            self._fiber = Fiber(partial(self._program, self.worker))
+        self.body.flat.pull()
+        try:
+            with self.recording_errors():
+                self._fiber.resume_anywhere(answer)
+        finally:
+            self.body.flat.push()
+
+    @contextlib.contextmanager
+    def recording_errors(self) -> Iterator[None]:
+        """Keep an exception raised within as `error`."""
+        try:
+            yield
+        except BaseException as error:
+            self.error = error
+            raise
+
+    @property
+    def paused(self) -> bool:
+        """Whether the program waits for `advance`."""
+        return self._fiber is not None and self._fiber.alive
+
+    def kill(self) -> None:
+        """End a paused program."""
+        if self._fiber is not None:
+            self._fiber.kill()
+
+    @property
+    def global_params(self) -> torch.Tensor | None:
+        """The flat model of the last round, where the method keeps one beside the local model."""
+        models = self.worker.models
+        return getattr(self.worker.state, models[0]) if len(models) == 1 and self.steps else None
+
+    def method_state(self) -> MethodState:
+        """The method's state between two steps; its tensors are not copied."""
+        worker = self.worker
+        return MethodState(
+            steps=self.steps,
+            state=dict(vars(worker.state)),
+            ranks=dict(worker.over_ranks),
+            rng=worker.rng.get_state(),
+            shared_rng=worker.shared_rng.get_state(),
+        )
+
+    def restart(self, saved: MethodState) -> None:
+        """Make the program start from a state. A paused one runs to its first pause. May block."""
+        self.kill()
+        self.steps = saved.steps
+        self.worker = worker = Worker(self.body.comm, self.body, self.stream, self._group)
+        worker.resume(saved.steps, saved.state)
+        worker.over_ranks = dict(saved.ranks)
+        worker.rng.set_state(saved.rng)
+        worker.shared_rng.set_state(saved.shared_rng)
+        if self._fiber is not None:
+            self._fiber = None
+            self.advance()
+
+    def snapshot(self) -> Snapshot:
+        """The whole state between two steps; its tensors are not copied."""
+        state = self.body.state_dict()
+        return Snapshot(**state["trained"], own=state["own"], method=self.method_state())
+
+    def restore(self, saved: Snapshot) -> None:
+        """Load a snapshot and restart from it. Optimizers adopt its tensors. May block."""
+        body, params = self.body, saved.params
+        if not isinstance(params, torch.Tensor):
+            body.model.load_state_dict(params, strict=False)
+            body.flat.pull()
+            params = body.params
+        trained = {"params": params, "optimizers": saved.optimizers}
+        body.load_state_dict({"trained": trained, "own": saved.own})
+        self.restart(saved.method)
