@@ -17,7 +17,7 @@ from thinwire.tasks.digits import Digits
 from thinwire.tasks.images import Cifar10, Cifar10ResNet20, FashionMnist
 from thinwire.tasks.text import Shakespeare, Text, TextBytes
 
-__all__ = ["TASKS", "load_task"]
+__all__ = ["TASKS", "import_named", "load_task"]
 
 TASKS: dict[str, type[Task]] = {
     "cifar10": Cifar10,
@@ -81,24 +81,30 @@ def _import_file(path: Path) -> ModuleType:
     return module
 
 
-def _import_task(name: str) -> type[Task]:
+def import_named(key: str, name: str) -> Any:
+    """The object that `module:name` or `file.py:name` refers to; errors name the setting `key`."""
     module_name, _, class_name = name.rpartition(":")
     file = Path(module_name).expanduser() if module_name.endswith(".py") else None
     if file is not None and not file.is_file():
-        raise InputError(f"task = {name!r}: there is no file {file}")
+        raise InputError(f"{key} = {name!r}: there is no file {file}")
     try:
         module = importlib.import_module(module_name) if file is None else _import_file(file)
     except ModuleNotFoundError as error:
         raise InputError(
-            f"task = {name!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
+            f"{key} = {name!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
         ) from error
     except Exception as error:
         raise InputError(
-            f"task = {name!r}: importing {module_name} raised {type(error).__name__}: {error}"
+            f"{key} = {name!r}: importing {module_name} raised {type(error).__name__}: {error}"
         ) from error
     found = getattr(module, class_name, None)
     if found is None:
-        raise InputError(f"task = {name!r}: module {module_name} has no {class_name!r}")
+        raise InputError(f"{key} = {name!r}: module {module_name} has no {class_name!r}")
+    return found
+
+
+def _import_task(name: str) -> type[Task]:
+    found = import_named("task", name)
     if not (isinstance(found, type) and issubclass(found, Task)):
         raise InputError(f"task = {name!r}: not a class derived from thinwire.tasks.Task")
     if inspect.isabstract(found):
