@@ -1,0 +1,137 @@
+"""What 9a843c7 offered still exists, and what it wrote opens and resumes to the same values."""
+
+from __future__ import annotations
+
+import hmac
+import importlib.util
+import json
+import re
+import shutil
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from thinwire.bench import read_card
+from thinwire.cluster import load_cluster
+from thinwire.report import read_record, render
+from thinwire.run.settings import read_settings
+from thinwire.serve.keys import new_keys, read_keys
+
+OLD = Path(__file__).with_name("9a843c7")
+
+_spec = importlib.util.spec_from_file_location("stored_samples", OLD.with_name("samples.py"))
+samples = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(samples)
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("stored")
+    with tarfile.open(OLD / "runs.tar.xz") as archive:
+        for entry in archive:
+            (folder / entry.name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / entry.name).write_bytes(archive.extractfile(entry).read())
+    return folder
+
+
+@pytest.fixture(scope="module")
+def ends(runs):
+    return json.loads((runs / "ends.json").read_text())
+
+
+def offered(kind):
+    lines = re.findall(r"(.*)\((.*)\)", (OLD / f"{kind}.txt").read_text())
+    return {key: words.split() for key, words in lines}
+
+
+def close(values):
+    """Other processors round differently."""
+    return pytest.approx(values, rel=1e-4, abs=1e-6)
+
+
+def accepts(now, then):
+    """Whether every call with the earlier arguments still fits."""
+    positional = [[x.strip("=") for x in each if x[0] != "*"] for each in (now, then)]
+    required = [{x.strip("*") for x in each if x[-1] != "="} for each in (now, then)]
+    return (
+        positional[0][: len(positional[1])] == positional[1]
+        and required[0] <= required[1]
+        and {x.strip("*=") for x in then} <= {x.strip("*=") for x in now}
+    )
+
+
+@pytest.mark.slow
+def test_every_name_takes_the_arguments_that_it_took():
+    then = offered("names")
+    now = samples.names(dict.fromkeys(key.partition(":")[0] for key in then))
+    assert [key for key in then if key not in now or not accepts(now[key], then[key])] == []
+
+
+def test_every_verb_has_the_flags_that_it_had():
+    now = samples.flags()
+    assert [(k, x) for k, flags in offered("flags").items() for x in flags if x not in now[k]] == []
+    assert offered("flags").keys() <= now.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_checkpoints_of_loops_and_tasks_lead_where_they_did(runs, ends):
+    for now, then in zip(samples.on_two_ranks(runs, True), ends["trainings"], strict=True):
+        assert isinstance(now, dict), now
+        assert [name for name in then if now[name] != close(then[name])] == []
+
+
+@pytest.mark.slow
+def test_a_server_resumes_to_the_same_model(runs, ends, tmp_path):
+    folder = shutil.copytree(runs / "serve", tmp_path / "serve")
+    assert samples.served(folder, 2) == close(ends["serve"])
+    assert [run.status for run in read_record(folder).runs] == ["ok"]
+
+
+@pytest.mark.parametrize("name", samples.SIMULATED)
+def test_simulated_bytes_and_times_are_exactly_what_they_were(name, ends):
+    then = ends["simulated"][name]
+    assert samples.simulated(name) == then | {"loss": close(then["loss"])}
+
+
+@pytest.mark.parametrize("name", ["loop-0/record", "task-3/record", "serve"])
+def test_records_are_read_and_drawn(name, runs):
+    record = read_record(runs / name)
+    assert (record.warnings, [run.status for run in record.runs]) == ([], ["ok"])
+    render(runs / name)
+    assert record.runs[0].start.method in (runs / name / "report.html").read_text()
+
+
+@pytest.mark.slow
+def test_a_plan_is_read_and_has_the_keys_that_it_had(runs, ends):
+    assert read_settings(runs / "plan.toml")["train.batch"] == 32
+    assert load_cluster(str(runs / "plan.cluster.toml")).size == 4
+    assert ends["plan"].keys() <= json.loads(samples.thinwire(runs, f"{samples.PLAN} --json")).keys()
+
+
+def test_a_bench_card_is_read_and_compared(runs):
+    assert "matmul 256" in [row.name for row in read_card(runs / "card.json").rows]
+    assert "1.00×" in samples.thinwire(runs, "bench compare card.json card.json")
+
+
+def test_a_scenario_costs_what_it_did(runs, ends):
+    costs = [re.findall(r"([\d.]+)\s+J", x) for x in (samples.thinwire(runs, samples.PLACE), ends["place"])]
+    assert costs[0] == costs[1] != []
+
+
+def test_key_files_are_read(runs):
+    worker, server = read_keys(runs / "worker.key"), read_keys(runs / "server.key")
+    assert worker.client_tls().cert_store_stats()["x509"] == 1
+    assert server.pem.startswith(worker.pem)
+    signature = hmac.new(samples.TOKEN.encode(), b"a\0b", "sha256").hexdigest()
+    assert worker.sign("a", "b") == server.sign("a", "b") == signature
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
+def test_new_key_files_have_the_same_sections(runs, tmp_path):
+    for file in new_keys(tmp_path):
+        texts = samples.without_secrets(file), (runs / file.name).read_text()
+        now, then = (re.findall(r"\A\w+|-----.*", text) for text in texts)
+        assert now == then
