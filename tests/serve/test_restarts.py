@@ -142,3 +142,19 @@ def test_the_run_fails_when_its_last_worker_meets_nan(lab, monkeypatch):
 def test_a_worker_gives_up_when_its_patience_ends(lab):
     with pytest.raises(DeadlineError, match="--listen"):
         Dialer(lab.address, lab.keys, 0.0, lab.say).offer()
+
+
+def test_other_frozen_weights_are_named(lab, monkeypatch):
+    def frozen(value):
+        base = torch.nn.PReLU(init=value).requires_grad_(False)
+        return lambda _: torch.nn.Sequential(base, torch.nn.Linear(2, 2))
+
+    monkeypatch.setattr(Moons, "model", frozen(0.1))
+    server = lab.server()
+    lab.client()
+    monkeypatch.setattr(Moons, "model", frozen(0.2))
+    lab.client()
+    assert sum("frozen weights differ" in line for line in lab.lines) == 1
+    server.close()
+    with pytest.raises(InputError, match="with frozen weights"):
+        lab.server()

@@ -167,7 +167,9 @@ def on_two_ranks(folder: Path, resume: bool):
 def served(folder: Path, epochs: int) -> list[float]:
     """The model after one worker has trained with the server of this folder."""
     job, keys = describe(TASK, "asgd", {"train.epochs": epochs, "train.momentum": 0.5}), Keys(TOKEN)
-    server = ElasticServer(Setup(job), folder, keys, ServerSettings(listen=Address("127.0.0.1", 0)), id)
+    server = ElasticServer(
+        Setup(job), folder, keys, ServerSettings(listen=Address("127.0.0.1", 0)), id
+    )
     with ThreadPoolExecutor() as pool, contextlib.closing(server):
         client = Client(ClientSettings(addresses=(server.address,), name="w", task=TASK), keys, id)
         with patch.object(DropoutMoons, "flops_per_sample", 1.0):  # counting isn't thread-safe
@@ -207,7 +209,9 @@ def _write_runs(runs: Path, scratch: Path) -> None:
     }
     thinwire(runs, f"{PLAN} --write plan.toml")
     ends["plan"] = json.loads(thinwire(runs, f"{PLAN} --json"))
-    thinwire(runs, "bench --device cpu --only 256 --seconds 0.01 --precisions fp32 --json card.json")
+    thinwire(
+        runs, "bench --device cpu --only 256 --seconds 0.01 --precisions fp32 --json card.json"
+    )
     shutil.copy("src/thinwire/placement/scenarios/cameras.toml", runs / "scenario.toml")
     ends["place"] = thinwire(runs, PLACE)
     for file in new_keys(scratch):

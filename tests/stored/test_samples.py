@@ -108,7 +108,9 @@ def test_records_are_read_and_drawn(name, runs):
 def test_a_plan_is_read_and_has_the_keys_that_it_had(runs, ends):
     assert read_settings(runs / "plan.toml")["train.batch"] == 32
     assert load_cluster(str(runs / "plan.cluster.toml")).size == 4
-    assert ends["plan"].keys() <= json.loads(samples.thinwire(runs, f"{samples.PLAN} --json")).keys()
+    assert (
+        ends["plan"].keys() <= json.loads(samples.thinwire(runs, f"{samples.PLAN} --json")).keys()
+    )
 
 
 def test_a_bench_card_is_read_and_compared(runs):
@@ -117,7 +119,10 @@ def test_a_bench_card_is_read_and_compared(runs):
 
 
 def test_a_scenario_costs_what_it_did(runs, ends):
-    costs = [re.findall(r"([\d.]+)\s+J", x) for x in (samples.thinwire(runs, samples.PLACE), ends["place"])]
+    costs = [
+        re.findall(r"([\d.]+)\s+J", x)
+        for x in (samples.thinwire(runs, samples.PLACE), ends["place"])
+    ]
     assert costs[0] == costs[1] != []
 
 

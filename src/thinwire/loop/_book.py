@@ -7,9 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, is_dataclass
 from typing import Any, NamedTuple
 
-import msgspec
-
-from thinwire.energy.ranks import RankMeter, Reading, energy_fields
+from thinwire.energy.ranks import RankMeter
 from thinwire.flat import Flat, digest
 from thinwire.loop._ask import Asked
 from thinwire.loop._interface import counters, interface_of
@@ -17,13 +15,13 @@ from thinwire.loop._journal import Book
 from thinwire.loop._talk import AbstractTalk
 from thinwire.methods import METHODS, Method
 from thinwire.observing import Observer
-from thinwire.report.numbers import Numbers
-from thinwire.report.record import Values
+from thinwire.report.writer import RunWriter, Totals
+from thinwire.runtime.results import RankResult, gather_results
 from thinwire.wire._address import host_id
 from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm
 
-__all__ = ["About", "Measured", "RankBook", "Report", "about"]
+__all__ = ["About", "Measured", "RankBook", "about"]
 
 
 def about(
@@ -63,22 +61,6 @@ class About(NamedTuple):
     agree: bool
 
 
-class Report(msgspec.Struct):
-    """What a rank tells rank 0 at its end. `interface` is its name, bytes sent and received."""
-
-    digest: str
-    sent: int
-    messages: int
-    waited: float
-    computed: float
-    phases: dict[str, float]
-    samples: int
-    interface: tuple[str, int, int] | None
-    steps: int
-    values: list[Values]
-    energy: Reading | None
-
-
 class RankBook(Book):
     """Of any rank but 0, whose lines are in rank 0's record: it reports at the end.
 
@@ -97,11 +79,11 @@ class RankBook(Book):
         address = comm.local_address
         self._interface = interface_of(address) if address else None
         self._start = self._measured(0)
-        self._sent_before = 0, 0
+        self._messages_before = 0
         self._carried = counters(self._interface) if self._interface else None
         self._at = 0, 0.0
-        self._logged: list[Any] = []
-        self._numbers = Numbers("", comm.rank, self._logged.append)
+        self._own = RankResult()
+        self._record = RunWriter("", self._own.collect)
         self._energy = RankMeter(flat.params_P.device, host_id()) if asked.record else None
 
     def begin(self, servers: Sequence[Meter] = ()) -> list[str]:
@@ -121,7 +103,7 @@ class RankBook(Book):
         meter = self._comm.meter
         meter.phases.restart()
         self._start = self._measured(0)
-        self._sent_before = meter.sent, meter.messages_sent
+        self._messages_before = meter.messages_sent
         self._carried = counters(self._interface) if self._interface else None
 
     def _measured(self, step: int) -> Measured:
@@ -138,7 +120,7 @@ class RankBook(Book):
     def step(self, values: dict[str, float]) -> None:
         """See `Book`: told at the end."""
         if values and self._asked.record is not None:
-            self._numbers.log(*self._at, values)
+            self._record.values(self._comm.rank, *self._at, values)
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
         """See `Book`: servers run beside rank 0."""
@@ -148,7 +130,7 @@ class RankBook(Book):
 
     def end(self, steps: int, samples: int) -> None:
         """See `Book`."""
-        self._reports(steps, samples)
+        self._results(steps, samples)
         del self._flat  # what is logged later needs no parameters
 
     def fail(self, error: BaseException, steps: int) -> None:
@@ -156,37 +138,23 @@ class RankBook(Book):
         if self._energy is not None:
             self._energy.stop()
 
-    def _energy_fields(self, reports: Sequence[Report]) -> dict[str, Any]:
-        """Of the `End` line; none where a rank's report is missing."""
-        readings = [report.energy for report in reports if report.energy is not None]
-        return energy_fields(readings) if len(readings) == self._comm.size else {}
-
-    def _reports(self, steps: int, samples: int) -> list[Report]:
-        """Of every rank, at rank 0 and only where there is a record; rank 0's alone where the
-        others can't be asked any more."""
-        own = self._report(steps, samples)
+    def _results(self, steps: int, samples: int) -> list[RankResult]:
+        """Every rank's, at rank 0 of a recorded run whose ranks answer; else this rank's alone."""
+        own = self._result(steps, samples)
         if self._asked.record is None:
             return [own]
-        found = Observer("gathering the ranks' reports")(
-            self._talk.gather, msgspec.to_builtins(own), "report"
-        )
-        return [msgspec.convert(each, Report) for each in found or [msgspec.to_builtins(own)]]
+        gathering = Observer("gathering the ranks' reports")
+        return gathering(gather_results, self._comm, own, self._record) or [own]
 
-    def _report(self, steps: int, samples: int) -> Report:
-        meter = self._comm.meter
-        return Report(
-            energy=self._energy.stop() if self._energy else None,
-            digest=Observer("the digest of the parameters")(digest, self._flat.params_P) or "",
-            sent=meter.sent - self._sent_before[0],
-            messages=meter.messages_sent - self._sent_before[1],
-            waited=meter.waited,
-            computed=meter.computed,
-            phases=meter.phases.seconds(),
-            samples=samples,
-            interface=self._over_interface(),
-            steps=steps,
-            values=self._logged,
-        )
+    def _result(self, steps: int, samples: int) -> RankResult:
+        own = self._own
+        own.energy = self._energy.stop() if self._energy else None
+        own.digest = Observer("the digest of the parameters")(digest, self._flat.params_P) or ""
+        own.totals = Totals.of(self._comm.meter, steps)
+        own.totals.sent -= self._start.sent
+        own.totals.messages -= self._messages_before
+        own.samples, own.interface = samples, self._over_interface()
+        return own
 
     def _over_interface(self) -> tuple[str, int, int] | None:
         """Its name, and bytes of all programs since the beginning."""

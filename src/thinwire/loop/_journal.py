@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import nn
+from torch.utils._pytree import tree_leaves
 
 from thinwire.errors import InputError
 from thinwire.loop._hooks import add_forward_pre_hook
@@ -123,12 +124,15 @@ class Journal:
     def count(self, model: nn.Module) -> None:
         """From now on count the samples of its training forward passes."""
 
-        def forward(module: nn.Module, args: tuple[Any, ...]) -> None:
+        def forward(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
             if module.training and torch.is_grad_enabled():
-                first = next((a for a in args if isinstance(a, torch.Tensor) and a.dim()), None)
+                inputs = tree_leaves(
+                    [dict(a) if isinstance(a, Mapping) else a for a in (*args, kwargs)]
+                )
+                first = next((a for a in inputs if isinstance(a, torch.Tensor) and a.dim()), None)
                 self._samples += 0 if first is None else len(first)
 
-        self._unhook = add_forward_pre_hook(model, forward)
+        self._unhook = add_forward_pre_hook(model, forward, with_kwargs=True)
 
     def stepped(self, step: int, stride: int = 1) -> None:
         """So many steps are done; the last one, with its samples, counts `stride` times."""

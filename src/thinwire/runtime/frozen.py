@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import io
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -42,13 +42,19 @@ def note_origin(model: nn.Module, rebuilt: Mapping[str, str]) -> None:
     first one has trained or broadcast.
     """
     digests = {id(param): rebuilt.get(name, "") for name, param in model.named_parameters()}
-    for module, key, param in _parameters(model):
-        _ORIGIN.setdefault(module, {}).setdefault(key, digests[id(param)])
+    for module in model.modules():
+        for key, param in module.named_parameters(recurse=False):
+            _ORIGIN.setdefault(module, {}).setdefault(key, digests[id(param)])
 
 
 def frozen_digests(model: nn.Module) -> dict[str, str]:
     """The digests of the parameters that require no gradient, by name."""
-    return {name: fingerprint(p) for name, p in model.named_parameters() if not p.requires_grad}
+    params = model.named_parameters()
+    return {name: fingerprint(p) for name, p in params if not p.requires_grad and _dense(p.data)}
+
+
+def _dense(value: Any) -> bool:
+    return type(value) is torch.Tensor and value.layout is torch.strided
 
 
 def listed(names: Collection[str]) -> str:
@@ -58,12 +64,6 @@ def listed(names: Collection[str]) -> str:
     "'a' and 2 more"
     """
     return repr(next(iter(names))) + (f" and {len(names) - 1} more" if len(names) > 1 else "")
-
-
-def _parameters(model: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Parameter]]:
-    for module in model.modules():
-        for key, param in module.named_parameters(recurse=False):
-            yield module, key, param
 
 
 class FrozenWeights:
@@ -92,7 +92,8 @@ class FrozenWeights:
         frozen = {
             name: fingerprint(state[name])
             for name, p in self._model.named_parameters(remove_duplicate=False)
-            if name in state and not (p.requires_grad or id(p) in trained or name in quantised)
+            if _dense(state.get(name))
+            and not (p.requires_grad or id(p) in trained or name in quantised)
         }
         if frozen:
             for theirs in ranks.share(frozen, "frozen weights"):

@@ -84,6 +84,12 @@ class Client:
                 f"the server has {offer.fingerprint.data!r}, this worker "
                 f"{setup.fingerprint.data!r}; give --data the same data, or --own-data"
             )
+        if offer.fingerprint.base not in ("", setup.fingerprint.base):
+            # No error: unlike processors draw slightly different weights from one seed.
+            say(
+                "warning: this worker's frozen weights differ from the server's and are never "
+                "sent. Unless they are drawn from the seed, stop it and give it the same base model"
+            )
         count = len(self._dialers)
         self._parts = [setup.part(shard, count) for shard in range(count)]
         self._links: list[Link] = []

@@ -21,6 +21,7 @@ from thinwire.plan import Optimizer, Plan
 from thinwire.replica import Replica
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
+from thinwire.runtime.frozen import frozen_digests
 from thinwire.serve.protocol import Fingerprint, Job, printable
 from thinwire.tasks.table import TASKS, load_task
 from thinwire.wire.base import Comm, Work
@@ -133,7 +134,9 @@ class Setup:
             for name, x in self.replica.model.named_buffers()
             if name in stored and x.is_floating_point() and is_finite(x)
         ]
-        self.fingerprint = Fingerprint(self._describe_model(), self._describe_data())
+        frozen = "".join(frozen_digests(self.replica.model).values())
+        base = frozen and hashlib.blake2b(frozen.encode(), digest_size=4).hexdigest()
+        self.fingerprint = Fingerprint(self._describe_model(), self._describe_data(), base)
 
     def renew(self, worker: int) -> None:
         """Make `replica` anew, with that worker's random numbers for dropout and augmentation."""

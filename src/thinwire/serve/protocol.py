@@ -94,11 +94,12 @@ class Job(_Message, frozen=True):
     seed: _Count
 
 
-class Fingerprint(_Message, frozen=True):
-    """A model's layout and a training set, each in a few words and a digest."""
+class Fingerprint(_Message, frozen=True, omit_defaults=True):
+    """A model's layout, a training set and any frozen weights, in a few words and digests."""
 
     model: str
     data: str
+    base: str = ""
 
 
 class Refusal(_Message, frozen=True):

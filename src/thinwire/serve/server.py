@@ -215,6 +215,7 @@ class ElasticServer:
             "--seed": job.seed,
             "--shard": f"{settings.shard} of {len(settings.shards) or 1}",
             "model": self._setup.fingerprint.model,
+            "frozen weights": self._setup.fingerprint.base,
             "data": self._setup.fingerprint.data,
             **{f"train.{k}": value for k, value in job.train.items() if k not in _MAY_CHANGE},
         }
