@@ -150,7 +150,7 @@ class Unlike(Moons):
 def tasks_on_two_hosts(rank, folder):
     def run(name, method="ssgd", shift=0, losses="strict", resume=None):
         os.environ["SHIFT"] = str(shift)
-        given = {"train.epochs": 1, "train.batch": 4, "train.evals": 1, "wire.losses": losses}
+        given = {"train.epochs": 2, "train.batch": 4, "train.evals": 1, "wire.losses": losses}
         run_here(Running(cluster="office", task=f"{__name__}:Unlike", method=method, given=given,
                          out=folder / name, resume=resume and str(folder / resume)))  # fmt: skip
         if rank:

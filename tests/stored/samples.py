@@ -60,8 +60,9 @@ TOKEN = "0" * 32
 PLAN = "plan --params 1M --step-time 0.1s --nodes 4 --link 100mbit"
 PLACE = "place scenario.toml --decisions 0"
 MODULES = ["cluster.links", "collectives.costs", "collectives.native", "compress.powersgd",
-           "integrations.lightning", "integrations.transformers", "optim", "run.experiment", "seeds",
-           "tasks.data", "tasks.digits", "testing.toys", "wire.sockets", "worker"]  # fmt: skip
+           "integrations.lightning", "integrations.transformers", "optim", "run.experiment",
+           "seeds", "tasks.data", "tasks.digits", "testing.toys", "wire.sockets",
+           "worker"]  # fmt: skip
 """Documented beside the packages."""
 
 
@@ -228,7 +229,7 @@ def main(folder: Path) -> None:
                 if file.is_file() and (file.parent.name != "record" or file.suffix == ".jsonl"):
                     data = file.read_bytes()
                     if file.suffix in (".jsonl", ".json", ".toml"):  # nothing of this machine
-                        data = re.sub(rb'(?<=[" ])/[\w./-]+/', b"", data)
+                        data = re.sub(rb'(?<=[" ])\.*/[\w./-]+/', b"", data)
                         data = data.replace(f'"{platform.node()}'.encode(), b'"host')
                     entry = tarfile.TarInfo(str(file.relative_to(runs)))
                     entry.size = len(data)
