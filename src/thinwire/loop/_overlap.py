@@ -42,10 +42,12 @@ class Overlap:
 
     Attributes:
         inputs: what the model's forward pass is called with; None where nobody has looked.
+        held: whether backward passes only accumulate, as within DDP's `no_sync`.
     """
 
     def __init__(self, model: nn.Module, flat: Flat, comm: Comm, accumulate: int):
         self.inputs: Inputs | None = None
+        self.held = False
         self._model = model
         self._flat = flat
         self._comm = comm
@@ -67,7 +69,7 @@ class Overlap:
 
     def charge(self, work: Work) -> bool:
         """Work of a backward pass that begins: whether its time passes layer by layer, later."""
-        if max(self._passes) < self._accumulate - 1:
+        if self.held or max(self._passes) < self._accumulate - 1:
             return False
         self._work = Work(flops=self._work.flops + work.flops)
         return True
@@ -79,6 +81,8 @@ class Overlap:
             InputError: one more time than it was said to before a step.
             NonFiniteError: the gradient that is complete is NaN or infinite somewhere.
         """
+        if self.held:
+            return
         self._passes[layer] += 1
         if self._alone:
             self._given.pop(layer, None)  # the order of the last pass
