@@ -14,7 +14,9 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.nn.functional import conv2d, max_pool2d, pad
 
+from thinwire.allocator import keep_freed_memory
 from thinwire.federated import Round, Settings, TensorWorkload, simulate
 from thinwire.parts import parts_of
 from thinwire.tasks.images import FashionMnist
@@ -22,13 +24,21 @@ from thinwire.tasks.images import FashionMnist
 PUBLISHED = 88.4
 
 
-def lenet() -> nn.Module:
-    """Pooling before the ReLU gives the same function with less work."""
-    return nn.Sequential(
-        *(nn.Conv2d(1, 6, 5), nn.MaxPool2d(2), nn.ReLU()),
-        *(nn.Conv2d(6, 16, 5), nn.MaxPool2d(2), nn.ReLU(), nn.Flatten()),
-        *(nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)),
-    ).to(memory_format=torch.channels_last)
+class LeNet(nn.Module):
+    """Pools before each ReLU and pads 6 channels with zeros to 8: the same function, but faster."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.second = nn.Conv2d(1, 6, 5), nn.Conv2d(6, 16, 5)
+        self.head = nn.Sequential(
+            nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)
+        )
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        first = pad(self.first.weight, [0] * 7 + [2]).to(memory_format=torch.channels_last)
+        x = max_pool2d(conv2d(x, first, pad(self.first.bias, [0, 2])), 2).relu()
+        x = conv2d(x, pad(self.second.weight, [0] * 5 + [2]), self.second.bias)
+        return self.head(max_pool2d(x, 2).relu().flatten(1))
 
 
 def show(closed: Round) -> None:
@@ -43,12 +53,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
+    keep_freed_memory()
     torch.set_flush_denormal(True)  # the momentum of dead units decays into slow denormals
     task = FashionMnist(data=args.data)
     train, test = ((x / 255, y) for x, y in (task.train_data(), task.test_data()))
     parts = parts_of("dirichlet:0.5", train[1], 10, args.seed)
     result = simulate(
-        TensorWorkload(lenet, train, test),
+        TensorWorkload(LeNet, train, test),
         {f"client-{i}": part for i, part in enumerate(parts)},
         Settings(rounds=args.rounds, epochs=10, batch=64, lr=0.01, seed=args.seed),
         folder=args.out,

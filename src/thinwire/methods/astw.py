@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -11,8 +11,9 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
+from thinwire.methods.averaging import Mean
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.methods.fedavg import FedAvg, chosen_for, download
+from thinwire.methods.fedavg import FedAvg, data_sizes, run_rounds
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker import Worker
 
@@ -25,10 +26,11 @@ class ASTW(Method):
 
     Rank 0 is the server and a worker, and keeps every worker's last upload. Downloads are whole.
     The rounds with deep layers open each loop, where the paper has them close it, so that a short
-    run trains those layers too. Batch-norm statistics are those of rank 0's data.
+    run trains those layers too. Batch-norm statistics are the mean of the round's workers.
 
     Update rule, for the shallow and the deep layers separately: `x ← Σ_k w_k · x_k / Σ_k w_k`
-    with `w_k = n_k · a^−(t − t_k)`, x_k being worker k's upload of round t_k and n_k its batch.
+    with `w_k = n_k · a^−(t − t_k)`, x_k being worker k's upload of round t_k and n_k its weight
+    in `fedavg`.
 
     Args:
         every: local steps in a round, at least 1.
@@ -86,63 +88,39 @@ class ASTW(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        cut = w.layers[math.ceil(self.shallow * len(w.layers)) - 1].stop
-        uploads = _Uploads(w, cut, self.fade) if w.rank == 0 else None
-        chosen = chosen_for(w, self.fraction, w.steps // self.every)
-
-        def upload(number: int) -> None:
-            own = w.params if number % self.loop < self.deep else w.params[:cut]
-            if uploads is not None:
-                for rank in chosen:
-                    uploads.store(rank, w.receive(rank, "upload")[1] if rank else own, number)
-                with w.phase("merge"):
-                    uploads.average()
-            elif w.rank in chosen:
-                w.send(0, own, "upload")
-
-        w.evaluate(w.steps)
-        for batch in w.batches():
-            if w.rank in chosen:
-                w.apply(w.gradient(batch))
-            elif w.rank == 0 or math.isinf(w.plan.steps):
-                w.gradient(batch)  # for rank 0's batch-norm statistics; a user's loop runs anyway
-            rounds, within = divmod(w.steps + 1, self.every)
-            if not within:
-                upload(rounds - 1)
-                w.evaluate(w.steps + 1)
-                chosen = chosen_for(w, self.fraction, rounds)
-                download(w, chosen)
-        rounds, within = divmod(w.steps, self.every)
-        if within:
-            upload(rounds)
-        download(w, [rank for rank in range(w.size) if within or rank not in chosen])
-        w.evaluate(w.steps)
+        run_rounds(w, self.every, self.fraction, _Layerwise(w, self))
 
 
-class _Uploads:
-    """Each worker's last upload, with the rounds of its shallow and deep part; −1 is never."""
+class _Layerwise:
+    """Rank 0 keeps each last upload, with the rounds of its shallow and deep part; −1 is never."""
 
-    def __init__(self, w: Worker, cut: int, fade: float):
-        self._w, self._fade = w, fade
-        self._parts = slice(cut), slice(cut, None)
-        self._models = [w.remember_model(f"upload_{i}") for i in range(w.size)]
+    def __init__(self, w: Worker, method: ASTW):
+        self._w, self._method = w, method
+        self._cut = w.layers[math.ceil(method.shallow * len(w.layers)) - 1].stop
+        kept = range(0 if w.rank else w.size)
+        self._models = [w.remember_model(f"upload_{i}") for i in kept]
         self._rounds = [
-            w.remember(f"rounds_{i}", torch.tensor([[-1], [-1]]), "alike") for i in range(w.size)
+            w.remember(f"rounds_{i}", torch.tensor([[-1], [-1]]), "alike") for i in kept
         ]
 
-    def store(self, rank: int, x: torch.Tensor, number: int) -> None:
-        self._models[rank][: len(x)].copy_(x)
-        self._rounds[rank][: 2 if len(x) == len(self._w.params) else 1] = number
+    def apply(self, gradient_P: torch.Tensor) -> None:
+        self._w.apply(gradient_P)
 
-    def average(self) -> None:
-        w = self._w
-        for part, rounds in zip(self._parts, torch.cat(self._rounds, 1).tolist(), strict=True):
-            newest = max(rounds)
-            known = [i for i, number in enumerate(rounds) if number >= 0]
-            weights = [w.plan.shares[i] * self._fade ** (rounds[i] - newest) for i in known]
-            mean, total = torch.zeros_like(self._models[0][part]), sum(weights)
-            for i, weight in zip(known, weights, strict=True):
-                mean.add_(self._models[i][part], alpha=weight / total)
-            if known:  # none where a run continues without the ranks that had uploaded
-                w.params[part] = mean
+    def select(self, number: int) -> torch.Tensor:
+        deep = number % self._method.loop < self._method.deep
+        return self._w.params if deep else self._w.params[: self._cut]
+
+    def merge(self, number: int, uploads: Iterable[tuple[int, torch.Tensor]]) -> None:
+        w, sizes = self._w, data_sizes(self._w)
+        for rank, x in uploads:
+            self._models[rank][: len(x)].copy_(x)
+            self._rounds[rank][: 2 if len(x) == len(w.params) else 1] = number
+        parts = slice(self._cut), slice(self._cut, None)
+        for part, rounds in zip(parts, torch.cat(self._rounds, 1).tolist(), strict=True):
+            mean, newest = Mean(), max(rounds)
+            for model, size, sent in zip(self._models, sizes, rounds, strict=True):
+                if sent >= 0:
+                    mean.add([model[part]], size * self._method.fade ** (sent - newest))
+            if mean.weight:  # none where a run resumes without the ranks that had uploaded
+                w.params[part] = mean.result()[0]
         spend_passes(w, 3 * w.size)

@@ -5,9 +5,10 @@ Shape suffixes: P all parameters, K kept entries.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Protocol
 
 import torch
 
@@ -16,14 +17,15 @@ from thinwire.compress.cost import scatter_work
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.gossip import steps
-from thinwire.gossip.peers import shuffled
+from thinwire.methods.averaging import Mean, choose, norm_statistics, pack, unpack
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.rounds import check_rounds
+from thinwire.parts import OwnSamples
 from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-__all__ = ["FedAvg", "chosen_for", "download"]
+__all__ = ["FedAvg", "chosen_for", "data_sizes", "download", "run_rounds"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,12 +33,13 @@ class FedAvg(Method):
     """Some workers take local steps from rank 0's model, and rank 0 averages what they reach.
 
     Traffic per chosen worker and round: m values down and k up, all over rank 0's link. Rank 0 is
-    the server and a worker. Workers that aren't chosen go through their batches all the same, so
-    that all loops have one length; their steps are discarded.
+    the server and a worker. Workers that aren't chosen don't compute, except in a loop of your own,
+    where their gradients are discarded. `thinwire fed train` has FedAvg's variants.
 
-    Update rule: `x ← x + Σ_i s_i · C(x_i − x)` over the chosen workers, s_i being their shares of
-    the samples. Below density 1 this is S-FedAvg (Konečný et al. 2016): C keeps k random entries,
-    times m/k, and no index travels. Momentum stays local.
+    Update rule: `x ← x + Σ_i s_i · C(x_i − x)` over the chosen workers. s_i is a worker's share of
+    their data (`train.parts`), or else of their batches. Below density 1 this is S-FedAvg (Konečný
+    et al. 2016): C keeps k random entries, times m/k, and no index travels. Batch-norm statistics
+    travel whole and are averaged alike. Momentum stays local.
 
     Args:
         every: local steps in a round, at least 1.
@@ -92,78 +95,127 @@ class FedAvg(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        moved_P = None  # by rank 0's own steps, from the round's first model
-        if w.rank == 0 and self.density < 1:
-            moved_P = w.remember("moved", torch.zeros_like(w.params), ranks="own")
-        w.evaluate(w.steps)
-        for batch in w.batches():
-            if moved_P is None:
-                w.apply(w.gradient(batch))
-            else:
-                moved_P.add_(steps.apply_and_diff(w, w.gradient(batch)))
-            rounds, within = divmod(w.steps + 1, self.every)
-            if not within:
-                self._upload(w, rounds - 1, moved_P)
-                w.evaluate(w.steps + 1)
-                download(w, chosen_for(w, self.fraction, rounds))
-        rounds, within = divmod(w.steps, self.every)
-        if within:
-            self._upload(w, rounds, moved_P)
-        served = [] if within else chosen_for(w, self.fraction, rounds)
-        download(w, [rank for rank in range(w.size) if rank not in served])
-        w.evaluate(w.steps)
+        run_rounds(w, self.every, self.fraction, _Subsampled(w, self.density))
 
-    def _mask(self, w: Worker, number: int, rank: int) -> torch.Tensor:
-        k = num_kept(self.density, w.params.numel())
+
+class _Uploads(Protocol):
+    """What `fedavg` and `astw` differ in. Rounds are numbered from 0."""
+
+    def apply(self, gradient_P: torch.Tensor) -> None:
+        """A local step."""
+
+    def select(self, number: int) -> torch.Tensor:
+        """What this worker uploads of its parameters."""
+        ...
+
+    def merge(self, number: int, uploads: Iterable[tuple[int, torch.Tensor]]) -> None:
+        """On rank 0: write the new global model, given each chosen rank with its upload."""
+
+
+class _Subsampled:
+    """Whole models, or random entries of them. Rank 0's own crosses no wire and stays whole."""
+
+    def __init__(self, w: Worker, density: float):
+        self._w, self._density = w, density
+        self._moved_P = None  # by rank 0's own steps, from the round's first model
+        if w.rank == 0 and density < 1:
+            self._moved_P = w.remember("moved", torch.zeros_like(w.params), ranks="own")
+
+    def apply(self, gradient_P: torch.Tensor) -> None:
+        if self._moved_P is None:
+            self._w.apply(gradient_P)
+        else:
+            self._moved_P.add_(steps.apply_and_diff(self._w, gradient_P))
+
+    def select(self, number: int) -> torch.Tensor:
+        w = self._w
+        if w.rank == 0 or self._density == 1:
+            return w.params
+        with w.phase("select"):
+            return w.params.index_select(0, self._mask(number, w.rank))
+
+    def merge(self, number: int, uploads: Iterable[tuple[int, torch.Tensor]]) -> None:
+        w, mean, sizes = self._w, Mean(), data_sizes(self._w)
+        for rank, x in uploads:
+            if rank and self._moved_P is not None:
+                start_P, index_K = w.params - self._moved_P, self._mask(number, rank)
+                change_K = x - start_P.index_select(0, index_K)
+                x = start_P.index_add_(0, index_K, change_K, alpha=len(start_P) / len(index_K))
+            mean.add([x], sizes[rank])
+            steps.spend_passes(w, 6)
+        w.params.copy_(mean.result()[0])
+        if self._moved_P is not None:
+            self._moved_P.zero_()
+
+    def _mask(self, number: int, rank: int) -> torch.Tensor:
+        w = self._w
+        k = num_kept(self._density, w.params.numel())
         w.comm.spend(scatter_work(k))
         return steps.random_mask(w.params, k, seed_for(w.plan.seed, "upload", number, rank))
 
-    def _upload(self, w: Worker, number: int, moved_P: torch.Tensor | None) -> None:
-        """Make rank 0's parameters the result of a round. Blocks there."""
-        chosen = chosen_for(w, self.fraction, number)
-        if w.rank == 0:
-            with w.phase("merge"):
-                self._average(w, number, chosen, moved_P)
-        elif w.rank in chosen and self.density == 1:
-            w.send(0, w.params, "upload")
-        elif w.rank in chosen:
-            with w.phase("select"):
-                w.send(0, w.params.index_select(0, self._mask(w, number, w.rank)), "upload")
 
-    def _average(
-        self, w: Worker, number: int, chosen: list[int], moved_P: torch.Tensor | None
-    ) -> None:
-        samples = sum(w.plan.shares[rank] for rank in chosen)
-        shares = {rank: w.plan.shares[rank] / samples for rank in chosen}
-        # Whole uploads give the same mean from any start.
-        start_P = w.params.clone() if moved_P is None else w.params - moved_P
-        w.params.lerp_(start_P, 1 - shares.pop(0, 0.0))
-        steps.spend_passes(w, 6)
-        for rank, share in shares.items():
-            theirs = w.receive(rank, "upload")[1].to(w.params.device)
-            if moved_P is None:
-                w.params.add_(theirs - start_P, alpha=share)
-                steps.spend_passes(w, 6)
-            else:
-                index_K = self._mask(w, number, rank)
-                change_K = theirs - start_P.index_select(0, index_K)
-                w.params.index_add_(0, index_K, change_K, alpha=share * len(start_P) / len(index_K))
-        if moved_P is not None:
-            moved_P.zero_()
+def run_rounds(w: Worker, every: int, fraction: float, uploads: _Uploads) -> None:
+    """A worker's program of federated rounds, with rank 0 as the server. Blocks."""
+    chosen = chosen_for(w, fraction, w.steps // every)
+    w.evaluate(w.steps)
+    for batch in w.batches():
+        if w.rank in chosen:
+            uploads.apply(w.gradient(batch))
+        elif math.isinf(w.plan.steps):
+            w.gradient(batch)  # a user's loop computes it anyway
+        rounds, within = divmod(w.steps + 1, every)
+        if not within:
+            _exchange(w, chosen, rounds - 1, uploads)
+            w.evaluate(w.steps + 1)
+            chosen = chosen_for(w, fraction, rounds)
+            download(w, chosen)
+    rounds, within = divmod(w.steps, every)
+    if within:
+        _exchange(w, chosen, rounds, uploads)
+    download(w, [rank for rank in range(w.size) if within or rank not in chosen])
+    w.evaluate(w.steps)
+
+
+def _exchange(w: Worker, chosen: list[int], number: int, uploads: _Uploads) -> None:
+    """Make rank 0's model the result of a round. Blocks there."""
+    if w.rank:
+        if w.rank in chosen:
+            w.send(0, uploads.select(number), "upload", *pack(_statistics(w)))
+        return
+    own, mean, sizes = _statistics(w), Mean(), data_sizes(w)
+
+    def receive(rank: int) -> tuple[int, torch.Tensor]:
+        came = w.receive(rank, "upload").tensors if rank else (uploads.select(number), *pack(own))
+        mean.add(came[1:], sizes[rank])
+        return rank, came[0].to(w.params.device)
+
+    with w.phase("merge"):
+        uploads.merge(number, map(receive, chosen))
+        unpack(mean.result(), own)
+
+
+def _statistics(w: Worker) -> list[torch.Tensor]:
+    return [] if w.model is None else norm_statistics(w.model)
+
+
+def data_sizes(w: Worker) -> Sequence[int]:
+    """Each worker's weight: the size of its own data, or else its share of each batch."""
+    return w.stream.sizes if isinstance(w.stream, OwnSamples) else w.plan.shares
 
 
 def chosen_for(w: Worker, fraction: float, number: int) -> list[int]:
     """The ranks that train in a round, the same on every rank."""
-    order = shuffled(w.size, seed_for(w.plan.seed, "clients", number))
-    return sorted(order[: max(1, round(fraction * w.size))])
+    return choose(range(w.size), max(1, round(fraction * w.size)), w.plan.seed, number)
 
 
 def download(w: Worker, ranks: list[int]) -> None:
-    """Give these workers rank 0's model. Blocks on them."""
+    """Give these workers rank 0's parameters and batch-norm statistics. Blocks on them."""
     if w.rank == 0:
-        packet = Packet.of(w.params, step=w.comm.step)
+        packet = Packet.of(w.params, *pack(_statistics(w)), step=w.comm.step)
         for rank in ranks:
             if rank:
                 w.comm.post(rank, packet, "download")
     elif w.rank in ranks:
-        w.params.copy_(w.receive(0, "download")[1])
+        params_P, *statistics = w.receive(0, "download").tensors
+        w.params.copy_(params_P)
+        unpack(statistics, _statistics(w))

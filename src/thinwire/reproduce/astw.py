@@ -10,6 +10,7 @@ from typing import ClassVar, cast
 
 from thinwire.methods import (
     ASTW,
+    FedAvg,
     Method,
     Paper,
 )
@@ -24,8 +25,7 @@ __all__ = ["CONTENDERS", "SAMPLES", "ASTWPaper", "accuracy_of", "compare", "tria
 CLIENTS, SAMPLES, ROUNDS, _EVERY, _BATCH = 20, 12_800, 125, 8, 10
 
 CONTENDERS: Mapping[str, Method] = {
-    # Old uploads weigh nothing: this is FedAvg, without computing the idle clients' batches.
-    "FedAvg": ASTW(every=_EVERY, fraction=0.1, fade=1e30, deep=15),
+    "FedAvg": FedAvg(every=_EVERY, fraction=0.1),
     "time weights only": ASTW(every=_EVERY, fraction=0.1, deep=15),
     "ASTW": ASTW(every=_EVERY, fraction=0.1),
 }
