@@ -359,3 +359,21 @@ def test_clients_that_have_trained_hold_no_tensors():
 def test_wrong_settings_are_refused_by_name(wrong):
     with pytest.raises(InputError, match=next(iter(wrong)).replace("up", "codec")):
         simulate(PLAIN, PARTS, Settings(**wrong))
+
+
+@pytest.mark.slow
+def test_three_rounds_equal_flowers_aggregation(monkeypatch):
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    app = pytest.importorskip("flwr.app")
+    from flwr.serverapp.strategy.strategy_utils import aggregate_arrayrecords
+
+    settings = Settings(rounds=3)
+    model = build_model(PLAIN, settings)
+    for number in (1, 2, 3):
+        replies = []
+        for name, part in PARTS.items():
+            own = fit(PLAIN, copy.deepcopy(model), name, settings, number).state_dict()
+            size = app.MetricRecord({"num-examples": len(part)})
+            replies.append(app.RecordDict({"arrays": app.ArrayRecord(own), "metrics": size}))
+        model.load_state_dict(aggregate_arrayrecords(replies, "num-examples").to_torch_state_dict())
+    assert_same(simulate(PLAIN, PARTS, settings).model, model, 1e-6)

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import msgspec
-import torch
 from torch import nn
 
 from thinwire.errors import InputError

@@ -106,6 +106,12 @@ class Settings:
         }
         return " + ".join(name for name, on in used.items() if on) or "FedAvg"
 
+    def check_clients(self, num_clients: int) -> None:
+        """Raise an InputError if a round needs more clients than there are."""
+        for key, count in (("per_round", self.per_round), ("buffer", self.buffer)):
+            if max(count, 1) > num_clients:
+                raise InputError(f"{key} = {count}, but there are {num_clients} clients")
+
     def rate(self, number: int) -> float:
         """The clients' learning rate in a round, counted from 1."""
         schedule = Optimizer(lr=self.lr, decay=self.decay)  # pyright: ignore[reportArgumentType]

@@ -49,6 +49,7 @@ class Result:
         sent: bytes uploaded, by client.
         computed: virtual seconds of training, by client.
         notes: warnings for the user.
+        resumed: whether it began from a checkpoint.
         world: the virtual cluster, with its counters since the last resume.
     """
 
@@ -59,6 +60,7 @@ class Result:
     sent: dict[str, int]
     computed: dict[str, float]
     notes: list[str]
+    resumed: bool
     world: World
 
     @property
@@ -91,6 +93,7 @@ def simulate(
     cluster: Cluster | None = None,
     eval_every: int = 1,
     folder: str | Path | None = None,
+    about: Mapping[str, Any] | None = None,
     on_round: Callable[[Round], None] | None = None,
     local: Local | None = None,
     one_machine: bool = False,
@@ -106,6 +109,7 @@ def simulate(
         cluster: see `machines_for`. A client is left out while its node is `away`.
         eval_every: rounds between evaluations; 0 evaluates only the last.
         folder: for checkpoints. A run that is there is resumed, or extended to more rounds.
+        about: JSON values that describe the workload; a resumed run must have the same.
         on_round: called for each round, first for those of a checkpoint.
         local: see `Client`; it takes no virtual time.
         one_machine: run the server on the first client's machine, for baselines.
@@ -114,9 +118,7 @@ def simulate(
     Raises:
         InputError: more clients asked for than there are, or a folder of another run.
     """
-    for key, count in (("per_round", settings.per_round), ("buffer", settings.buffer)):
-        if max(count, 1) > len(parts):
-            raise InputError(f"{key} = {count}, but there are {len(parts)} clients")
+    settings.check_clients(len(parts))
     indices = {name: torch.as_tensor(part, dtype=torch.int64) for name, part in parts.items()}
     machines = machines_for(cluster or SITES, len(parts))
     world = World(
@@ -128,7 +130,7 @@ def simulate(
         trace=trace,
     )
     split = [(name, checksum(index)) for name, index in indices.items()]
-    identity = asdict(replace(settings, rounds=1)) | {
+    identity = {**asdict(replace(settings, rounds=1)), **(about or {})} | {
         f"{key} checksum": zlib.crc32(repr(value).encode())
         for key, value in (("split", split), ("cluster", cluster or SITES))
     }
@@ -208,11 +210,13 @@ class _Simulation:
     flops: float | None
     sent: dict[str, int]
     computed: dict[str, float]
+    resumed: bool = False
 
     def run(self) -> None:
         server = self.server
         if saved := self.store.load():
             server.load_state_dict(saved["server"])
+            self.resumed = True
             self.sent, self.computed, self.flops = saved["sent"], saved["computed"], saved["flops"]
             if len(server.rounds) > server.settings.rounds:
                 raise InputError(
@@ -339,6 +343,7 @@ class _Simulation:
             sent=self.sent,
             computed=self.computed,
             notes=list(_warnings(self.server)),
+            resumed=self.resumed,
             world=self.world,
         )
 

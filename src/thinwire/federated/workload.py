@@ -89,6 +89,7 @@ def build_model(workload: Workload, settings: Settings) -> nn.Module:
         model = workload.model()
     if settings.share == "head":
         heads = [m for n, m in model.named_children() if n in ("head", "heads", "classifier", "fc")]
+        heads = [m for m in heads if 0 < len([*m.parameters()]) < len([*model.parameters()])]
         layers = [m for m in model.modules() if list(m.parameters(recurse=False))]
         model.requires_grad_(False)
         (heads or layers)[-1].requires_grad_(True)

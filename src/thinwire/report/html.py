@@ -37,7 +37,7 @@ from thinwire.report.verdict import cautions, remarks, verdict
 from thinwire.report.workers import workers_section
 from thinwire.units import format_count
 
-__all__ = ["report_html", "static_page"]
+__all__ = ["report_html", "settings_section", "static_page"]
 
 
 def report_html(record: Record, comparison: Comparison) -> str:
@@ -63,7 +63,7 @@ def report_html(record: Record, comparison: Comparison) -> str:
         timelines_section(record),
         cluster_section(record),
         _meaning(record, comparison),
-        _settings(record),
+        settings_section(record),
     ]
     data = msgspec.json.encode(curves_data(curves)).decode().replace("<", "\\u003c")
     sections.append(f'<script type="application/json" id="curves">{data}</script>')
@@ -83,7 +83,7 @@ _PAGE = """<!doctype html>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'; \
-script-src 'unsafe-inline'">
+script-src 'unsafe-inline'; img-src data:">
 <title>thinwire: {title}</title>
 <style>
 {css}</style>
@@ -220,7 +220,8 @@ def _sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
 
 
-def _settings(record: Record) -> str:
+def settings_section(record: Record) -> str:
+    """The command, versions and settings, and the page's footer."""
     header = record.header
     versions = ", ".join(f"{name} {version}" for name, version in header.versions.items())
     machine = ", ".join(f"{name} {value}" for name, value in header.machine.items())

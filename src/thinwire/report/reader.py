@@ -20,6 +20,7 @@ from thinwire.errors import InputError
 from thinwire.report.record import (
     SCHEMA,
     Activity,
+    Clients,
     End,
     Eval,
     Header,
@@ -27,6 +28,7 @@ from thinwire.report.record import (
     Note,
     Run,
     Sample,
+    Scores,
     Span,
     Step,
     Values,
@@ -57,6 +59,8 @@ class RunRecord:
     notes: list[Note] = field(default_factory=list)
     activity: list[Activity] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
+    clients: Clients | None = None
+    scores: Scores | None = None
     end: End | None = None
 
     @property
@@ -273,6 +277,10 @@ def _add(run: RunRecord, line: Line) -> None:
         run.activity.append(line)
     elif isinstance(line, Note):
         run.notes.append(line)
+    elif isinstance(line, Clients):
+        run.clients = line
+    elif isinstance(line, Scores):
+        run.scores = line
     elif isinstance(line, End):
         run.end = line
         run.start.nodes = line.nodes or run.start.nodes

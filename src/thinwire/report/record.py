@@ -15,6 +15,7 @@ import msgspec
 __all__ = [
     "SCHEMA",
     "Activity",
+    "Clients",
     "End",
     "Eval",
     "Header",
@@ -22,6 +23,7 @@ __all__ = [
     "Note",
     "Run",
     "Sample",
+    "Scores",
     "Span",
     "Step",
     "Values",
@@ -149,6 +151,29 @@ class Sample(msgspec.Struct, tag_field="kind", tag="sample", kw_only=True):
     loss: float = 0.0
 
 
+class Clients(msgspec.Struct, tag_field="kind", tag="clients", kw_only=True):
+    """The run is a federation: `sizes` is each client's training images, `counts` its labels by
+    class. In this record a step is a round, `sent` of a step or evaluation counts both directions,
+    and `Eval.accuracy` is the `metric`."""
+
+    run: str
+    metric: str
+    classes: list[str]
+    sizes: dict[str, int]
+    counts: list[list[int]]
+
+
+class Scores(msgspec.Struct, tag_field="kind", tag="scores", kw_only=True):
+    """A final model's scores in 0..1, None where there was nothing to score. `tested` is the
+    number of each client's test images."""
+
+    run: str
+    overall: dict[str, float | None]
+    by_class: dict[str, float | None]
+    by_client: dict[str, float | None]
+    tested: dict[str, int]
+
+
 class Note(msgspec.Struct, tag_field="kind", tag="note", kw_only=True):
     """Something a reader should know: a warning, a peer that left."""
 
@@ -207,7 +232,9 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     nodes: list[str] = []
 
 
-Line: TypeAlias = Header | Run | Step | Values | Eval | Span | Activity | Sample | Note | End
+Line: TypeAlias = (
+    Header | Run | Step | Values | Eval | Span | Activity | Sample | Clients | Scores | Note | End
+)
 
 
 def waits_of(end: End) -> list[tuple[float, float]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from rich.text import Text
 from thinwire.errors import InputError
 from thinwire.printing import page
 from thinwire.report.compare import Comparison, compare
+from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
 from thinwire.report.phases import phases_table
 from thinwire.report.predicted import predicted_table
@@ -69,15 +71,26 @@ def render(
     if not record.runs:
         raise InputError(f"{record.folder} holds no run: it was stopped before the first began")
     comparison = compare(record, target)
-    shown = comparison.mode == "real" if phases is None else phases
-    _print(record, comparison, console, shown)
-    files = _write_all(record, comparison)
+    if clients := record.runs[0].clients:
+        if target is not None or phases:
+            raise InputError("target and phases have no effect on the report of a federated run")
+        report = FederatedReport(record, clients)
+        report.print(console)
+        sentence, summary = report.verdict(), json.dumps(report.summary(), indent=2)
+        texts = {"report.html": report.html(), "summary.json": summary}
+    else:
+        _print(record, comparison, console, comparison.mode == "real" if phases is None else phases)
+        sentence = verdict(comparison)
+        texts = {
+            "report.html": report_html(record, comparison),
+            "summary.json": summary_json(record, comparison),
+            "summary.csv": summary_csv(comparison),
+        }
+    files = _write_all(record, texts | {"curves.csv": curves_csv(record)})
     console.print(
         plain(f"Report: {files[0]}", console), highlight=False, markup=False, soft_wrap=True
     )
-    return Rendered(
-        record=record, comparison=comparison, verdict=verdict(comparison), files=tuple(files)
-    )
+    return Rendered(record=record, comparison=comparison, verdict=sentence, files=tuple(files))
 
 
 def _print(record: Record, comparison: Comparison, console: Console, phases: bool) -> None:
@@ -127,14 +140,8 @@ def _caption(comparison: Comparison) -> str:
     )
 
 
-def _write_all(record: Record, comparison: Comparison) -> list[Path]:
+def _write_all(record: Record, texts: dict[str, str]) -> list[Path]:
     folder = record.folder
-    texts = {
-        "report.html": report_html(record, comparison),
-        "summary.json": summary_json(record, comparison),
-        "summary.csv": summary_csv(comparison),
-        "curves.csv": curves_csv(record),
-    }
     written = []
     try:
         for name, text in texts.items():

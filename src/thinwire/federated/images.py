@@ -1,0 +1,57 @@
+"""Images as a federated workload."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from torch import nn
+
+from thinwire.errors import InputError
+from thinwire.federated.settings import Settings
+from thinwire.vision.images import Record
+from thinwire.vision.task import Recipe, VisionTask
+
+__all__ = ["ImageWorkload", "settings_for"]
+
+
+class ImageWorkload:
+    """A `Workload` whose model is always `task.model`, which `task.save` writes."""
+
+    def __init__(self, task: VisionTask, train: Iterable[Record], test: Iterable[Record] = ()):
+        self._task, self._train, self._test = task, list(train), list(test)
+        self._initial = {key: x.to("cpu", copy=True) for key, x in task.model.state_dict().items()}
+
+    def model(self) -> nn.Module:
+        """The task's model, reset to its initial weights."""
+        self._task.model.load_state_dict(self._initial)
+        return self._task.model
+
+    def loss(self, model: nn.Module, index: torch.Tensor) -> torch.Tensor:
+        """See `Workload`."""
+        assert model is self._task.model
+        records = [self._train[i] for i in index.tolist()]
+        return self._task.loss(self._task.batch(records, augment=True))
+
+    def evaluate(self, model: nn.Module, index: torch.Tensor | None = None) -> dict[str, Any]:
+        """See `Workload`. A client whose test images show no object has the score None."""
+        assert model is self._task.model
+        records = self._test if index is None else [self._test[i] for i in index.tolist()]
+        found = self._task.evaluate(records).scores(self._task.settings.classes)
+        if found.value is None and index is None:
+            raise InputError("the test images have no labels to score the model by")
+        keys = ("metric", "overall", "by_class", "images")
+        return {"score": found.value} | {key: getattr(found, key) for key in keys}
+
+
+def settings_for(task: VisionTask, **given: Any) -> Settings:
+    """The task's recipe, overridden by the values that aren't None."""
+    recipe, given = asdict(task.recipe), {k: v for k, v in given.items() if v is not None}
+    sgd = given.get("optimizer", recipe["optimizer"]) == "sgd"
+    if sgd != (recipe["optimizer"] == "sgd"):  # Adam's rate would be far too small for SGD
+        recipe["lr"] *= (Settings.lr / Recipe.lr) ** (1 if sgd else -1)
+    if given.get("steps"):
+        del recipe["epochs"]
+    return Settings(**recipe | given)

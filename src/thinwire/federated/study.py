@@ -1,0 +1,323 @@
+"""A simulated federation on images, beside central training and each client alone."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import math
+import os
+import tempfile
+import zlib
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from PIL import Image
+
+from thinwire.cluster import Cluster, cluster_to_toml
+from thinwire.errors import InputError, ThinwireError
+from thinwire.federated.images import ImageWorkload, settings_for
+from thinwire.federated.machines import SITES
+from thinwire.federated.server import Round
+from thinwire.federated.settings import Settings
+from thinwire.federated.simulation import Result, alone, central, simulate
+from thinwire.report.heading import header
+from thinwire.report.record import Clients, Header, Run, Scores
+from thinwire.report.recorder import Recorder
+from thinwire.report.writer import RunWriter, Totals
+from thinwire.tasks.digits import load_digits
+from thinwire.vision import ImageSet, read_images
+from thinwire.vision.metrics import METRICS
+from thinwire.vision.splits import class_counts, split_clients, train_test
+from thinwire.vision.task import ModelSettings, VisionTask
+
+__all__ = ["Study", "train_images"]
+
+MAX_ALONE = 10
+"""Clients that are also trained alone."""
+
+_NUM_DRAWN = 12
+_DIGITS_MODEL = {"model": "small", "size": 8}
+
+Progress: TypeAlias = Callable[[str, int, int, str], None]
+"""Takes a stage's name, how much of it is done, its total, and a remark."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Study:
+    """What `train_images` found. `task` holds the federated model."""
+
+    task: VisionTask
+    settings: Settings
+    federated: Result
+    central: Result | None
+    alone: dict[str, Result]
+
+
+def train_images(
+    data: str | Path | ImageSet | tuple[ImageSet, ImageSet] | None = None,
+    *,
+    task: str | None = None,
+    model: Mapping[str, Any] | None = None,
+    split: str = "auto",
+    clients: int | None = None,
+    baselines: Collection[str] = ("central", "alone"),
+    cluster: Cluster | None = None,
+    device: str | torch.device = "cpu",
+    out: str | Path | None = None,
+    eval_every: int | None = None,
+    progress: Progress = lambda *_: None,
+    warn: Callable[[str], None] = lambda _: None,
+    **rounds: Any,
+) -> Study:
+    """`thinwire fed train`, without its printing.
+
+    Args:
+        data: images, or training and test images; by default the digits that ship with thinwire.
+        task: by default the first that the images have labels for.
+        model: fields of `ModelSettings`.
+        split: a rule of `split_clients`.
+        clients: how many to draw.
+        baselines: "central", "alone", both or none.
+        cluster: see `simulate`.
+        device: where all clients compute.
+        out: the folder for record, model and checkpoints; a run that is there is resumed.
+        eval_every: rounds between evaluations; by default there are ten.
+        progress: see `Progress`.
+        warn: takes flaws of the data, and clients as they are first left out.
+        **rounds: fields of `Settings`; the defaults depend on the model.
+    """
+    if unknown := sorted(set(baselines) - {"central", "alone"}):
+        raise InputError(f"baselines = {unknown[0]!r}; valid: central, alone, none")
+    # Checks the settings before any image is read.
+    seed = Settings(**{key: value for key, value in rounds.items() if value is not None}).seed
+    with contextlib.ExitStack() as stack:
+        folder = None if out is None else Path(out)
+        if data is None:
+            data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+            model = model if "model" in (model or {}) else {**_DIGITS_MODEL, **(model or {})}
+            split = "dirichlet:0.5" if split == "auto" else split
+        if isinstance(data, str | Path):
+            data = read_images(data, progress=lambda done, total: progress("read", done, total, ""))
+        task, train, test = _train_and_test(data, task, seed)
+        for line in train.warnings():
+            warn(line)
+        parts = split_clients(train, split, clients, seed=seed, task=task)
+        counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
+        chosen = ModelSettings(task=task, classes=train.classes_of(task), **model or {})
+        vision = VisionTask(chosen, seed, device)
+        settings = settings_for(vision, **rounds)
+        settings.check_clients(len(parts))
+        about = asdict(vision.settings) | {"split": split, "data checksum": _checksum(train, test)}
+        log = _Log(vision, settings, progress, warn)
+        if folder:
+            log.recorder = stack.enter_context(_open_record(folder))
+            log.header = header(about | asdict(settings), cluster_to_toml(cluster or SITES))
+        _prepare(vision, train, test, progress)
+
+        workload = ImageWorkload(vision, train, test)
+        options = {
+            "tests": _test_parts(test, task, split, counts, seed),
+            "cluster": cluster,
+            "eval_every": math.ceil(settings.rounds / 10) if eval_every is None else eval_every,
+            "about": about,
+        }
+
+        def stage(kind: str) -> dict[str, Any]:
+            return options | {"folder": folder and folder / "checkpoints" / kind, "on_round": log}
+
+        table = Clients(
+            run=settings.name,
+            metric=METRICS[task],
+            classes=list(chosen.classes),
+            sizes={name: len(part) for name, part in parts.items()},
+            counts=[row.tolist() for row in counts.values()],
+        )
+        log.begin("federated", settings.name, list(parts), table)
+        federated = log.end(simulate(workload, parts, settings, trace=True, **stage("federated")))
+        if not any(each.clients for each in federated.rounds):
+            raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
+        if folder:
+            _export(vision, federated, test, folder)
+        pooled, singles = None, {}
+        if "central" in baselines:
+            log.begin("central", "central", ["central"])
+            pooled = log.end(central(workload, parts, settings, **stage("central")))
+        if "alone" in baselines:
+            runs = alone(workload, parts, settings, **stage("alone") | {"eval_every": 0})
+            for name in itertools.islice((n for n in parts if len(parts[n])), MAX_ALONE):
+                log.begin("alone", f"{name} alone", [name])
+                singles[name] = log.end(next(runs)[1])
+    vision.model.load_state_dict(federated.model.state_dict())
+    return Study(task=vision, settings=settings, federated=federated, central=pooled, alone=singles)
+
+
+def _write_digits(folder: Path) -> Path:
+    for i, (row, label) in enumerate(zip(*load_digits(), strict=True)):
+        (folder / str(label)).mkdir(exist_ok=True)
+        pixels = (row.reshape(8, 8) * 255 / 16).astype(np.uint8)
+        Image.fromarray(pixels).save(folder / str(label) / f"{i}.png")
+    return folder
+
+
+def _train_and_test(
+    data: ImageSet | tuple[ImageSet, ImageSet], task: str | None, seed: int
+) -> tuple[str, ImageSet, ImageSet]:
+    first = data[0] if isinstance(data, tuple) else data
+    task = task or next(iter(first.tasks), "classification")
+    if isinstance(data, tuple):
+        train, test = (each.for_task(task) for each in data)
+        test = test.with_classes(task, train.classes_of(task))
+    else:
+        train, test = train_test(data, seed=seed, task=task)
+    if not len(train) or not len(test):
+        raise InputError(f"{first.root}: too few images for both a training and a test set")
+    return task, train, test
+
+
+def _checksum(*sets: ImageSet) -> int:
+    """Of file names, sizes and labels; it stays the same when the folder is moved."""
+    found = 0
+    for r in itertools.chain(*sets):
+        facts = os.path.basename(r.path), os.path.getsize(r.path), r.label, r.boxes
+        found = zlib.crc32(ascii(facts).encode(), found)
+    return found
+
+
+def _open_record(folder: Path) -> Recorder:
+    own = folder / "checkpoints" / "federated"
+    for name in () if own.is_dir() else ("record.jsonl", "model", "predictions"):
+        if (folder / name).exists():
+            raise InputError(f"{folder / name} belongs to another run; give another folder")
+    recorder = Recorder(folder)
+    own.mkdir(parents=True, exist_ok=True)
+    return recorder
+
+
+def _prepare(vision: VisionTask, train: ImageSet, test: ImageSet, progress: Progress) -> None:
+    records, done = [*train, *test], 0
+
+    def advance(count: int) -> None:
+        nonlocal done
+        done += count
+        progress("features", done, len(records), "")
+
+    if vision.settings.frozen:
+        vision.prepare(records, advance)
+    for path, why in vision.skipped.items():
+        raise InputError(f"{path}: {why}. Run again to have it skipped, or remove it")
+
+
+def _test_parts(
+    test: ImageSet, task: str, split: str, counts: Mapping[str, np.ndarray], seed: int
+) -> dict[str, np.ndarray]:
+    """Each client's own test images where the data say so; else some with its mix of classes."""
+    kind = split.partition(":")[0]
+    if kind in ("auto", "client", "column", "folder"):
+        with contextlib.suppress(InputError):
+            own = split_clients(test, "client" if kind == "auto" else split)
+            if own.keys() & counts.keys():
+                return {name: own[name] for name in counts if name in own}
+    shares, rng = np.array(list(counts.values())) + 1e-9, np.random.default_rng(seed)
+    rarest = ((class_counts(test, task) > 0) / shares.sum(0, dtype=np.float32)).argmax(1)
+    shares /= shares.sum(0)
+    owners = np.array([rng.choice(len(shares), p=shares[:, c]) for c in rarest])
+    return {name: np.flatnonzero(owners == i) for i, name in enumerate(counts)}
+
+
+def _export(vision: VisionTask, result: Result, test: ImageSet, folder: Path) -> None:
+    vision.save(folder / "model", test.category_ids)
+    if result.local:
+        torch.save(result.local, folder / "model" / "local_layers.pt")
+    (drawn := folder / "predictions").mkdir(exist_ok=True)
+    for i, at in enumerate(np.unique(np.linspace(0, len(test) - 1, _NUM_DRAWN, dtype=int))):
+        vision.draw(test[int(at)]).convert("RGB").save(drawn / f"{i:02}.jpg", quality=85)
+
+
+class _Log:
+    """Passes the rounds of one run after another to the record and to the user."""
+
+    def __init__(
+        self, task: VisionTask, settings: Settings, progress: Progress, warn: Callable[[str], None]
+    ):
+        self._task, self._settings, self._progress, self._warn = task, settings, progress, warn
+        self.recorder: Recorder | None = None
+        self.header: Header | None = None
+
+    def begin(self, kind: str, label: str, clients: list[str], *lines: Clients) -> None:
+        self._writer = RunWriter(label, *([self.recorder.write] if self.recorder else []))
+        self._seen, self._bytes, self._warned = 0, 0, set[tuple[str, str]]()
+        size = sum(p.numel() for p in self._task.model.parameters() if p.requires_grad)
+        start = Run(
+            run=label,
+            label=label,
+            method=kind,
+            seed=self._settings.seed,
+            mode="virtual",
+            settings={},
+            nodes=clients,
+            num_params=size,
+        )
+        self._first, self._networked = [start, *lines], kind == "federated"
+        self._progress(label, 0, self._settings.rounds, "")
+
+    def __call__(self, closed: Round) -> None:
+        writer, number, time = self._writer, closed.number, closed.time
+        # A resumed run replays its rounds; one that is refused never gets here.
+        if self.recorder and self.header:
+            os.truncate(self.recorder.path, 0)
+            self.recorder.write(self.header)
+            self.header = None
+        while self._first:
+            writer.write(self._first.pop(0))
+        self._seen += closed.seen
+        self._bytes += (closed.up + closed.down) * self._networked
+        writer.step(number, time, closed.loss, sent=self._bytes)
+        remark = f"loss {closed.loss:.3g}" if closed.clients else "no update"
+        if closed.scores:
+            score = closed.scores["score"]
+            writer.evaluation(
+                number, time, samples=self._seen, sent=self._bytes, accuracy=score, loss=math.nan
+            )
+            remark += f", {closed.scores['metric']} {100 * score:.1f} %"
+        for name, why in closed.left_out.items():
+            if (name, why) not in self._warned:
+                self._warned.add((name, why))
+                self._warn(f"round {number}: {name} is left out: it {why}")
+        self._progress(writer.run, number, self._settings.rounds, remark)
+
+    def end(self, result: Result) -> Result:
+        """Returns the result with a copy of the model, which the next run overwrites."""
+        writer, by_client, networked = self._writer, result.by_client, self._networked
+        for note in result.notes:
+            writer.note(result.time, note)
+        if result.world.spans and not result.resumed:
+            writer.timeline(result.world.spans, len(result.sent))
+        writer.write(
+            Scores(
+                run=writer.run,
+                overall=result.scores["overall"],
+                by_class=result.scores["by_class"],
+                by_client={name: each["score"] for name, each in by_client.items()},
+                tested={name: each["images"] for name, each in by_client.items()},
+            )
+        )
+        totals = [
+            Totals(sent=result.sent[name] * networked, computed=busy, waited=result.time - busy)
+            for name, busy in result.computed.items()
+        ]
+        used = Counter(name for each in result.rounds for name in each.clients)
+        writer.end(
+            result.time,
+            totals,
+            steps=len(result.rounds),
+            samples=self._seen,
+            server_sent=result.down * networked,
+            commits=[used[name] for name in result.sent],
+        )
+        return replace(result, model=copy.deepcopy(result.model).cpu())
