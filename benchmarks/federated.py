@@ -154,7 +154,7 @@ VARIANTS = {
     "--proximal 0.01": {"proximal": 0.01},
     "--server momentum": {"server": "momentum"},
     "--server adam": {"server": "adam"},
-    "--buffer 4 --rounds 60": {"buffer": 4, "rounds": 60},
+    "--buffer 4 --rounds 40": {"buffer": 4, "rounds": 40},
     "--up topk:0.01": {"up": "topk:0.01"},
     "--up topk:0.01 --down topk:0.1": {"up": "topk:0.01", "down": "topk:0.1"},
     "--up topk:0.01 --down topk:0.01": {"up": "topk:0.01", "down": "topk:0.01"},
@@ -170,7 +170,7 @@ def variants() -> None:
         for seed in range(3):
             parts = parts_of("dirichlet:0.5", DIGITS.train[1], 8, seed)
             named = {str(i): part for i, part in enumerate(parts)}
-            settings = replace(Settings(rounds=30, seed=seed), **options)
+            settings = replace(Settings(seed=seed), **options)
             runs.append(simulate(DIGITS, named, settings, cluster=cluster, eval_every=0))
         scores, run = spread([100 * run.scores["score"] for run in runs], ".1f"), runs[0]
         sizes = f"{run.up / 1e6:.2f} | {run.down / 1e6:.2f}"
@@ -180,6 +180,6 @@ def variants() -> None:
 if __name__ == "__main__":
     studies = {each.__name__: each for each in (speed, flower, memory, variants)}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("study", choices=studies)
+    parser.add_argument("study", choices=studies, nargs="?", default="speed")
     torch.set_num_threads(1)
     studies[parser.parse_args().study]()
