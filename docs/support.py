@@ -88,4 +88,32 @@ def support_page() -> str:
         if own:
             lines = [f"| {r.what} | [{r.outcome}](../{r.file}) |" for r in own]
             parts.append("\n".join([f"## {area}\n", "| case | test |", "|---|---|", *lines, ""]))
-    return "\n".join(parts)
+    return "\n".join([*parts, _methods()])
+
+
+def _methods() -> str:
+    """Which method runs where, by the rules that refuse it."""
+    from thinwire.loop._buckets import by_buckets
+    from thinwire.loop._refuse import why_not_in_loops
+    from thinwire.methods import METHODS
+
+    methods = {name: cls() for name, cls in METHODS.items()}
+    paced = {name: cls for name, cls in METHODS.items() if "pace" in cls.__dataclass_fields__}
+    methods |= {f"{name}:pace=speed": cls(pace="speed") for name, cls in paced.items()}
+    groups: dict[str, list[str]] = {}
+    for name, method in methods.items():
+        cells = ["yes"] * 4 + [""]
+        if reason := why_not_in_loops(method, 2):
+            cells = ["no"] * 4 + [reason.removeprefix(f"{method}: ")]
+        elif method.paced:
+            cells = ["`tw.rounds`", "`tw.rounds`", "yes", "no", "Lightning counts equal steps"]
+        elif by_buckets(method):
+            cells[-1] = "in frameworks on DDP's buckets"
+        elif method.traits.kind == "overlapped":
+            cells[-1] = "no GradScaler: gradients leave during backward"
+        elif method.traits.momentum == "method":
+            cells[-1] = "the optimizer must be SGD without momentum"
+        groups.setdefault(" | ".join(cells), []).append(f"`{name}`")
+    lines = [f"| {', '.join(names)} | {cells} |" for cells, names in groups.items()]
+    head = "| method | own loop | DDP, Accelerate, Fabric | Trainer | Lightning | note |"
+    return "\n".join(["## Which method runs where\n", head, "|---" * 6 + "|", *lines, ""])

@@ -86,6 +86,7 @@ RESERVED = {
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",
+        "loop/_carriers.py",
         "run/_guards.py",
         "run/_ddp.py",
     ),

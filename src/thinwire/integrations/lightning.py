@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+import re
 import sys
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from thinwire.loop.ddp import DDPHook, ddp_hook, hook_method
+from thinwire.errors import InputError
+from thinwire.loop._carriers import KEY, gather_parts
+from thinwire.loop._hook import AbstractHook, Part
+from thinwire.loop._wrappers import keep_frozen, release_frozen, replaced
+from thinwire.loop.ddp import HookSettings
 from thinwire.methods import Method
 
 try:
@@ -22,21 +28,25 @@ __all__ = ["ThinwireCallback"]
 
 
 class ThinwireCallback(Callback):
-    """Has a method exchange the gradients of a Trainer.
+    """Has a Trainer train by a method, in place of DDP's all-reduce.
 
-        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback(method="gtopk", density=0.01)])
+        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback(method="diloco", every=50)])
 
-    On several ranks it takes the place of DDP's all-reduce; alone it changes nothing. For Fabric,
-    call `tw.ddp_hook` after `setup`.
+    The Trainer validates and saves one model that all ranks share, and its checkpoints carry the
+    method's state. Weights that are equal on all hosts are never sent. In one process it changes
+    nothing. For Fabric, call `tw.ddp_hook` after `setup`.
 
     Args:
-        method: `ssgd`, `topk` or `gtopk`, by name or made; see `tw.ddp_hook`.
+        method: a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.
 
+    Attributes:
+        hook: of the last training; None before the first.
+
     Raises:
-        InputError: another method, or settings of another.
+        InputError: an unknown method or setting, or steps by speed.
     """
 
     def __init__(
@@ -47,20 +57,98 @@ class ThinwireCallback(Callback):
         interface: str | None = None,
         **settings: Any,
     ):
-        chosen = hook_method(method, settings)
-        self._begin = partial(ddp_hook, method=chosen, deadline=deadline, interface=interface)
-        self._hook: DDPHook | None = None
+        self._settings = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
+        if self._settings.method.paced:
+            raise InputError(
+                "Lightning's Trainer gives all ranks equal numbers of steps: leave out "
+                'pace="speed", or take Fabric with tw.rounds()'
+            )
+        self.hook: AbstractHook | None = None
+        self._loaded: dict[int, Part] | None = None
+        self._sharing = contextlib.ExitStack()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Without the connections, for a Trainer that is pickled or copied."""
+        return vars(self) | {"hook": None, "_sharing": contextlib.ExitStack()}
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Keep DDP from broadcasting the model: digests are compared instead."""
+        self._loaded = None
+        if stage == "fit":
+            vars(trainer.strategy).get("_ddp_kwargs", {}).setdefault("init_sync", False)
+        elif self.hook is not None and self.hook.model is pl_module:
+            keep_frozen(pl_module)
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Leave the module as it was."""
+        release_frozen(pl_module)
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Keep the method's state until the training starts."""
+        self._loaded = checkpoint.get(KEY, {})
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Take over the model that the strategy has wrapped."""
-        self._hook = self._begin(trainer.model)
+        """Start the method on the model that the strategy has wrapped, or resume it."""
+        hook = self.hook = self._settings.begin(trainer.model, trainer.optimizers)
+        loaded, self._loaded, save = self._loaded, None, trainer.save_checkpoint
+        if loaded is not None:
+            hook.resume(loaded, trainer.global_step // max(len(trainer.optimizers), 1))
+
+        def save_shared(*args: Any, **kwargs: Any) -> None:
+            with hook.shared():
+                save(*args, **kwargs)
+
+        # No event comes before the weights are taken, and none at all with `weights_only`.
+        hook.undo.enter_context(replaced(trainer, save_checkpoint=save_shared))
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Add all ranks' states."""
+        if self.hook is not None and (parts := gather_parts(self.hook)):
+            checkpoint[KEY] = parts
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """Give each rank its own model back."""
+        self._sharing.close()
+
+    def on_before_backward(self, trainer: Any, pl_module: Any, loss: Any) -> None:
+        """Give the record and the method the loss."""
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        if self.hook is not None and loss.numel() == 1:
+            scale = 1.0 if scaler is None else scaler.get_scale()
+            self.hook.log({"loss": loss.detach() * (trainer.accumulate_grad_batches / scale)})
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """End the method before the last validation and checkpoint."""
+        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
+        if 0 <= trainer.max_steps <= trainer.global_step or (last_epoch and last_batch):
+            self.on_train_end(trainer, pl_module)
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        """Give all ranks one model."""
+        if self.hook is not None:
+            self._sharing.enter_context(self.hook.shared())
+
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        """Record the validation loss: the metric named like `val_loss` or `loss/valid`."""
+        if self.hook is not None and not trainer.sanity_checking:
+            metrics = trainer.callback_metrics
+            names = [k for k in metrics if re.search("(?i)(val|dev).*loss|loss.*(val|dev)", k)]
+            if names:
+                self.hook.log({"loss": metrics[min(names, key=len)], "accuracy": math.nan})
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Say goodbye to the other ranks."""
-        if self._hook is not None:
-            self._hook.close()
+        self._sharing.close()
+        if self.hook is not None:
+            self.hook.close(keep_state=True)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Tell the other ranks what ended this one."""
-        if self._hook is not None:
-            self._hook.leave(exception)
+        self._sharing.close()
+        if self.hook is not None:
+            self.hook.leave(exception)

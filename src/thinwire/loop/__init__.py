@@ -1,5 +1,6 @@
 """The in-loop form: a method at work inside somebody's own training loop."""
 
+from thinwire.loop._wrappers import keep_frozen
 from thinwire.loop.checkpoint import load, save
 from thinwire.loop.ddp import ddp_hook
 from thinwire.loop.gradients import exchange, stats, weigh
@@ -26,6 +27,7 @@ __all__ = [
     "evaluate",
     "exchange",
     "finish",
+    "keep_frozen",
     "load",
     "load_state_dict",
     "log",

@@ -1,44 +1,152 @@
-"""What the ranks settle before a training begins: one model, and whether it will stay one."""
+"""One model on all ranks: digests are compared, and only tensors that differ are sent."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TypeAlias
 
+import torch
 from torch import nn
 
-from thinwire.flat import Flat
+from thinwire import collectives
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.errors import InputError
 from thinwire.loop._talk import AbstractTalk
+from thinwire.observing import tell
 from thinwire.rounding import round_alike, rounding, rounding_warning
-from thinwire.wire.packet import DTYPES
+from thinwire.runtime.frozen import note_origin
+from thinwire.units import format_size, format_time
+from thinwire.wire.among import Among
+from thinwire.wire.base import Comm
 
-__all__ = ["Drift", "begin_alike"]
+__all__ = ["Drift", "Missing", "compare_models", "equalize", "rounds_alike", "send_missing"]
+
+_PIECE = 8 << 20
+"""Bytes that are under way at a time. A transfer of more than one piece shows its progress."""
+
+_PROGRESS_EVERY = 5.0
+"""Seconds."""
+
+Missing: TypeAlias = dict[tuple[int, ...], dict[str, torch.Tensor]]
+"""Tensors by name, grouped by the ranks on which they differ from rank 0's."""
 
 
 class Drift(UserWarning):
     """The ranks' copies of the model will not stay equal bit for bit."""
 
 
-def begin_alike(talk: AbstractTalk, flat: Flat, model: nn.Module, rank: int, agree: bool) -> bool:
-    """Give all ranks rank 0's parameters and buffers. All ranks call. Blocks.
-
-    Args:
-        talk: between the ranks.
-        flat: the parameters that are trained.
-        model: has them, and others.
-        rank: this one; rank 0 warns.
-        agree: whether the method keeps the copies equal.
-
-    Returns:
-        Whether the ranks' processors round alike, so that copies that differ later are a mistake.
-    """
-    trained = {id(p) for p in flat.params}
-    others = [p.data for p in model.parameters() if id(p) not in trained]
-    for index, tensor in enumerate([flat.params_P.data, *others, *model.buffers()]):
-        if tensor.dtype in DTYPES:
-            talk.broadcast(tensor, index)
-    flat.push()
-    found = talk.share(rounding(flat.params_P.device), "rounding")
+def rounds_alike(talk: AbstractTalk, device: torch.device, warn: bool) -> bool:
+    """Whether the ranks' processors round alike. All ranks call. Blocks."""
+    found = talk.share(rounding(device), "rounding")
     warning = rounding_warning(found)
-    if warning and agree and not rank:
-        warnings.warn(warning, Drift, stacklevel=5)
+    if warning and warn:
+        warnings.warn(warning, Drift, stacklevel=6)
     return round_alike(found)
+
+
+def compare_models(talk: AbstractTalk, model: nn.Module) -> Missing:
+    """Find the parameters and buffers that differ from rank 0's. All ranks call. Blocks.
+
+    Raises:
+        InputError: the ranks' models differ in a tensor's name, shape or dtype.
+    """
+    tensors = dict(_weights(model))
+    marks = {name: fingerprint(x) for name, x in tensors.items() if x.layout is torch.strided}
+    missing = _compare(talk, tensors, marks, strict=True)
+    differ = {name for group in missing.values() for name in group}
+    frozen = [name for name, param in model.named_parameters() if not param.requires_grad]
+    note_origin(model, {n: marks[n] for n in frozen if n in marks and n not in differ})
+    return missing
+
+
+def equalize(talk: AbstractTalk, comm: Comm, buffers: Mapping[str, torch.Tensor]) -> None:
+    """Give all ranks rank 0's buffers, but for caches that grew unlike. All ranks call. Blocks."""
+    marks = {name: fingerprint(x) for name, x in buffers.items() if x.layout is torch.strided}
+    send_missing(talk, comm, _compare(talk, buffers, marks, strict=False))
+
+
+def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Parameters and buffers, and the scales that bitsandbytes keeps beside quantised weights."""
+    for name, param in model.named_parameters():
+        yield name, param
+        state = getattr(param, "quant_state", None)
+        scales = (param, "SCB"), (state, "absmax"), (state, "offset")
+        for index, (owner, key) in enumerate([*scales, (getattr(state, "state2", 0), "absmax")]):
+            scale = getattr(owner, key, None)
+            if isinstance(scale, torch.Tensor):
+                yield f"{name} (scale {index})", scale
+    yield from model.named_buffers()
+
+
+def _compare(
+    talk: AbstractTalk, tensors: Mapping[str, torch.Tensor], marks: Mapping[str, str], strict: bool
+) -> Missing:
+    summary = torch.frombuffer(bytearray(repr(marks).encode()), dtype=torch.uint8)
+    if len(set(talk.share(fingerprint(summary), "model"))) == 1:
+        return {}
+    own = {n: [f"{tensors[n].dtype} {tuple(tensors[n].shape)}", mark] for n, mark in marks.items()}
+    told = talk.share(own, "tensors")
+    missing: Missing = {}
+    for name in dict.fromkeys(name for each in told for name in each):
+        forms = [each.get(name, ["absent"])[0] for each in told]
+        odd = next((rank for rank, form in enumerate(forms) if form != forms[0]), 0)
+        if odd and strict:
+            raise InputError(
+                f"the ranks have different models: {name!r} is {forms[0]} on rank 0 and "
+                f"{forms[odd]} on rank {odd}. Load the same model, in the same dtype, on all"
+            )
+        ranks = () if odd else tuple(r for r, x in enumerate(told) if x[name] != told[0][name])
+        if ranks:
+            missing.setdefault(ranks, {})[name] = tensors[name].data
+    return missing
+
+
+def send_missing(talk: AbstractTalk, comm: Comm, missing: Missing) -> None:
+    """Send rank 0's tensors to the ranks that have others. All ranks call. Blocks."""
+    total = sum(x.nbytes for group in missing.values() for x in group.values())
+    if not total:
+        return
+    speaks = comm.rank == 0 and total > _PIECE
+    if speaks:
+        names = [name for group in missing.values() for name in group]
+        tell(
+            f"sending {format_size(total)} of weights that differ between the ranks ({len(names)} "
+            f"tensors, first {names[0]!r}). Equal files and seeds on all hosts would spare this"
+        )
+    done, began = 0, comm.now()
+    said = began
+    for ranks, group in missing.items():
+        dense = [x.contiguous() for x in group.values()]
+        for parts in _pieces(dense):
+            if comm.rank in (0, *ranks):
+                _broadcast(Among(comm, (0, *ranks)), parts)
+            done += sum(map(len, parts))
+            if total > _PIECE:
+                talk.share(None, "piece")  # or the whole model would queue for a slow link
+            if speaks and (comm.now() - said >= _PROGRESS_EVERY or done == total):
+                said = comm.now()
+                took = format_time(said - began)
+                tell(f"sent {format_size(done)} of {format_size(total)} in {took}")
+        for tensor, copy in zip(group.values(), dense, strict=True):
+            if copy is not tensor and comm.rank in ranks:
+                tensor.copy_(copy)
+
+
+def _pieces(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Views of the tensors' bytes, at most `_PIECE` together."""
+    parts, size = [], 0
+    for part in (p for x in tensors for p in x.view(-1).view(torch.uint8).split(_PIECE)):
+        if size + len(part) > _PIECE:
+            yield parts
+            parts, size = [], 0
+        parts.append(part)
+        size += len(part)
+    yield parts
+
+
+def _broadcast(comm: Comm, parts: Sequence[torch.Tensor]) -> None:
+    piece = collectives.broadcast(comm, torch.cat([part.cpu() for part in parts]), tag="weights")
+    if comm.rank:
+        for part, values in zip(parts, piece.split([len(part) for part in parts]), strict=True):
+            part.copy_(values)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable, Iterable
 
 import torch
 from torch import nn
@@ -12,7 +13,7 @@ from thinwire.errors import InputError
 from thinwire.flat import Flat
 from thinwire.loop._frameworks import remedy
 
-__all__ = ["Changes", "follow_moves", "refuse_wrapped"]
+__all__ = ["Changes", "Unexchanged", "follow_moves", "refuse_wrapped"]
 
 
 class Changes:
@@ -61,6 +62,44 @@ class Changes:
     def thawed(self) -> bool:
         """Whether a parameter that was frozen is not any more."""
         return any(param.requires_grad for param in self._frozen)
+
+
+class Unexchanged:
+    """Warns of parameters that change although no loop exchanges them.
+
+    Their sums are compared at the 1st, 2nd, 4th, 8th ... step: version counters miss fused
+    optimizers, and reading a sum waits for the accelerator.
+
+    Args:
+        model: the loop's.
+        exchanged: gives the parameters of all loops.
+    """
+
+    def __init__(self, model: nn.Module, exchanged: Callable[[], Iterable[nn.Parameter]]):
+        self._model, self._exchanged = model, exchanged
+        self._sums: dict[str, str] | None = {}
+        self._steps = 0
+
+    def __call__(self) -> None:
+        """A step is done."""
+        self._steps += 1
+        if self._sums is None or self._steps.bit_count() > 1:
+            return
+        taken, before = {id(param) for param in self._exchanged()}, self._sums
+        self._sums = {
+            name: repr(param.detach().abs().sum(dtype=torch.float32).item())
+            for name, param in self._model.named_parameters()
+            if param.requires_grad and id(param) not in taken
+        }
+        moved = [name for name, now in self._sums.items() if before.get(name, now) != now]
+        if moved:
+            self._sums = None
+            warnings.warn(
+                f"{len(moved)} parameters ({', '.join(moved[:3])}) are trained but not exchanged, "
+                "so each rank ends with its own. Give thinwire all optimizers: "
+                "tw.distribute(model, [optimizer, other], ...)",
+                stacklevel=5,
+            )
 
 
 def refuse_wrapped(size: int) -> None:

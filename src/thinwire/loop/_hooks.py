@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-__all__ = ["add_forward_hook", "add_forward_pre_hook"]
+__all__ = ["add_forward_hook", "add_forward_pre_hook", "add_state_dict_hook"]
 
 _REDUCE = "__reduce_ex__"
 _DICTS = (
@@ -22,6 +22,7 @@ _DICTS = (
     "_forward_hooks",
     "_forward_hooks_with_kwargs",
     "_forward_hooks_always_called",
+    "_state_dict_pre_hooks",
 )
 
 
@@ -38,10 +39,10 @@ class _Hook:
 
 
 def add_forward_pre_hook(
-    model: nn.Module, hook: Callable[..., Any], *, with_kwargs: bool = False
+    model: nn.Module, hook: Callable[..., Any], *, with_kwargs: bool = False, prepend: bool = False
 ) -> Callable[[], None]:
     """`register_forward_pre_hook`; returns how to remove it."""
-    handle = model.register_forward_pre_hook(_Hook(hook), with_kwargs=with_kwargs)
+    handle = model.register_forward_pre_hook(_Hook(hook), with_kwargs=with_kwargs, prepend=prepend)
     return _added(model, handle.remove)
 
 
@@ -49,6 +50,11 @@ def add_forward_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[],
     """`register_forward_hook`, called always and with keywords; returns how to remove it."""
     handle = model.register_forward_hook(_Hook(hook), with_kwargs=True, always_call=True)
     return _added(model, handle.remove)
+
+
+def add_state_dict_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
+    """`register_state_dict_pre_hook`; returns how to remove it."""
+    return _added(model, model.register_state_dict_pre_hook(_Hook(hook)).remove)
 
 
 def _added(model: nn.Module, remove: Callable[[], None]) -> Callable[[], None]:
@@ -63,7 +69,7 @@ def _added(model: nn.Module, remove: Callable[[], None]) -> Callable[[], None]:
 
 
 def _hooks_of(model: nn.Module) -> list[dict[int, Any]]:
-    return [model._forward_pre_hooks, model._forward_hooks]
+    return [model._forward_pre_hooks, model._forward_hooks, model._state_dict_pre_hooks]
 
 
 def _reduce(model: nn.Module, protocol: Any) -> Any:

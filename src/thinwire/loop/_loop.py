@@ -14,7 +14,7 @@ from thinwire.errors import InputError, ThinwireError
 from thinwire.fibers import inside_backward, refuse_in_backward
 from thinwire.flat import Flat
 from thinwire.loop._agree import AbstractEnds, adopt, settings_of
-from thinwire.loop._beginning import begin_alike
+from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
 from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody
 from thinwire.loop._changes import Changes, follow_moves, refuse_wrapped
 from thinwire.loop._cost import ForwardCost
@@ -69,6 +69,9 @@ class Loop:
         runner: runs the method's program.
         stride: how many the next one counts for, see `rounds`; None where none may be taken.
         stops: called when the loop ends, however it does, before it leaves the run.
+        inside_ddp: whether a hook has muted the DistributedDataParallel around the model.
+        after_step: called after each step.
+        after_last_step: called when the method has ended and the ranks can still talk.
     """
 
     def __init__(
@@ -93,6 +96,10 @@ class Loop:
         self.stride = None if method.paced else 1
         self._rules = rules
         self.stops: list[Callable[[], None]] = []
+        self.inside_ddp = False
+        self.after_step: list[Callable[[], None]] = []
+        self.after_last_step: Callable[[Loop], None] = lambda loop: None
+        self._counts = Counts(method, flat, comm)
         self._watches_forward = False
         self._changes = Changes(model, optimizer)
         self._exchanged = False
@@ -130,9 +137,12 @@ class Loop:
         """Give all ranks rank 0's model, start the servers, and run the program to its first
         batch. Blocks."""
         if self.comm.size > 1:
-            self.decisions.round_alike = begin_alike(
-                self.talk, self.flat, self.model, self.comm.rank, self.method.traits.agree
-            )
+            missing = compare_models(self.talk, self.model)
+            with self._counts.first_transfer():
+                send_missing(self.talk, self.comm, missing)
+            self.flat.pull()
+            warn = self.method.traits.agree and self.comm.rank == 0
+            self.decisions.round_alike = rounds_alike(self.talk, self.flat.params_P.device, warn)
         note_origin(self.model, {})
         if self.comm.rank == 0:
             for index in range(self.method.servers(self.comm.size)):
@@ -145,7 +155,7 @@ class Loop:
             self._ends = self.talk.ends(lambda: settings_of(self.optimizer))
         self.runner.advance()
         self._attach()
-        self._counts = Counts(self.method, self.flat, self.comm)
+        self._counts.begin()
 
     def keep(self, journal: Journal) -> None:
         """Tell of the training from now on."""
@@ -195,11 +205,17 @@ class Loop:
     def _on_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
         if not model.training or not torch.is_grad_enabled() or inside_backward():
             return
-        refuse_wrapped(self.comm.size)
+        if not self.inside_ddp:
+            refuse_wrapped(self.comm.size)
         self._drop_exchanged()
         self._first_batches.see((args, kwargs))
         if self.body.wants is BATCH:
             self.runner.advance(True)
+
+    def hold_gradients(self, held: bool) -> None:
+        """Say whether further backward passes follow the next one before the step."""
+        if self._overlap is not None:
+            self._overlap.held = held
 
     def _on_ready(self, layer: int) -> None:
         """A backward pass has added to a gradient; called inside it."""
@@ -302,6 +318,8 @@ class Loop:
         self.runner.steps += self.stride or 0
         if self.journal is not None:
             self.journal.stepped(self.steps, self.stride or 0)
+        for call in self.after_step:
+            call()
 
     # Between backward and step.
 
@@ -416,6 +434,7 @@ class Loop:
             if self.runner.error is not None:
                 raise self.runner.error
             self._run_out()
+            self.after_last_step(self)
             if self.journal is not None:
                 self.journal.end()
         except BaseException as error:

@@ -11,7 +11,7 @@ from torch import nn
 
 from thinwire.errors import InputError
 from thinwire.loop._frameworks import advice
-from thinwire.methods import Method
+from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 
 __all__ = [
@@ -20,8 +20,10 @@ __all__ = [
     "check_method",
     "optimized",
     "refuse_outside_rounds",
+    "refuse_prepared",
     "sparse_parameters",
     "warn_of_lora",
+    "why_not_in_loops",
 ]
 
 _WRAPPERS = ("DistributedDataParallel", "DataParallel", "FullyShardedDataParallel", "FSDPModule")
@@ -40,12 +42,6 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             f"optimizer is a {type(optimizer).__name__}; allowed: a torch.optim.Optimizer. Call "
             "distribute() before another library wraps it"
         )
-    instead = advice(model, optimizer)
-    if instead is not None:
-        raise InputError(
-            "the model or its optimizer has been prepared for training by what exchanges gradients "
-            f"itself, so distribute() has no place here: {instead}"
-        )
     if isinstance(optimizer, torch.optim.LBFGS):
         raise InputError(
             "optimizer is LBFGS, which takes many gradients in one step; allowed: optimizers that "
@@ -59,6 +55,16 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
                 f"parameter {name!r} has no shape yet: run one forward pass before distribute()"
             )
     _check_groups(model, optimizer)
+
+
+def refuse_prepared(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Raise an InputError that names the line for a pair that a framework has prepared."""
+    instead = advice(model, optimizer) if isinstance(model, nn.Module) else None
+    if instead is not None:
+        raise InputError(
+            "DDP or a framework already synchronizes this model, so distribute() has no place "
+            f"here: {instead}"
+        )
 
 
 def _check_module(name: str, module: nn.Module) -> None:
@@ -90,8 +96,8 @@ def check_method(method: Method, model: nn.Module, size: int) -> None:
         InputError: naming the method and the setting.
     """
     name = type(method).__name__
-    if method.traits.workers == "fastest" and size > 1:
-        raise InputError(f"method {name} uses one machine, but {size} ranks have come: start 1")
+    if reason := why_not_in_loops(method, size):
+        raise InputError(reason)
     if method.traits.kind == "overlapped":
         for part, module in model.named_modules():
             if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
@@ -99,16 +105,29 @@ def check_method(method: Method, model: nn.Module, size: int) -> None:
                     f"parameter '{part}.weight' has sparse gradients, which {name} can't send "
                     "during backward: build its layer with sparse=False, or take ssgd"
                 )
+
+
+def why_not_in_loops(method: Method, size: int) -> str:
+    """Why a method can't run in a user's loop or framework on so many ranks; "" if it can."""
+    name = type(method).__name__
+    if method.traits.workers == "fastest" and size > 1:
+        return f"method {name} uses one machine, but {size} ranks have come: start 1"
+    if isinstance(method, GradientCoding) and size > 1:
+        return (
+            f"{name} computes other workers' batches, which a loop of your own doesn't give it: "
+            "use thinwire run, or another method"
+        )
     if isinstance(method, Served) and method.waits_for_faster and size > 1:
-        raise InputError(
+        return (
             f"{name} makes ranks wait for each other at unequal steps, so a loop of your own would "
             "hang where its ranks meet; take adsp or ssp here, or run it with thinwire run"
         )
     if not (method.num_servers or method.equal_steps or method.paced):
-        raise InputError(
+        return (
             f"{method}: in a loop of your own, steps by speed need rounds in which to measure "
             "it; take equal steps, or diloco or localsgd with tw.rounds()"
         )
+    return ""
 
 
 def refuse_outside_rounds(method: Method) -> NoReturn:
@@ -127,7 +146,7 @@ def warn_of_lora(method: Method, model: nn.Module) -> None:
         warnings.warn(
             f"{type(method).__name__} averages the two factors of each LoRA adapter separately, "
             "which is not the average of their products; the error grows with the steps between "
-            "exchanges. Freeze the first factor (lora_A) before distribute() to make it exact",
+            "exchanges. Freeze the first factor (lora_A) before training to make it exact",
             stacklevel=3,
         )
 

@@ -12,7 +12,7 @@ from thinwire.loop._journal import Journal
 from thinwire.loop._loop import Loop
 from thinwire.loop._stats import Stats
 
-__all__ = ["Ended", "ended", "running", "running_loop"]
+__all__ = ["Ended", "ended", "running", "running_loop", "running_loops"]
 
 
 class Ended(NamedTuple):
@@ -47,3 +47,10 @@ def running_loop(what: str, optimizer: torch.optim.Optimizer | None = None) -> L
             "between, and name the optimizer where there are several"
         )
     return meant[0]
+
+
+def running_loops(what: str, optimizer: torch.optim.Optimizer | None = None) -> list[Loop]:
+    """As `running_loop`, but all loops where they train one model by one method."""
+    if optimizer is None and len({(id(lo.model), repr(lo.method)) for lo in running}) == 1:
+        return list(running)
+    return [running_loop(what, optimizer)]

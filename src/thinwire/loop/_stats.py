@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -10,7 +13,7 @@ from thinwire.flat import Flat
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
 
-__all__ = ["Counts", "Stats", "own_grads"]
+__all__ = ["Counts", "Stats", "own_grads", "together"]
 
 
 class Stats(NamedTuple):
@@ -21,10 +24,12 @@ class Stats(NamedTuple):
         skipped: not taken on any rank, as a gradient wasn't finite on some.
         elapsed: seconds.
         waited: seconds of them in which the rank waited for others.
-        sent: bytes, headers included, as the wire has counted them.
+        sent: bytes, headers included, as the wire has counted them; with the first transfer of
+            weights that differed between the ranks.
         received: bytes.
         messages: sent.
-        predicted: bytes that the method says it sends in so many steps; None where it can't say.
+        predicted: bytes that the method says it sends in so many steps, and that first
+            transfer; None where it can't say.
         grad_norm: Euclidean norm of what the parameters' `grad` hold now: after `optimizer.step()`
             the exchanged gradient, as it was applied, until `zero_grad()`.
     """
@@ -53,7 +58,21 @@ class Counts:
         self._method = method
         self._flat = flat
         self._comm = comm
-        self._before = self._now()
+        self._before = self._transfer = (0.0,) * 5
+
+    @contextlib.contextmanager
+    def first_transfer(self) -> Iterator[None]:
+        """What is sent within counts, although the training has not begun."""
+        before = self._now()
+        yield
+        self._transfer = self._since(before)
+
+    def begin(self) -> None:
+        """Count from now on."""
+        self._before = self._since(self._transfer)
+
+    def _since(self, then: Sequence[float]) -> tuple[float, ...]:
+        return tuple(now - before for now, before in zip(self._now(), then, strict=True))
 
     def _now(self) -> tuple[float, float, int, int, int]:
         meter = self._comm.meter
@@ -61,9 +80,8 @@ class Counts:
 
     def stats(self, steps: int, skipped: int) -> Stats:
         """Of a loop that has come so far."""
-        elapsed, waited, sent, received, messages = (
-            now - before for now, before in zip(self._now(), self._before, strict=True)
-        )
+        elapsed, waited, sent, received, messages = self._since(self._before)
+        first = int(self._transfer[2])
         told = self._method.sent_bytes(self._flat.grad_P.numel(), self._comm.size, steps)
         # Not by torch's helper for it, which would have them exchanged.
         norms = [torch.linalg.vector_norm(x.float()).cpu() for x in own_grads(self._flat)]
@@ -75,9 +93,25 @@ class Counts:
             sent=int(sent),
             received=int(received),
             messages=int(messages),
-            predicted=None if told is None else told[self._comm.rank] if steps else 0,
+            predicted=None if told is None else first + (told[self._comm.rank] if steps else 0),
             grad_norm=float(torch.stack(norms).norm()) if norms else 0.0,
         )
+
+
+def together(each: Sequence[Stats]) -> Stats:
+    """Of several loops that ran side by side."""
+    steps, skipped, elapsed, waited, sent, received, messages, told, norms = zip(*each, strict=True)
+    return Stats(
+        steps=max(steps),
+        skipped=max(skipped),
+        elapsed=max(elapsed),
+        waited=sum(waited),
+        sent=sum(sent),
+        received=sum(received),
+        messages=sum(messages),
+        predicted=None if None in told else sum(told),
+        grad_norm=math.hypot(*norms),
+    )
 
 
 def own_grads(flat: Flat) -> list[torch.Tensor]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from thinwire.loop._running import ended, running, running_loop
-from thinwire.loop._stats import Stats
+from thinwire.loop._running import ended, running, running_loops
+from thinwire.loop._stats import Stats, together
 
 __all__ = ["exchange", "stats", "weigh"]
 
@@ -30,7 +30,8 @@ def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:
     Raises:
         InputError: no such pair is being trained.
     """
-    running_loop("exchange()", optimizer).exchange()
+    for loop in running_loops("exchange()", optimizer):
+        loop.exchange()
 
 
 def weigh(amount: float, optimizer: torch.optim.Optimizer | None = None) -> None:
@@ -49,11 +50,13 @@ def weigh(amount: float, optimizer: torch.optim.Optimizer | None = None) -> None
     Raises:
         InputError: no such pair, or a method that doesn't add gradients up.
     """
-    running_loop("weigh()", optimizer).weigh(amount)
+    for loop in running_loops("weigh()", optimizer):
+        loop.weigh(amount)
 
 
 def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
-    """What this rank has done and sent since `distribute`; also after `finish`.
+    """What this rank has done and sent since `distribute`; also after `finish`. The bytes of a
+    model's several optimizers are added up.
 
         print(tw.stats().sent, tw.stats().grad_norm)
 
@@ -65,6 +68,6 @@ def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
     """
     if not running:
         found = [each.stats for each in ended if optimizer in (None, each.optimizer())]
-        if len(found) == 1:
-            return found[0]
-    return running_loop("stats()", optimizer).stats()
+        if found:
+            return together(found)
+    return together([loop.stats() for loop in running_loops("stats()", optimizer)])

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
+from thinwire.batches import split_batch
 from thinwire.errors import InputError
 from thinwire.loop._agree import settings_of
+from thinwire.loop._hook import open_hooks
 from thinwire.loop._loop import Loop
-from thinwire.loop._running import running_loop
+from thinwire.loop._running import running_loops
+from thinwire.loop._wrappers import alive, replaced, unwrapped
 
-__all__ = ["rounds"]
+__all__ = ["Pacer", "rounds"]
 
 _TRIES = 100
 """Passes of the loop's body without a step, as a GradScaler skips them, before that is an error."""
@@ -20,13 +25,14 @@ _TRIES = 100
 def rounds(steps: int) -> Iterator[Iterator[int]]:
     """The rounds of a training; with `pace="speed"`, faster ranks take more steps in each.
 
-        for steps in tw.rounds(3000):  # alike on all ranks: save, test and schedule here
+        for steps in tw.rounds(3000):  # alike on all ranks: save and test here
             for step in steps:  # this rank's share: one optimizer.step() each
                 ...
 
     Speeds are measured in each round and used in the next. `step` is the place in the whole
-    training, from 0: a slow rank skips numbers and a fast one repeats them. After `tw.load` the
-    rounds go on where they were. Methods with equal steps give all ranks every number once.
+    training, from 0: a slow rank skips numbers and a fast one repeats them. A scheduler of torch
+    that is stepped after each `optimizer.step()` follows that place. After `tw.load` the rounds
+    resume. Methods with equal steps give all ranks every number once.
 
     Args:
         steps: of a rank of average speed; rounded up to whole rounds where they go by speed.
@@ -34,58 +40,126 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     Raises:
         InputError: a round was left early, or the ranks' learning rates have drifted apart.
     """
-    loop = running_loop("rounds()")
-    period = loop.method.period
+    for hook in open_hooks:
+        hook.before_training()
+    loops = running_loops("rounds()")
+    loop, period = loops[0], loops[0].method.period
     if not loop.method.paced:
         for first in range(loop.steps, steps, period):
             yield iter(range(first, min(first + period, steps)))
         return
-    speeds = [1.0] * loop.comm.size
+    pacer, schedulers = Pacer(loops), _schedulers_of(loops)
     while loop.steps < steps or loop.steps % period:
         done = loop.steps
-        yield _own_steps(loop, speeds)
+        yield _own_steps(pacer, schedulers)
         if loop.stride is not None or loop.steps == done:
             raise InputError("a round of tw.rounds() was left early: break in the outer loop only")
 
 
-def _own_steps(loop: Loop, speeds: list[float]) -> Iterator[int]:
-    """This rank's steps of one round; afterwards `speeds` are the ones measured in it."""
-    first, seconds = loop.steps, []
-    _restart(loop, speeds)
-    length, count = loop.worker.ahead
-    for taken in range(count):
-        end = first - (-(taken + 1) * length // count)  # the last one is alike on all ranks
-        loop.stride, before = end - loop.steps, loop.worker.steps
+class Pacer:
+    """Divides each round's steps by the speeds measured in the round before.
+
+    Args:
+        loops: of one model, one for each optimizer.
+    """
+
+    def __init__(self, loops: Sequence[Loop]):
+        self.loops = loops
+        self._first = loops[0]
+        self._equal = self._speeds = [1.0] * self._first.comm.size
+        self._seconds: list[float] = []
+        self._before: dict[int, tuple[int, int]] = {}
+
+    def begin_round(self) -> tuple[int, Sequence[int]]:
+        """The next round's length in steps of the plan, and each rank's number of steps in it."""
+        self._restart(self._speeds)
+        length, size = self._first.worker.ahead[0], len(self._speeds)
+        return length, split_batch(length * size, self._speeds, size)
+
+    def tries(self, done: int) -> Iterator[None]:
+        """Yield until the caller has taken a step, after which `done` of the plan's are done."""
+        first = self._first
+        for loop in self.loops:
+            loop.stride = done - loop.steps
         for _ in range(_TRIES):
-            began = _busy(loop)
-            yield end - 1
-            if loop.worker.steps != before:
-                break
-        else:
-            raise InputError("each pass of the inner loop of tw.rounds() needs an optimizer.step()")
-        seconds.append(_busy(loop) - began)
-    loop.stride = None
-    # Between rounds all ranks count alike, for checkpoints and for the end.
-    _restart(loop, [1.0] * len(speeds))
-    loop.comm.step = loop.steps
-    rates = [group.get("lr") for group in settings_of(loop.optimizer)]
-    told = loop.talk.share([statistics.median(seconds), rates], "pace")
-    if any(theirs != rates for _, theirs in told):
-        raise InputError(
-            f"after step {loop.steps} the ranks' learning rates differ, since they take unlike "
-            "numbers of steps: compute the rate from the step that tw.rounds() gives, or call "
-            "scheduler.step() in the outer loop"
-        )
-    speeds[:] = [1 / max(each, 1e-9) for each, _ in told]
+            began, before = self._busy(), first.worker.steps
+            self._before = {id(x): (x.worker.steps, x.decisions.skipped) for x in self.loops}
+            yield
+            if len({loop.worker.steps for loop in self.loops}) > 1:
+                raise InputError("steps by speed need all optimizers to step, or to skip, together")
+            if first.worker.steps != before:
+                self._seconds.append(self._busy() - began)
+                return
+        raise InputError("each pass of the inner loop of tw.rounds() needs an optimizer.step()")
+
+    def schedule_steps(self, loop: Loop) -> int:
+        """What a scheduler's step counts for now: as much as the optimizer's step before it."""
+        steps, skipped = self._before[id(loop)]
+        if loop.worker.steps != steps:
+            return loop.stride or 0
+        return int(loop.decisions.skipped == skipped)
+
+    def leave_round(self) -> None:
+        """Let all ranks count alike again, for checkpoints and for the end."""
+        self._restart(self._equal)
+        for loop in self.loops:
+            loop.stride, loop.comm.step = None, loop.steps
+
+    def end_round(self) -> None:
+        """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
+        self.leave_round()
+        rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
+        told = self._first.talk.share([statistics.median(self._seconds), rates], "pace")
+        if any(theirs != rates for _, theirs in told):
+            raise InputError(
+                f"after step {self._first.steps} the ranks' learning rates differ, since they take "
+                "unlike numbers of steps: step a scheduler of torch after every optimizer.step(), "
+                "or compute the rate from the step that tw.rounds() gives"
+            )
+        self._speeds, self._seconds = [1 / max(each, 1e-9) for each, _ in told], []
+
+    def _busy(self) -> float:
+        meters = {id(loop.comm.meter): loop.comm.meter for loop in self.loops}
+        return self._first.comm.now() - sum(meter.waited for meter in meters.values())
+
+    def _restart(self, speeds: Sequence[float]) -> None:
+        """Have the method divide its next round by these speeds."""
+        for loop in self.loops:
+            worker, body = loop.worker, loop.body
+            body.plan = replace(body.plan, speeds=tuple(speeds))
+            generators = worker.rng.get_state(), worker.shared_rng.get_state()
+            loop.go_on(loop.steps, vars(worker.state), *generators)
 
 
-def _busy(loop: Loop) -> float:
-    return loop.comm.now() - loop.comm.meter.waited
+def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:
+    """This rank's steps of one round."""
+    first, (length, counts) = pacer.loops[0].steps, pacer.begin_round()
+    count = counts[pacer.loops[0].comm.rank]
+    with contextlib.ExitStack() as undo:
+        for scheduler, loop in schedulers:
+            undo.enter_context(replaced(scheduler, step=_following(scheduler.step, pacer, loop)))
+        for taken in range(count):
+            end = first - (-(taken + 1) * length // count)  # the last one is alike on all ranks
+            for _ in pacer.tries(end):
+                yield end - 1
+    pacer.end_round()
 
 
-def _restart(loop: Loop, speeds: Sequence[float]) -> None:
-    """Have the method divide its next round by these speeds."""
-    worker, body = loop.worker, loop.body
-    body.plan = replace(body.plan, speeds=tuple(speeds))
-    generators = worker.rng.get_state(), worker.shared_rng.get_state()
-    loop.go_on(loop.steps, vars(worker.state), *generators)
+def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[..., None]:
+    def follow(*args: Any, **kwargs: Any) -> None:
+        for _ in range(1 if args or kwargs else pacer.schedule_steps(loop)):
+            step(*args, **kwargs)
+
+    return follow
+
+
+def _schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
+    """The schedulers of the loops' optimizers, without those that another one steps."""
+    found = alive("torch.optim.lr_scheduler", "LRScheduler")
+    inner = {id(each) for outer in found for each in vars(outer).get("_schedulers", ())}
+    return [
+        (each, loop)
+        for each in found
+        for loop in loops
+        if id(each) not in inner and unwrapped(vars(each).get("optimizer")) is loop.optimizer
+    ]

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import atexit
 import hashlib
 import os
-import sys
-import traceback
 import warnings
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -20,6 +17,9 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.flat import Flat, digest
 from thinwire.loop._ask import Asked, asked
+from thinwire.loop._changes import Unexchanged
+from thinwire.loop._exit import at_exit
+from thinwire.loop._hook import close_hooks, open_hooks
 from thinwire.loop._journal import Journal, VirtualBook
 from thinwire.loop._loop import Loop
 from thinwire.loop._refuse import (
@@ -27,6 +27,7 @@ from thinwire.loop._refuse import (
     check_free,
     check_method,
     optimized,
+    refuse_prepared,
     sparse_parameters,
     warn_of_lora,
 )
@@ -34,7 +35,6 @@ from thinwire.loop._resume import load_method_state, method_state
 from thinwire.loop._rules import rules_for
 from thinwire.loop._running import Ended, ended, running, running_loop
 from thinwire.loop._talk import LoopComm
-from thinwire.loop.ddp import close_hooks
 from thinwire.methods import Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
@@ -43,8 +43,11 @@ from thinwire.wire.virtual.remote import RemoteComm, session
 
 __all__ = [
     "Distributed",
+    "begin_loops",
+    "choose_method",
     "digests",
     "distribute",
+    "end_loops",
     "finish",
     "load_state_dict",
     "log",
@@ -54,9 +57,7 @@ __all__ = [
 ]
 
 M = TypeVar("M", bound=nn.Module)
-O = TypeVar("O", bound=torch.optim.Optimizer)  # noqa: E741 - an optimizer
-
-_owner = 0
+O = TypeVar("O", bound=torch.optim.Optimizer | Sequence[torch.optim.Optimizer])  # noqa: E741
 
 
 class Distributed(NamedTuple, Generic[M, O]):
@@ -75,13 +76,12 @@ class Distributed(NamedTuple, Generic[M, O]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        loop = next((lo for lo in running if lo.optimizer is self.optimizer), None)
-        if loop is None:
-            return
-        if error is None or (isinstance(error, SystemExit) and not error.code):
-            _end([loop])
-        else:
-            _close([loop], error)
+        loops = [lo for lo in running if lo.optimizer in _listed(self.optimizer)]
+        end_loops(loops, None if isinstance(error, SystemExit) and not error.code else error)
+
+
+def _listed(optimizer: Any) -> list[torch.optim.Optimizer]:
+    return list(optimizer) if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
 
 
 def distribute(
@@ -107,7 +107,9 @@ def distribute(
         model, optimizer = tw.distribute(model, optimizer, method="gtopk", density=0.001)
 
     Alone it is a world of one; under torchrun each process is a rank. All ranks begin with rank 0's
-    parameters and buffers. From here to `finish`, `optimizer.step()` takes the method's step with
+    parameters and buffers, of which only those that differ are sent.
+
+    From here to `finish`, `optimizer.step()` takes the method's step with
     the gradient that this rank's loop has accumulated, and may wait for other ranks;
     `optimizer.zero_grad()` keeps the gradients allocated, whatever `set_to_none` says. The mean
     over the ranks counts every rank alike, unless `weigh` says otherwise. What stays the loop's
@@ -116,7 +118,8 @@ def distribute(
     Args:
         model: in training mode and on its device. Returned as it is: its forward pass and state
             dict are the same as ever. Trainable parameters of one dtype on one device cost no copy.
-        optimizer: made from the model's parameters. Frozen ones take no part.
+        optimizer: made from the model's parameters, or a list of such with parameters of their
+            own, each stepped as without thinwire. Frozen parameters take no part.
         method: a name in `thinwire methods`, `module:Class`, or a method.
         name: of this pair, equal on all ranks; tells several pairs apart in messages.
         seed: of the method's random choices.
@@ -148,16 +151,64 @@ def distribute(
         InputError: what cannot work, naming it.
         RendezvousError: the ranks cannot find or accept each other.
     """
-    wanted = asked(record, tensorboard, progress, log_every)
-    check(model, optimizer)
-    chosen, accumulate = _method(method, settings)
+    for each in _listed(optimizer):
+        refuse_prepared(model, each)
+    begin_loops(
+        model, _listed(optimizer), method=method, name=name, seed=seed, clipping=clipping,
+        non_finite=non_finite, deadline=deadline, warn_after=warn_after, interface=interface,
+        record=record, tensorboard=tensorboard, progress=progress, log_every=log_every, **settings,
+    )  # fmt: skip
+    return Distributed(model, optimizer)
+
+
+_DEFAULTS = dict(distribute.__kwdefaults__ or {})
+
+
+def begin_loops(
+    model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], **arguments: Any
+) -> list[Loop]:
+    """Start a loop for each optimizer, with the arguments of `distribute`. Blocks."""
+    loops: list[Loop] = []
+    for each in optimizers:
+        check(model, each)
+    try:
+        for each in optimizers:
+            loops.append(_begin(model, each, **_DEFAULTS | arguments))
+    except BaseException as error:
+        end_loops(loops, error)
+        raise
+    if loops[0].comm.size > 1:
+        loops[0].after_step.append(Unexchanged(model, _exchanged))
+    return loops
+
+
+def _exchanged() -> list[nn.Parameter]:
+    return [param for loop in running for param in loop.flat.params]
+
+
+def _begin(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    *,
+    method: str | Method,
+    name: str,
+    seed: int,
+    clipping: str,
+    non_finite: str,
+    deadline: float,
+    warn_after: float,
+    interface: str | None,
+    **settings: Any,
+) -> Loop:
+    wanted = asked(*map(settings.pop, ("record", "tensorboard", "progress", "log_every")))
+    chosen, accumulate = choose_method(method, settings)
     check_method(chosen, model, size())
     if size() > 1:
         warn_of_lora(chosen, model)
     rules = rules_for(chosen, accumulate, clipping, non_finite)
     for group in optimizer.param_groups:
         check_optimizer(chosen, type(optimizer).__name__, group.get("momentum", 0.0))
-    check_free(model, optimizer, [p for loop in running for p in loop.flat.params])
+    check_free(model, optimizer, _exchanged())
     flat = Flat(model, optimized(optimizer), apart=chosen.traits.kind == "at-step")
     flat.sparse |= sparse_parameters(model, optimizer)
     expected = _expected(chosen, name, seed, optimizer, flat)
@@ -172,11 +223,11 @@ def distribute(
     except BaseException as error:
         loop.close(error)
         raise
-    _watch_exit()
+    at_exit(_leave)
     if not running:
         ended.clear()
     running.append(loop)
-    return Distributed(model, optimizer)
+    return loop
 
 
 def _tell(
@@ -209,7 +260,7 @@ def _tell(
     book.start()
 
 
-def _method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:
+def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:
     """The method, and the backward passes before each step where it must know them."""
     if isinstance(method, str) and "=" in method:
         name = ":".join(part for part in method.split(":") if "=" not in part)
@@ -286,8 +337,8 @@ def finish() -> None:
     Raises:
         ThinwireError: what went wrong; the other ranks are told.
     """
-    _end(list(running))
     close_hooks()
+    end_loops(list(running))
 
 
 def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> None:
@@ -315,7 +366,10 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
     for each in over:
         if each.journal is not None:
             each.journal.log(each.journal.steps, values)
-    if not open_ and not over:
+    hooks = [] if running else open_hooks
+    for hook in hooks:
+        hook.log(values)
+    if not (open_ or over or hooks):
         raise InputError("log() found no model that distribute() was called for: call it after")
 
 
@@ -379,8 +433,11 @@ def load_state_dict(
 # The end, however it comes.
 
 
-def _end(loops: list[Loop]) -> None:
-    for loop in loops:
+def end_loops(loops: Sequence[Loop], failure: BaseException | None = None) -> None:
+    """Finish those of the loops that run, or tell the other ranks of a failure. Blocks."""
+    if failure is not None:
+        _close(list(loops), failure)
+    for loop in [each for each in loops if each in running]:
         try:
             stats = loop.stats()
             loop.finish()
@@ -398,32 +455,11 @@ def _close(loops: list[Loop], error: BaseException) -> None:
         loop.close(error)
 
 
-def _watch_exit() -> None:
-    """Once a process: tell the other ranks why it ends, if it ends before `finish`."""
-    global _owner
-    if _owner == os.getpid():
-        return
-    _owner = os.getpid()
-    before = sys.excepthook
-
-    def tell(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        before(kind, error, trace)
-        if _owner == os.getpid():
-            _close(list(running), error)
-
-    sys.excepthook = tell
-    atexit.register(_at_exit)
-
-
-def _at_exit() -> None:
-    if not running or _owner != os.getpid():
-        return
-    warnings.warn("tw.finish() was not called; it is now, at the end of the program", stacklevel=1)
-    try:
-        finish()
-    except BaseException:
-        # An exception in an exit handler does not change the exit code.
-        traceback.print_exc()
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(1)
+def _leave(error: BaseException | None) -> None:
+    """The process ends before `finish`."""
+    close_hooks(error)
+    if running and error is None:
+        warnings.warn(
+            "tw.finish() was not called; it is now, at the end of the program", stacklevel=1
+        )
+    end_loops(list(running), error)

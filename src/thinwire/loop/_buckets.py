@@ -1,0 +1,280 @@
+"""`ssgd`, `topk` and `gtopk` on the gradient buckets of DistributedDataParallel.
+
+DDP goes on deciding when a bucket is ready; each then travels in a task beside the rest of the
+backward pass, over thinwire's own wire.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire import collectives
+from thinwire.collectives import all_gather_sparse
+from thinwire.compress import accumulate_and_select, add_sets, prepare
+from thinwire.compress.cost import selection_work
+from thinwire.compress.warmup import num_warmed
+from thinwire.errors import InputError, ThinwireError
+from thinwire.fibers import inside_backward
+from thinwire.loop._beginning import compare_models, send_missing
+from thinwire.loop._hook import AbstractHook, open_hooks
+from thinwire.loop._journal import Journal, Values, VirtualBook
+from thinwire.loop._talk import talk_over
+from thinwire.loop._wrappers import ranks_of
+from thinwire.methods import SSGD, GTopK, Method, TopK
+from thinwire.wire.base import Comm, Task
+from thinwire.wire.sockets import SocketComm, connect
+from thinwire.wire.virtual.remote import RemoteComm, session
+
+__all__ = ["DDPHook", "bucket_hook", "by_buckets", "open_hook", "refuse_other_hook"]
+
+_hook_of: weakref.WeakKeyDictionary[nn.Module, DDPHook] = weakref.WeakKeyDictionary()
+"""The last hook of each model: DDP takes one function, once."""
+
+Future: TypeAlias = "torch.futures.Future[torch.Tensor]"
+
+_LOG_EVERY = 10
+"""Steps between lines of the record, as in `distribute`."""
+
+_ONE_HOOK = (
+    "DDP allows one communication hook, and this model has another. Remove that one, also where a "
+    "framework was told to set it"
+)
+
+
+def by_buckets(method: Method) -> bool:
+    """Whether a method exchanges DDP's buckets, and doesn't run its own program."""
+    return isinstance(method, SSGD | TopK | GTopK) and getattr(method, "accumulate", 1) == 1
+
+
+def refuse_other_hook(ddp: DistributedDataParallel) -> None:
+    """Raise an InputError if the model has a communication hook that isn't ours."""
+    if any(hook is not _send for hook, _ in vars(ddp).get("_comm_hooks", ())):
+        raise InputError(_ONE_HOOK)
+
+
+def bucket_hook(
+    method: Method,
+    model: nn.Module,
+    ddp: DistributedDataParallel | None,
+    compare: bool,
+    deadline: float,
+    interface: str | None,
+) -> DDPHook:
+    """Connect the ranks and register a hook. All ranks call. Blocks.
+
+    Args:
+        method: see `by_buckets`.
+        model: the module inside the wrappers.
+        ddp: its wrapper; None in a world of one.
+        compare: whether DDP may have left the ranks with different weights.
+        deadline: see `ddp_hook`.
+        interface: see `ddp_hook`.
+    """
+    expected = {"method inside DDP": repr(method)}
+    virtual = session()
+    if virtual is not None:
+        num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
+        comm = virtual.meet(0, expected, {"method": repr(method), "num_params": num_params})
+    else:
+        with ranks_of(ddp):
+            comm = connect(deadline=deadline, interface=interface, expected=expected)
+    hook = DDPHook(method, comm, model)
+    hook.open()
+    if isinstance(comm, RemoteComm) and comm.rank == 0:
+        hook.journal = Journal(VirtualBook(comm), comm.size, _LOG_EVERY)
+        hook.journal.count(model)
+    if ddp is None:
+        return hook
+    with contextlib.ExitStack() as failed:
+        failed.push(hook)
+        if compare:
+            talk = talk_over(comm)
+            send_missing(talk, comm, compare_models(talk, model))
+        if ddp not in _hook_of:
+            try:
+                ddp.register_comm_hook(weakref.ref(ddp), _send)
+            except RuntimeError as error:  # one of torch's built-in ones
+                raise InputError(_ONE_HOOK) from error
+        _hook_of[ddp] = hook
+        failed.pop_all()
+    return hook
+
+
+def open_hook(method: Method, comm: SocketComm | RemoteComm) -> DDPHook:
+    """A hook on an endpoint of its own, which is closed with the program at the latest."""
+    hook = DDPHook(method, comm)
+    hook.open()
+    return hook
+
+
+def _send(ddp, bucket):  # without annotations, which DDP would read as objects
+    """The buckets of a model go by its last hook, or once that is closed as DDP would send them."""
+    model = ddp()
+    hook = _hook_of[model]
+    if hook in open_hooks:
+        return hook.send(bucket)
+    return _plainly(model.process_group, bucket.buffer())
+
+
+def _plainly(group: Any, buffer: torch.Tensor) -> Any:
+    work = group.allreduce(buffer.div_(group.size()))
+    return work.get_future().then(lambda done: done.value()[0])
+
+
+class _Joined(torch.futures.Future[torch.Tensor]):
+    """Of a task on the virtual cluster, which goes on while somebody waits for it."""
+
+    task: Task
+
+    def wait(self) -> torch.Tensor:
+        """Block until it is over; raises what it raised."""
+        self.task.wait()
+        return super().wait()
+
+
+class DDPHook(AbstractHook):
+    """Exchanges the buckets of one DDP model; made by `ddp_hook`.
+
+    Attributes:
+        journal: rank 0's, on the virtual cluster.
+    """
+
+    def __init__(
+        self, method: Method, comm: SocketComm | RemoteComm, model: nn.Module | None = None
+    ):
+        super().__init__(method, nn.Module() if model is None else model)
+        self.comm = comm
+        self.journal: Journal | None = None
+        self._memories = _Memories()
+        self._step = 0
+        self._pending: list[Future] = []
+        self._error: BaseException | None = None
+
+    def send(self, bucket: Any) -> Future:
+        """Begin to exchange a bucket; called by DDP inside the backward pass.
+
+        Returns:
+            A future of the bucket's mean gradient.
+        """
+        if self._error is not None:
+            raise self._error
+        # A rank without data left, inside DDP's join(), exchanges and waits outside such a pass.
+        passing = inside_backward() and not self.comm.simulated
+        if bucket.index() == 0:
+            self._step += 1
+            self.comm.step = self._step
+            if self.journal is not None:
+                self.journal.stepped(self._step)
+            if passing:
+                # Before DDP's own, which would take what came of a failed exchange for a gradient.
+                engine: Any = torch.autograd.Variable._execution_engine
+                engine.queue_callback(self._finish_step)
+        future: Future = _Joined() if self.comm.simulated else torch.futures.Future()
+        buffer = bucket.buffer()
+        exchange = self._prepare(bucket, buffer)
+
+        def program(comm: Comm) -> None:
+            try:
+                buffer.copy_(exchange(comm))
+            except BaseException as error:
+                self._error = self._error or error
+                raise
+            finally:
+                future.set_result(buffer)
+
+        task = self.comm.start(program, f"ddp/{self._step}/{bucket.index()}")
+        if isinstance(future, _Joined):
+            future.task = task
+        elif passing:
+            self._pending.append(future)
+        return future
+
+    def _prepare(self, bucket: Any, buffer: torch.Tensor) -> Callable[[Comm], torch.Tensor]:
+        """What is to be done with a bucket beside the backward pass, after what is done at once."""
+        method, size = self.method, self.comm.size
+        if not isinstance(method, TopK | GTopK):
+            mean = buffer / size
+            return lambda comm: collectives.all_reduce(comm, mean)
+        k = num_warmed(method.density, self._step - 1, method.warmup, buffer.numel())
+        memory = self._memories.of(bucket.parameters(), buffer)
+        own = accumulate_and_select(memory, buffer, 1 / size, k)
+        self.comm.spend(selection_work(buffer.numel()))
+        if isinstance(method, TopK):
+            return lambda comm: add_sets(all_gather_sparse(comm, own), torch.zeros_like(buffer))
+        return lambda comm: method.exchange(comm, own, k, memory).to_dense()
+
+    def _finish_step(self) -> None:
+        """Wait for all buckets of a backward pass, and let a failure out of it."""
+        pending, self._pending = self._pending, []
+        for future in pending:
+            future.wait()
+        if self._error is not None:
+            raise self._error
+
+    @property
+    def stateful(self) -> bool:
+        """See `AbstractHook`."""
+        return self.comm.size > 1 and not self.method.exact
+
+    def shared(self) -> contextlib.AbstractContextManager[None]:
+        """See `AbstractHook`: they always have."""
+        return contextlib.nullcontext()
+
+    def log(self, values: Values) -> None:
+        """See `AbstractHook`."""
+        if self.journal is not None:
+            self.journal.log(self._step, values)
+
+    def _state(self, copy: bool) -> Any:
+        kept = self._memories.of_param
+        memory = {name: kept[id(p)] for name, p in self.model.named_parameters() if id(p) in kept}
+        return [{"steps": self._step, "own": memory}]
+
+    def _restore(self, own: Any, first: Any, steps: int) -> None:
+        self._step, self._memories = first[0]["steps"] if first else steps, _Memories()
+        for name, param in self.model.named_parameters():
+            if own and name in own[0]["own"]:
+                self._memories.of_param[id(param)] = own[0]["own"][name]
+
+    def _end(self, error: BaseException | None) -> None:
+        if error is None:
+            if self.journal is not None:
+                self.journal.end()
+            self.comm.__exit__(None, None, None)
+        else:
+            self.comm.__exit__(type(error), error, error.__traceback__)
+
+
+class _Memories:
+    """The error memory of each bucket. DDP deals its parameters out anew after the first step."""
+
+    def __init__(self) -> None:
+        self._of_bucket: dict[tuple[int, ...], torch.Tensor] = {}
+        self.of_param: dict[int, torch.Tensor] = {}
+
+    def of(self, params: Sequence[nn.Parameter], buffer: torch.Tensor) -> torch.Tensor:
+        """A vector like the bucket's buffer, holding what its parameters have not sent."""
+        names = tuple(map(id, params))
+        memory = self._of_bucket.get(names)
+        if memory is None:
+            sizes = [p.numel() for p in params]
+            if sum(sizes) != buffer.numel():
+                raise ThinwireError("DDP's bucket holds more than its parameters' gradients")
+            memory = torch.zeros_like(buffer)
+            prepare(memory)
+            for name, view in zip(names, memory.split(sizes), strict=True):
+                if name in self.of_param:
+                    view.copy_(self.of_param[name])
+                self.of_param[name] = view
+            self._of_bucket = {
+                ids: kept for ids, kept in self._of_bucket.items() if not set(ids) & set(names)
+            }
+            self._of_bucket[names] = memory
+        return memory

@@ -1,0 +1,179 @@
+"""What frameworks put around a model and its optimizers, and how a method gets inside.
+
+Frameworks are recognised by the names of their classes; none is imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from thinwire.loop._hooks import add_forward_hook, add_forward_pre_hook
+from thinwire.loop._refuse import optimized
+
+__all__ = [
+    "alive",
+    "asked_by_thinwire",
+    "ddp_in",
+    "keep_frozen",
+    "mute",
+    "optimizers_of",
+    "ranks_of",
+    "refresh_scaled_steps",
+    "release_frozen",
+    "replaced",
+    "unwrapped",
+]
+
+M = TypeVar("M", bound=nn.Module)
+
+_IGNORED = "_ddp_params_and_buffers_to_ignore"
+_KEPT = "_thinwire_kept_frozen"
+_AROUND_OPTIMIZERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
+
+
+def keep_frozen(model: M) -> M:
+    """Keep DistributedDataParallel from broadcasting a model's frozen weights when it wraps it.
+
+        model, optimizer = accelerator.prepare(tw.keep_frozen(model), optimizer)
+        tw.ddp_hook(model, method="diloco")
+
+    `ddp_hook` then compares their digests and sends those that differ. The callbacks need no such
+    call.
+
+    Returns:
+        The same model.
+    """
+    ignored = list(getattr(model, _IGNORED, ()))
+    named = model.named_parameters(remove_duplicate=False)
+    kept = [name for name, param in named if not param.requires_grad and name not in ignored]
+    vars(model).update({_IGNORED: ignored + kept, _KEPT: vars(model).get(_KEPT, []) + kept})
+    return model
+
+
+def release_frozen(model: nn.Module) -> list[str]:
+    """Undo `keep_frozen` for later wrappers; returns the names that it had kept."""
+    kept = vars(model).pop(_KEPT, [])
+    if kept:
+        vars(model)[_IGNORED] = sorted(set(vars(model)[_IGNORED]) - set(kept))
+    return kept
+
+
+def alive(module: str, name: str) -> list[Any]:
+    """The objects of a class, if its module is loaded. Nothing leads from a parameter to its
+    optimizer, or from an optimizer to its scheduler or wrapper, so the collector is asked."""
+    kind = getattr(sys.modules.get(module), name, None)
+    if kind is None:
+        return []
+    objects = gc.get_objects()
+    kinds = {id(type(each)): type(each) for each in objects}
+    wanted = {key for key, each in kinds.items() if type.__subclasscheck__(kind, each)}
+    return [each for each in objects if id(type(each)) in wanted]
+
+
+def ddp_in(model: nn.Module) -> DistributedDataParallel | None:
+    """The DDP module that is the model or lies inside it."""
+    return next((m for m in model.modules() if isinstance(m, DistributedDataParallel)), None)
+
+
+def unwrapped(optimizer: Any) -> Optimizer:
+    """The optimizer inside a framework's."""
+    while any(kind.__name__ in _AROUND_OPTIMIZERS for kind in type(optimizer).__mro__):
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
+def optimizers_of(model: nn.Module) -> list[Optimizer]:
+    """The optimizers that train a model, in the order of their first parameters."""
+    places = {id(p): place for place, p in enumerate(model.parameters()) if p.requires_grad}
+
+    def search() -> list[Optimizer]:
+        found = []
+        for each in alive("torch.optim", "Optimizer"):
+            if "param_groups" in vars(each) and unwrapped(each) is each:
+                own = [places[id(p)] for p in optimized(each) if id(p) in places]
+                found += [(min(own), each)] if own else []
+        return [each for _, each in sorted(found, key=lambda pair: pair[0])]
+
+    found = search()
+    if len(found) > 1:  # an earlier stage's may be garbage
+        found.clear()
+        gc.collect()
+        found = search()
+    return found
+
+
+def refresh_scaled_steps(optimizer: Optimizer) -> None:
+    """With float16, Accelerate calls the `step` that it saw in `prepare`: show it today's."""
+    for wrapper in alive("accelerate.optimizer", "AcceleratedOptimizer"):
+        if vars(wrapper).get("optimizer") is optimizer and wrapper.scaler is not None:
+            patch = sys.modules["accelerate.optimizer"].patch_optimizer_step
+            wrapper._optimizer_original_step_method = optimizer.step
+            wrapper._optimizer_patched_step_method = patch(wrapper, optimizer.step)
+
+
+@contextlib.contextmanager
+def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> Iterator[None]:
+    """Within, DDP exchanges neither gradients nor buffers. Frameworks switch `no_sync` themselves,
+    so it is set anew for each forward pass; `on_forward` gets whether they had wanted it."""
+    wanted: list[bool] = []
+
+    def before(*_: Any) -> None:
+        wanted.append(ddp.require_backward_grad_sync)
+        ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
+        on_forward(not wanted[-1])
+
+    def after(*_: Any) -> None:
+        if wanted:
+            ddp.require_backward_grad_sync = wanted.pop()
+
+    with contextlib.ExitStack() as undo:
+        undo.callback(add_forward_pre_hook(ddp, before))
+        undo.callback(add_forward_hook(ddp, after))
+        yield
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+    """Within, one object has other attributes; its class is left alone."""
+    own = vars(owner)
+    before = {name: own[name] for name in attributes if name in own}
+    own.update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            own.pop(name, None)
+        own.update(before)
+
+
+@contextlib.contextmanager
+def ranks_of(ddp: DistributedDataParallel | None) -> Iterator[None]:
+    """Within, the environment has this process's rank, also where a framework has started the
+    processes itself and told only torch."""
+    group: Any = None if ddp is None else ddp.process_group
+    place = {} if group is None else {"RANK": str(group.rank()), "WORLD_SIZE": str(group.size())}
+    missing = [name for name in place if name not in os.environ]
+    os.environ.update({name: place[name] for name in missing})
+    try:
+        yield
+    finally:
+        for name in missing:
+            del os.environ[name]
+
+
+def asked_by_thinwire() -> bool:
+    """In a hook on `state_dict`: whether thinwire asked for it, as `tw.save` does."""
+    frame: Any = sys._getframe(1)
+    for package in ("thinwire.", "torch."):
+        while frame.f_back and frame.f_globals.get("__name__", "").startswith(package):
+            frame = frame.f_back
+    return frame.f_globals.get("__name__", "").startswith("thinwire.")

@@ -1,0 +1,355 @@
+"""Inside a framework a method gives the plain loop's parameters, resumes, and shows one model.
+
+Every framework trains on the same batches in the same order, with accumulation and clipping.
+"""
+
+from __future__ import annotations
+
+import time
+import warnings
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+import thinwire as tw
+from thinwire.errors import InputError
+from thinwire.loop._refuse import why_not_in_loops
+from thinwire.methods import METHODS
+from thinwire.testing.processes import run_processes
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+STEPS, SAVED_AT, PASSES, BATCH = 10, 6, 2, 4
+X = torch.randn(STEPS * PASSES * 2 * BATCH, 6, generator=torch.Generator().manual_seed(0))
+ROWS = [{"x": x, "labels": x.sum().sin()} for x in X]
+RUNNING = [name for name, cls in METHODS.items() if not why_not_in_loops(cls(), 2)]
+DETERMINISTIC = [name for name in RUNNING if METHODS[name].traits.synchronous]
+RESUMED = ["diloco", "sparseloco", "streaming", "topk", "powersgd", "odsgd"]
+
+
+def line(method):
+    wanted = {"every": 4, "density": 0.25, "check": 4}
+    fields = METHODS[method].__dataclass_fields__
+    more = {"streaming": {"fragments": 2, "delay": 1}}.get(method, {})
+    return {"method": method, **{k: v for k, v in (wanted | more).items() if k in fields}}
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.base = nn.Linear(6, 6).requires_grad_(False)
+        self.layers = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
+        self.evaluated, self.seen, self.delay = [], [], 0.0
+
+    def forward(self, x, labels):
+        if self.training:
+            self.seen += x[:, 0].tolist()
+            time.sleep(self.delay)
+        else:
+            self.evaluated.append(weights(self))
+        return {"loss": nn.functional.mse_loss(self.layers(self.base(x))[:, 0].float(), labels)}
+
+
+def weights(model):
+    return torch.cat([p.detach().flatten() for p in model.parameters()]).tolist()
+
+
+def sgd(model, method):
+    plain = METHODS[method].traits.momentum == "method" or METHODS[method].num_servers
+    return torch.optim.SGD(model.layers.parameters(), lr=0.05, momentum=0 if plain else 0.5)
+
+
+def batches():
+    return list(DataLoader(ROWS, BATCH))[tw.rank() :: 2]
+
+
+def step(model, optimizer, number):
+    for batch in batches()[number * PASSES :][:PASSES]:
+        loss = model(**batch)["loss"]
+        (loss / PASSES).backward()
+        tw.log(loss=loss)
+    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def plain_loop(method):
+    model, more = Net(), {}
+    if METHODS[method].traits.kind == "overlapped":
+        more = {"accumulate": PASSES}
+    if method in ("topk", "gtopk"):  # on DDP's buckets the exchange comes before the clipping
+        more = {"clipping": "exchanged"}
+    with tw.distribute(model, sgd(model, method), **line(method), **more) as (_, optimizer):
+        for number in range(STEPS):
+            step(model, optimizer, number)
+    return weights(model)
+
+
+def trainer_for(method, folder, settings=(), **more):
+    from transformers import Trainer, TrainingArguments
+
+    from thinwire.integrations.transformers import ThinwireCallback
+
+    given = dict(
+        use_cpu=True, max_steps=STEPS, per_device_train_batch_size=BATCH, max_grad_norm=0.5,
+        gradient_accumulation_steps=PASSES, lr_scheduler_type="constant", disable_tqdm=True,
+        eval_strategy="steps", eval_steps=SAVED_AT, save_steps=SAVED_AT, save_on_each_node=True,
+        train_sampling_strategy="sequential",
+    )  # fmt: skip
+    model, args = Net(), TrainingArguments(f"{folder}/host{tw.rank()}", **given | more)
+    return Trainer(
+        model, args, train_dataset=ROWS, eval_dataset=ROWS[:16],
+        optimizers=(sgd(model, method), None),
+        callbacks=[ThinwireCallback(**line(method), **dict(settings))],
+    )  # fmt: skip
+
+
+def in_trainer(method, folder, resume):
+    from safetensors.torch import load_file
+
+    trainer = trainer_for(method, folder)
+    checkpoint = f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}"
+    trainer.train(resume and checkpoint)
+    return trainer.model, load_file(f"{checkpoint}/model.safetensors")
+
+
+def in_lightning(method, folder, resume):
+    import lightning as L
+
+    from thinwire.integrations.lightning import ThinwireCallback
+
+    class Module(Net, L.LightningModule):
+        def training_step(self, batch, index):
+            return self(**batches()[self.current_epoch * SAVED_AT * PASSES + index])["loss"]
+
+        def validation_step(self, batch, index):
+            self.log("val_loss", self(**batches()[0])["loss"], batch_size=1)
+
+        def configure_optimizers(self):
+            return sgd(self, method)
+
+    saver = L.pytorch.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1)
+    trainer = L.Trainer(
+        accelerator="cpu", devices=1, num_nodes=2, strategy="ddp", max_steps=STEPS, logger=False,
+        accumulate_grad_batches=PASSES, gradient_clip_val=0.5, num_sanity_val_steps=0,
+        callbacks=[ThinwireCallback(**line(method)), saver], enable_progress_bar=False,
+        enable_model_summary=False,
+    )  # fmt: skip
+    model, file = Module(), f"{folder}/step={SAVED_AT}.ckpt"
+    trainer.fit(model, range(SAVED_AT * PASSES), range(1), ckpt_path=file if resume else None)
+    return model, torch.load(file)["state_dict"]
+
+
+def own_steps(hook, model, optimizer, resume, save):
+    for number in range(SAVED_AT if resume else 0, STEPS):
+        step(model.train(), optimizer, number)
+        if number + 1 == SAVED_AT:
+            with hook.shared(), torch.no_grad():
+                model.eval()(**batches()[0])
+                save()
+    tw.finish()
+    dist.barrier()
+
+
+def in_accelerate(method, folder, resume):
+    from accelerate import Accelerator
+    from safetensors.torch import load_file
+
+    accelerator, net = Accelerator(cpu=True), Net()
+    model, optimizer = accelerator.prepare(net, sgd(net, method))
+    hook = tw.ddp_hook(model, **line(method))
+    if resume:
+        accelerator.load_state(folder)
+    own_steps(hook, model, optimizer, resume, lambda: accelerator.save_state(folder))
+    return net, load_file(f"{folder}/model.safetensors")
+
+
+def in_fabric(method, folder, resume):
+    import lightning as L
+
+    fabric, net = L.Fabric(accelerator="cpu", devices=1, num_nodes=2, strategy="ddp"), Net()
+    fabric.launch()
+    model, optimizer = fabric.setup(net, sgd(net, method))
+    hook = tw.ddp_hook(model, **line(method))
+    state = {"optimizer": optimizer, "model": model}
+    if resume:
+        fabric.load(f"{folder}/saved", state)
+    own_steps(hook, model, optimizer, resume, lambda: fabric.save(f"{folder}/saved", state))
+    return net, torch.load(f"{folder}/saved")["model"]
+
+
+def in_ddp(method, folder, resume, of_rank=None):
+    """The optimizer is made, and loaded, after the hook."""
+    model = DistributedDataParallel(net := Net())
+    hook = tw.ddp_hook(model, **line(method))
+    optimizer, file = sgd(net, method), f"{folder}.{tw.rank() if of_rank is None else of_rank}"
+    if resume:
+        net.load_state_dict(torch.load(file)[0])
+        optimizer.load_state_dict(torch.load(file)[1])
+
+    def save():
+        torch.save([net.state_dict(), optimizer.state_dict()], file)
+
+    own_steps(hook, model, optimizer, resume, save)
+    return net, torch.load(file)[0]
+
+
+FRAMEWORKS = {
+    "trainer": in_trainer,
+    "lightning": in_lightning,
+    "accelerate": in_accelerate,
+    "fabric": in_fabric,
+    "ddp": in_ddp,
+}
+
+
+def loaded(state):
+    model = Net()
+    model.load_state_dict(state)
+    return weights(model)
+
+
+def all_gathered(value):
+    dist.all_gather_object(found := [None, None], value)
+    return found
+
+
+def on_two_hosts(program, *args):
+    common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "test"}
+    env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(2)]
+    results = run_processes(host, 2, program.__name__, *args, env_of=env_of, deadline=600)
+    assert results == [None, None]
+
+
+def host(rank, size, program, *args):
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    warnings.filterwarnings("error", "thinwire: ")
+    dist.init_process_group("gloo")
+    globals()[program](*args)
+
+
+def every_method(folder):
+    expected = {method: plain_loop(method) for method in DETERMINISTIC}
+    for name, train in FRAMEWORKS.items():
+        trainer = name in ("trainer", "lightning")
+        for method in RUNNING if trainer else ["diloco", "topk"]:
+            case = f"{method} in {name}"
+            model, saved = train(method, f"{folder}/{case}", False)
+            assert all_gathered(weights(model)) == [weights(model)] * 2, case
+            assert model.evaluated[0] == loaded(saved) != weights(Net()), case
+            assert all_gathered(loaded(saved)) == [loaded(saved)] * 2, case
+            # Without no_sync, DDP's buckets are exchanged in each of a step's passes.
+            if method in expected and (trainer or method != "topk"):
+                assert weights(model) == expected[method], case
+            if method in RESUMED:
+                assert weights(train(method, f"{folder}/{case}", True)[0]) == weights(model), case
+
+
+@pytest.mark.support("Frameworks", "every method of own loops; resuming inside a round", "works")
+def test_methods_equal_the_plain_loop_show_one_model_and_resume(tmp_path):
+    on_two_hosts(every_method, str(tmp_path))
+
+
+def inexact_checkpoints(folder):
+    whole = weights(in_ddp("diloco", f"{folder}/a", False)[0])
+    for method, text in ("diloco", "lacks the own state"), ("localsgd", "checkpoint is of DiLoCo"):
+        with warnings.catch_warnings(record=True, action="always") as told:
+            model, _ = in_ddp(method, f"{folder}/a", True, of_rank=0)
+        assert any(text in str(each.message) for each in told) == (tw.rank() == 0)
+        # Nothing is linear, but the mean of two replicas goes on almost as they would have.
+        assert (weights(model) == pytest.approx(whole, abs=0.01)) == (method == "diloco")
+
+    model = DistributedDataParallel(net := Net())
+    optimizer = sgd(net, "diloco")
+    with tw.ddp_hook(model, **line("diloco")):
+        step(model, optimizer, 0)
+        tw.save(f"{folder}/ours")
+        with pytest.warns(UserWarning, match="saves its own model at step 1"):
+            model.state_dict()
+
+
+def test_a_script_is_told_what_is_not_shared_or_not_resumed(tmp_path):
+    on_two_hosts(inexact_checkpoints, str(tmp_path))
+
+
+def trainer_features(folder):
+    for check in (by_speed, best_model, half_written, other_base, scaled):
+        check(f"{folder}/{check.__name__}")
+
+
+def by_speed(folder):
+    """Each sample is trained on once, also after resuming inside a round."""
+    more = {"train_sampling_strategy": "random", "logging_steps": 1, "lr_scheduler_type": "linear"}
+    for resume in (False, True):
+        trainer = trainer_for("diloco", folder, {"pace": "speed"}, **more)
+        trainer.model.delay = 0.1 * tw.rank()
+        trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
+        fast, slow = all_gathered(trainer.model.seen)
+        order = torch.randperm(len(X), generator=torch.Generator().manual_seed(42))
+        due = X[order[resume * SAVED_AT * PASSES * 2 * BATCH :], 0].tolist()
+        assert sorted(fast + slow) == sorted(due)
+        assert len(fast) > len(slow)
+        assert trainer.lr_scheduler.last_epoch == STEPS
+        assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
+
+
+def best_model(folder):
+    from safetensors.torch import load_file
+
+    worst = {"metric_for_best_model": "loss", "greater_is_better": True}
+    every = {"eval_steps": 3, "save_steps": 3}
+    trainer = trainer_for("sparseloco", folder, load_best_model_at_end=True, **worst, **every)
+    trainer.train()
+    assert trainer.state.best_global_step < STEPS
+    best = loaded(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
+    assert all_gathered(weights(trainer.model)) == [best] * 2
+    assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
+
+
+def half_written(folder):
+    from thinwire.integrations.transformers import last_checkpoint
+
+    trainer = trainer_for("diloco", folder, max_steps=7)
+    own = Path(trainer.args.output_dir)
+    assert last_checkpoint(own) is None
+    trainer.train()
+    longer = trainer_for("diloco", folder, save_strategy="no")
+    longer.train(last_checkpoint(own))  # from the last one, which was saved after the method's end
+    assert weights(longer.model) == plain_loop("diloco")
+    (own / "checkpoint-7/thinwire_1.pt").unlink(missing_ok=True)
+    assert last_checkpoint(own) == str(own / "checkpoint-6")
+    trainer = trainer_for("diloco", folder)
+    with pytest.raises(InputError, match=r"different steps, by rank: \[6, 7\]"):
+        trainer.train(str(own / f"checkpoint-{6 + tw.rank()}"))
+    tw.finish()
+
+
+def other_base(folder):
+    """DDP doesn't broadcast, and a frozen weight that differs still becomes rank 0's."""
+    for method in ("ssgd", "diloco"):
+        trainer = trainer_for(method, folder)
+        trainer.model.base.bias.data += tw.rank()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delattr("torch.nn.parallel.distributed._sync_module_states")
+            trainer.train()
+        assert weights(trainer.model) == plain_loop(method)
+
+
+def scaled(folder):
+    """With a GradScaler, Accelerate keeps its own reference to the optimizer's step."""
+    trainer = trainer_for("diloco", folder)
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
+    trainer.train()
+    assert weights(trainer.model) == plain_loop("diloco")
+
+
+@pytest.mark.support("Frameworks", "the Trainer: steps by speed, best model, float16", "works")
+def test_the_trainers_features_work_beside_local_steps(tmp_path):
+    on_two_hosts(trainer_features, str(tmp_path))
