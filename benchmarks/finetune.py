@@ -1,0 +1,140 @@
+"""examples/finetune_lora.py on two hosts of one core each: real time to a held-out loss.
+
+    python benchmarks/finetune.py TEXT --out finetune.jsonl
+
+Needs root, for network namespaces, and takes about an hour; runs that are in --out are not repeated.
+Every way tries the same learning rates on seed 0, for the same number of samples. The target is the
+best loss of one host there. Seeds 1 to 3 are then timed from the call of `train`, without their
+evaluations, and interpolated between two of those. PyTorch's DDP is spared its first broadcast.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import subprocess
+import sys
+import tempfile
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from _spread import spread
+from netns import Lab, why_not
+
+HOST = Path(__file__).with_name("_finetune_host.py")
+RATES = (1e-3, 2e-3, 4e-3)
+SAMPLES = 240
+"""Of a tuning run, over all hosts."""
+EVALUATE_EVERY = 40
+"""Samples."""
+
+
+class Way(NamedTuple):
+    how: str
+    hosts: int = 2
+    accumulate: int = 1
+
+
+WAYS = {
+    "one host": Way("plain", hosts=1),
+    "thinwire": Way("example"),
+    "PyTorch's DDP": Way("plain"),
+    "DDP, accumulating 4": Way("plain", accumulate=4),
+    "Accelerate's LocalSGD": Way("accelerate"),
+}
+
+
+def train(options: argparse.Namespace, way: Way, lr: float, seed: int, target: float) -> Any:
+    """One run, or what --out has of it. Without a target it is a tuning run, on a fast link."""
+    link = options.link if target else "10gbit"
+    key = [options.text.name, link, *way, lr, seed, target]
+    options.out.touch()
+    for line in map(json.loads, options.out.read_text().splitlines()):
+        if line["key"] == key:
+            return line
+    per_step = way.hosts * way.accumulate
+    with Lab(way.hosts, link) as lab, tempfile.TemporaryDirectory() as folder:
+        flags = {
+            "output_dir": folder,
+            "seed": seed,
+            "learning_rate": lr,
+            "gradient_accumulation_steps": way.accumulate,
+            "max_steps": SAMPLES * (3 if target else 1) // per_step,
+            "eval_steps": (EVALUATE_EVERY if target else SAMPLES) // per_step,
+            "eval_delay": SAMPLES // 2 // per_step,
+            "save_strategy": "no",
+            "disable_tqdm": True,
+            "use_cpu": True,
+        }
+        command = [sys.executable, str(HOST), way.how, str(target), str(options.text)]
+        command += [f"--{name}={value}" for name, value in flags.items()]
+        hosts = lab.start(command, env=OFFLINE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        output, errors = hosts[0].communicate()
+    if hosts[0].returncode:
+        sys.exit(errors.decode())
+    line = {"key": key, **json.loads(output.splitlines()[-1])}
+    with options.out.open("a") as file:
+        print(json.dumps(line), file=file)
+    print(key, line["curve"][-1], file=sys.stderr)
+    return line
+
+
+OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "LOCAL_WORLD_SIZE": "1"}
+"""The hosts reach no hub: they read this machine's cache."""
+
+
+def at_target(curve: list[list[float]], target: float) -> tuple[float, float]:
+    """Seconds, and bytes that host 0 has sent, when the loss first reaches the target."""
+    if curve[0][3] <= target:
+        return curve[0][1], curve[0][2]
+    for before, after in pairwise(curve):
+        if after[3] <= target:
+            part = (before[3] - target) / (before[3] - after[3])
+            _, seconds, sent, _ = (a + part * (b - a) for a, b in zip(before, after, strict=True))
+            return seconds, sent
+    return math.inf, math.inf
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("text", type=Path)
+    parser.add_argument("--out", type=Path, required=True, help="keeps the runs")
+    parser.add_argument("--link", default="20mbit")
+    parser.add_argument("--seeds", type=int, default=3, help="0: only tune")
+    parser.add_argument("--also", nargs="*", default=[], help="further methods: NAME:KEY=VALUE")
+    options = parser.parse_args()
+    if reason := why_not():
+        sys.exit(reason)
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    for kind in (AutoTokenizer, AutoModelForCausalLM):
+        kind.from_pretrained("distilbert/distilgpt2")
+    ways = WAYS | {method: Way(method) for method in options.also}
+    tuned = {
+        name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in RATES)
+        for name, way in ways.items()
+    }
+    target = round(tuned["one host"][0], 2)
+    runs = [
+        {name: train(options, way, tuned[name][1], seed, target) for name, way in ways.items()}
+        for seed in range(1, options.seeds + 1)
+    ]
+    if not runs:
+        return
+    print(
+        f"| to a loss of {target} | rate | seconds | over thinwire's | MB sent | kB before step 1 |"
+    )
+    print("|---|---|---|---|---|---|")
+    for name in ways:
+        seconds, sent = zip(*(at_target(run[name]["curve"], target) for run in runs), strict=True)
+        ours = [at_target(run["thinwire"]["curve"], target)[0] for run in runs]
+        ratios = [theirs / own for theirs, own in zip(seconds, ours, strict=True)]
+        first = max(run[name]["first_bytes"] for run in runs) / 1e3
+        cells = spread(seconds), spread(ratios), spread([each / 1e6 for each in sent])
+        print(f"| {name} | {tuned[name][1]} | {' | '.join(cells)} | {first:.0f} |")
+
+
+if __name__ == "__main__":
+    main()
