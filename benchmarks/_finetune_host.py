@@ -19,6 +19,7 @@ from transformers import Trainer, TrainerCallback
 
 import thinwire as tw
 from netns import on_the_wire
+from thinwire.allocator import keep_freed_memory
 from thinwire.integrations.transformers import ThinwireCallback
 from thinwire.run.settings import MethodSpec
 
@@ -66,6 +67,7 @@ def main() -> None:
     if float(target):  # tuning runs aren't timed
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[tw.rank() % len(cores)]})
+    keep_freed_memory()  # as thinwire does when it connects, so for all ways
     example = runpy.run_path(str(EXAMPLE))
     trainer = example["build"](*example["parse"](flags))
     torch.set_num_threads(1)

@@ -52,6 +52,8 @@ OPTIONAL = (
     "pyyaml",
     "faster-coco-eval",
     "flwr",
+    "httpx",
+    "uvicorn",
     "cryptography",
 )
 """Of the extras: imported where it is used, with an error that says what to install."""

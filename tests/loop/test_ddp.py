@@ -149,14 +149,18 @@ def test_a_rank_that_dies_is_named_out_of_backward() -> None:
 def refused(rank: int, size: int) -> Any:
     join()
     ddp = DistributedDataParallel(model())
-    with pytest.raises(InputError, match="valid: ssgd, topk, gtopk"):
+    with pytest.raises(InputError, match=r"localsgd\.density"):
+        ddp_hook(ddp, method="localsgd", density=0.1)
+    with pytest.raises(InputError, match="clipping has no effect"):
+        ddp_hook(ddp, method="ssgd", clipping="own")
+    both = [torch.optim.SGD(ddp.parameters()) for _ in range(2)]
+    with pytest.raises(InputError, match="2 optimizers hold the same"):
         ddp_hook(ddp, method="localsgd")
-    with pytest.raises(InputError, match="accumulation"):
-        ddp_hook(ddp, method="ssgd", accumulate=2)
+    ddp_hook(ddp, method="localsgd", optimizer=both[1]).close()
     return "refused"
 
 
-def test_a_method_that_is_no_exchange_of_gradients_is_refused() -> None:
+def test_idle_settings_and_an_unclear_optimizer_are_refused() -> None:
     assert run_processes(refused, 1) == ["refused"]
 
 

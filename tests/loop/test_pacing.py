@@ -27,7 +27,7 @@ def step(model, optimizer, slope=1.0):
 
 def train(rank, size, folder):
     clock = itertools.count(step=1 + 2 * rank)
-    pacing._busy = lambda loop: next(clock)
+    pacing.Pacer._busy = lambda pacer: next(clock)
     found = []
     for total in (8, 11):
         model, optimizer = pair()
@@ -42,12 +42,11 @@ def train(rank, size, folder):
                 tw.save(folder)
         assert model.weight.item() == found[-1][1]
     model, optimizer = pair()
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     with tw.distribute(model, optimizer, method="diloco", every=4, pace="speed"):
         try:
             for _ in itertools.chain.from_iterable(tw.rounds(8)):
                 step(model, optimizer)
-                scheduler.step()
+                optimizer.param_groups[0]["lr"] *= 0.9
         except InputError as error:
             return found, str(error)
     return found, ""
@@ -61,6 +60,34 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
     assert fast == [([0, 1, 2, 3], 6.0), ([4, 5, 5, 6, 7, 7], 11.5), ([8, 9, 10, 11], 17.5)]
     assert slow == [([0, 1, 2, 3], 6.0), ([5, 7], 11.5), ([8, 9, 10, 11], 17.5)]
     assert "after step 8 the ranks' learning rates differ" in error
+
+
+def scheduled(rank, size):
+    clock = itertools.count(step=1 + 2 * rank)
+    pacing.Pacer._busy = lambda pacer: next(clock)
+    model, kinds, rates = torch.nn.Linear(1, 1), torch.optim.lr_scheduler, []
+    first, second = (torch.optim.SGD([param], lr=1.0) for param in model.parameters())
+    halving = [kinds.ExponentialLR(second, 0.25), kinds.ExponentialLR(second, 2.0)]
+    schedulers = kinds.LambdaLR(first, lambda done: 8 - done), kinds.ChainedScheduler(halving)
+    with tw.distribute(model, [first, second], method="diloco", every=4, pace="speed"):
+        for _ in itertools.chain.from_iterable(tw.rounds(8)):
+            rates.append(first.param_groups[0]["lr"])
+            second.zero_grad()
+            step(model, first)
+            second.step()
+            for each in schedulers:
+                each.step()
+    return rates, second.param_groups[0]["lr"], [p.item() for p in model.parameters()]
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_schedulers_of_two_optimizers_follow_the_place_in_the_training():
+    fast, slow = run_processes(scheduled, 2)
+    assert fast[0] == [8, 7, 6, 5, 4, 3, 2, 2, 1, 0]
+    assert slow[0] == [8, 7, 6, 5, 4, 2]
+    assert fast[1] == slow[1] == 0.5**8
+    assert fast[2] == slow[2]
 
 
 def test_equal_steps_come_once_each():
