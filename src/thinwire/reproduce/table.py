@@ -22,6 +22,7 @@ from thinwire.reproduce.odsgd import ODSGDPaper
 from thinwire.reproduce.oktopk import OkTopkVolume
 from thinwire.reproduce.saps import SAPSPaper
 from thinwire.reproduce.sazd import SAZDPaper
+from thinwire.reproduce.skin import SkinPaper
 from thinwire.reproduce.wan_grid import WanGrid
 
 __all__ = ["REPRODUCTIONS", "load_reproduction"]
@@ -42,6 +43,7 @@ REPRODUCTIONS: dict[str, Callable[[], Reproduction]] = {
     "oktopk": OkTopkVolume,
     "saps": SAPSPaper,
     "sazd": SAZDPaper,
+    "skin": SkinPaper,
     "wan-grid": WanGrid,
 }
 

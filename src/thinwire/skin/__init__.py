@@ -1,0 +1,1 @@
+"""Skin-disease classification: a calibrated ensemble and a lesion detector, for research only."""

@@ -1,0 +1,143 @@
+"""The server's side of training. It sees only what clinics answer, and never asks for test data."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.errors import InputError
+from thinwire.skin import detector, heads
+from thinwire.skin.clinic import Clinic
+from thinwire.skin.folds import NUM_FOLDS
+from thinwire.skin.settings import Member, Progress, silent
+
+__all__ = [
+    "Ask",
+    "Blend",
+    "Fit",
+    "TooFewError",
+    "ask_locally",
+    "classes_of",
+    "fit_detector",
+    "fit_heads",
+    "pooled",
+]
+
+Ask = Callable[..., Iterable[Any]]
+"""Calls the named method of every `Clinic` with keyword arguments, and gives their replies."""
+
+_FAMILIAR = 0.99  # of held-out training images get no warning
+_MAX_CLASSES = 1000
+
+
+class TooFewError(InputError):
+    """The images don't suffice to validate a classifier."""
+
+
+class Blend(NamedTuple):
+    """A calibrated combination of the members' logits."""
+
+    weights: Tensor
+    offsets: Tensor
+
+    def probabilities(self, logits: Tensor, counts: Tensor) -> Tensor:
+        """From members × images × classes, for classes as common as `counts` says."""
+        mixed = torch.tensordot(self.weights, logits, 1) + self.offsets
+        return (mixed.double() + counts.log()).softmax(1)
+
+
+@dataclass(frozen=True)
+class Fit:
+    """Heads and novelty check, with the validation `logits` and `labels` that chose them.
+
+    `blends` has each member by name, "whole" and "crop" if both views exist, and "ensemble".
+    """
+
+    heads: list[Tensor]
+    blends: dict[str, Blend]
+    counts: Tensor
+    gaussian: Tensor
+    limit: float
+    logits: Tensor
+    labels: Tensor
+
+
+def ask_locally(clinic: Clinic) -> Ask:
+    """Central training."""
+    return lambda step, **arguments: [getattr(clinic, step)(**arguments)]
+
+
+def pooled(censuses: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    """The census of several clinics together."""
+    total: dict[str, Any] = {"train": Counter(), "test": Counter(), "annotated": 0}
+    for own in censuses:
+        total["train"].update(own["train"])
+        total["test"].update(own["test"])
+        total["annotated"] += own["annotated"]
+    return total
+
+
+def classes_of(census: dict[str, Any]) -> list[str]:
+    """The class names, after checking that there is something to learn."""
+    classes = sorted({*census["train"], *census["test"]})
+    if len(classes) > _MAX_CLASSES:
+        raise InputError(f"{len(classes):,} classes, over the limit of {_MAX_CLASSES:,}")
+    if sum(count > 1 for count in census["train"].values()) < 2:
+        found = ", ".join(f"{name}: {n}" for name, n in Counter(census["train"]).most_common(5))
+        raise InputError(f"training needs two classes with two or more images each; found {found}")
+    if not census["test"]:
+        raise InputError("too few patients or distinct images to hold out a test set; add more")
+    return classes
+
+
+def fit_detector(ask: Ask) -> Tensor:
+    """One round."""
+    return detector.solve(sum(ask("detector_sums"), torch.zeros(1)))
+
+
+def fit_heads(
+    ask: Ask, members: Sequence[Member], progress: Progress = silent, *, fine_tuned: bool = False
+) -> Fit:
+    """Two rounds: sums, then validation. Fine-tuned backbones have seen all folds but fold 0."""
+    moments = [heads.Moments() for _ in members]
+    for reply in ask("head_sums"):
+        for total, own in zip(moments, reply, strict=True):
+            total.add(*own)
+    folds, last = (range(1), 0) if fine_tuned else (range(NUM_FOLDS), None)
+    candidates = []
+    for total in moments:
+        candidates.append(torch.stack([total.heads(fold) for fold in folds]))
+        progress("Fitting the heads", len(candidates), len(members))
+    gaussians = torch.stack([moments[0].gaussian(fold) for fold in folds])
+    replies = list(ask("validate", candidates=candidates, gaussians=gaussians))
+    labels, distances = (torch.cat([r[key] for r in replies]) for key in ("labels", "distances"))
+    rows = heads.scorable(torch.cat([reply["logits"][0][0] for reply in replies]), labels)
+    labels, counts = labels[rows], moments[0].counts_FC.sum(0)
+    if len(labels.unique()) < 2:
+        raise TooFewError(
+            "too few independent images to validate a model: two classes need images from several "
+            "patients or lesions that are not near-duplicates of each other"
+        )
+    final, chosen, blends = [], [], {}
+    for i, member in enumerate(members):
+        options = torch.cat([reply["logits"][i] for reply in replies], 1)[:, rows]
+        calibrations = [heads.calibrate(option, labels, counts) for option in options]
+        best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
+        scale, offsets, _ = calibrations[best]
+        blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
+        final.append(moments[i].heads(last)[best].clone())
+        chosen.append(options[best].clone())
+        progress("Calibrating", i + 1, len(members))
+    logits = torch.stack(chosen)
+    views = {view: [m for m in members if m.view == view] for view in ("whole", "crop")}
+    for name, team in {**(views if views["crop"] else {}), "ensemble": members}.items():
+        weights = torch.stack([blends[str(member)].weights for member in team]).mean(0)
+        scale, offsets, _ = heads.calibrate(torch.tensordot(weights, logits, 1), labels, counts)
+        blends[name] = Blend(scale * weights, offsets)
+    limit = float(distances.quantile(_FAMILIAR, interpolation="higher"))
+    return Fit(final, blends, counts, moments[0].gaussian(last), limit, logits, labels)

@@ -1,0 +1,121 @@
+"""The test set and the folds. Patients, lesions and near-duplicates stay on one side."""
+
+from __future__ import annotations
+
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from scipy.cluster.hierarchy import DisjointSet
+from scipy.fft import dctn
+
+from thinwire.errors import InputError
+from thinwire.skin.settings import Progress, silent
+from thinwire.vision.decode import load_image
+from thinwire.vision.images import ImageSet, Record
+
+__all__ = ["NUM_FOLDS", "TEST", "Case", "assign_folds", "split_cases"]
+
+NUM_FOLDS = 5
+TEST = -1
+# Of 256 bits. ISIC 2017's known repeats differ in at most 8.
+_NEAR = 24
+
+
+class Case(NamedTuple):
+    """A labelled image with its group, its fold (or `TEST`) and a seed made from its pixels."""
+
+    record: Record
+    group: int
+    fold: int
+    seed: int
+
+
+def split_cases(
+    images: ImageSet, seed: int = 0, progress: Progress = silent
+) -> tuple[list[Case], list[str]]:
+    """The usable images, and notes on how they were split.
+
+    The test set is the data's own, else their validation set, else a fifth of the groups.
+    """
+    records = images.for_task("classification").records
+    hashes = np.empty((len(records), 256), np.float32)
+    for i, record in enumerate(records):
+        hashes[i] = _perceptual_hash(record)
+        progress("Looking for duplicates", i + 1, len(records))
+    groups, repeats = _groups(records, hashes)
+    labels = np.unique([str(record.label) for record in records], return_inverse=True)[1]
+    splits = [record.split for record in records]
+    if own := next((name for name in ("test", "val") if name in splits), None):
+        test = np.array([split == own for split in splits])
+        notes = [f"The test set is the data's own {own} split."]
+    else:
+        test = assign_folds(labels, groups, seed) == NUM_FOLDS - 1
+        test &= ~np.isin(groups, groups[~np.isin(labels, labels[~test])])  # no class only in test
+        notes = ["The data name no test set, so a fifth was held out."]
+    train = ~np.isin(groups, groups[test])
+    if not train.any():
+        raise InputError(
+            f"{images.root}: no image is left to train on. All are in the {own} split, or share a "
+            "patient, lesion or picture with it. Correct the split, or remove it to have one drawn"
+        )
+    if unlabelled := len(images) - len(records):
+        notes.append(f"Images left out for lack of a label: {unlabelled:,}.")
+    if repeats:
+        notes.append(f"Near-duplicates kept together with their originals: {repeats:,}.")
+    if leaked := int((~train & ~test).sum()):
+        notes.append(
+            "Training images left out for sharing a patient, lesion or picture with the test set: "
+            f"{leaked:,}."
+        )
+    if not any(record.group for record in records):
+        notes.append("The data name no patients. Scores are too high if one is on both sides.")
+    folds = np.full(len(records), TEST)
+    folds[train] = assign_folds(labels[train], groups[train], seed)
+    return [
+        Case(records[i], int(groups[i]), int(folds[i]), zlib.crc32(hashes[i].tobytes()))
+        for i in np.flatnonzero(train | test)
+    ], notes
+
+
+def assign_folds(labels: np.ndarray, groups: np.ndarray, seed: int) -> np.ndarray:
+    """A fold for each image: a group goes to the fold that has least of its classes.
+
+    scikit-learn's StratifiedGroupKFold refuses a clinic whose classes all have under five images.
+    """
+    rows = defaultdict(list)
+    for i in np.random.default_rng(seed).permutation(len(groups)):
+        rows[groups[i]].append(i)
+    totals = np.bincount(labels)
+    counts, folds = np.zeros((NUM_FOLDS, len(totals))), np.empty(len(labels), int)
+    for group in sorted(rows.values(), key=len, reverse=True):
+        own = labels[group]
+        fold = np.lexsort((counts.sum(1), (counts[:, own] / totals[own]).sum(1)))[0]
+        np.add.at(counts[fold], own, 1)
+        folds[group] = fold
+    return folds
+
+
+def _perceptual_hash(record: Record) -> np.ndarray:
+    """The signs of the lowest 16 × 16 frequencies, which survive resizing and recolouring."""
+    grey = np.asarray(load_image(record, 128).convert("F").reduce(4), float)
+    # Frequencies that are absent have no sign, or all plain pictures would match.
+    return np.sign(np.asarray(dctn(grey))[:16, :16].round(3)).ravel()
+
+
+def _groups(records: Sequence[Record], hashes: np.ndarray) -> tuple[np.ndarray, int]:
+    """A group number for each image, and how many images repeat an earlier one."""
+    sets = DisjointSet(range(len(records)))
+    for start in range(0, len(records), 512):
+        near = hashes[start : start + 512] @ hashes[: start + 512].T >= 256 - 2 * _NEAR
+        for i, row in enumerate(near, start):
+            for j in np.flatnonzero(row[:i])[:16]:  # bounded, for thousands of copies of one image
+                sets.merge(i, int(j))
+    repeats = len(records) - sets.n_subsets
+    first: dict[str, int] = {}
+    for i, record in enumerate(records):
+        if record.group:
+            sets.merge(i, first.setdefault(record.group, i))
+    return np.array([sets[i] for i in range(len(records))]), repeats

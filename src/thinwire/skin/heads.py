@@ -1,0 +1,140 @@
+"""Classifier heads, calibration and the novelty check, computed from sums that clinics can add.
+
+A head is a linear discriminant with a shrunk covariance and equal priors, so a rare class counts
+as much as a common one. Features are dealt into blocks whose discriminants are averaged; time and
+bytes then grow with the number of features, not with its square.
+
+Shapes: N images, D features, M blocks of K features, C classes, F folds, S shrinkages.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from scipy.optimize import minimize
+from torch import Tensor
+from torch.nn import functional as F
+
+from thinwire.skin.folds import NUM_FOLDS
+
+__all__ = ["SHRINKAGES", "Moments", "calibrate", "distances", "fold_sums", "logits", "scorable"]
+
+SHRINKAGES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
+_BLOCK = 512
+_ABSENT = -1e20  # the logit of a class without training images; scaled, it stays below _PRESENT
+_PRESENT = -1e10
+
+
+def _blocks(x_ND: Tensor) -> Tensor:
+    """M × N × K. Every block has features of every stage."""
+    count = -(-x_ND.shape[1] // _BLOCK)
+    padded = F.pad(x_ND, (0, -x_ND.shape[1] % count))
+    return padded.unflatten(1, (padded.shape[1] // count, count)).permute(2, 0, 1).contiguous()
+
+
+def _upper(side: int) -> tuple[Tensor, ...]:
+    return tuple(torch.triu_indices(side, side))
+
+
+def fold_sums(x_ND: Tensor, labels: Tensor, folds: Tensor, num_classes: int) -> list[Tensor]:
+    """By fold: class counts, class sums, and the upper triangle of the scatter about the mean.
+
+    The scatter is centred so that it can travel as float32.
+    """
+    parts = []
+    for fold in range(NUM_FOLDS):
+        x_MNK = _blocks(x_ND[folds == fold]).double()
+        hot_NC = F.one_hot(labels[folds == fold], num_classes).double()
+        centred = (x_MNK - x_MNK.mean(1, keepdim=True)).float()
+        scatter = (centred.mT @ centred)[:, *_upper(x_MNK.shape[2])]
+        parts.append((hot_NC.sum(0), hot_NC.T @ x_MNK, scatter))
+    return [torch.stack(part) for part in zip(*parts, strict=True)]
+
+
+class Moments:
+    """The total of the clinics' `fold_sums` for one member."""
+
+    def __init__(self) -> None:
+        self.counts_FC = self.sums_FMCK = self.products = torch.zeros((), dtype=torch.double)
+
+    def add(self, counts_FC: Tensor, sums_FMCK: Tensor, scatter: Tensor) -> None:
+        """Add one clinic."""
+        rows, columns = _upper(sums_FMCK.shape[3])
+        scaled = sums_FMCK.sum(2) / counts_FC.sum(1).clamp(min=1).sqrt().view(-1, 1, 1)
+        self.products = (scaled[..., rows] * scaled[..., columns]).add_(scatter).add_(self.products)
+        self.counts_FC, self.sums_FMCK = self.counts_FC + counts_FC, self.sums_FMCK + sums_FMCK
+
+    def _without(self, fold: int | None) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
+        """Class shares, the mean, centred class means, the covariance and its shrinkage target."""
+        kept = [f for f in range(NUM_FOLDS) if f != fold]
+        counts, sums = self.counts_FC[kept].sum(0), self.sums_FMCK[kept].sum(0)
+        total, (blocks, _, side) = counts.sum().clamp(min=1), sums.shape
+        rows, columns = _upper(side)
+        second = sums.new_empty(blocks, side, side)
+        second[:, rows, columns] = second[:, columns, rows] = self.products[kept].sum(0) / total
+        mean = sums.sum(1, keepdim=True) / total
+        covariance = second - mean.mT @ mean
+        variance = covariance.diagonal(dim1=1, dim2=2).clamp(min=0)
+        target = torch.diag_embed(variance + 1e-3 * variance.mean() + 1e-10)
+        means = (sums / counts.clamp(min=1)[:, None] - mean) * (counts > 0)[:, None]
+        return counts / total, mean, means, covariance, target
+
+    def heads(self, fold: int | None) -> Tensor:
+        """S × (D + 1) × C: weights and bias for each shrinkage, fitted without `fold`."""
+        shares, mean, means, covariance, target = self._without(fold)
+        within = covariance - means.mT @ (shares[:, None] * means)
+        heads = []
+        for shrinkage in SHRINKAGES:
+            root = torch.linalg.cholesky((within + shrinkage * target).float())
+            weights_MKC = torch.cholesky_solve(means.mT.float(), root) / len(means)
+            bias = -((mean + means / 2).mT * weights_MKC).sum((0, 1))
+            bias = bias.masked_fill(shares == 0, _ABSENT).float()
+            heads.append(torch.cat([weights_MKC.transpose(0, 1).flatten(0, 1), bias[None]]))
+        return torch.stack(heads)
+
+    def gaussian(self, fold: int | None) -> Tensor:
+        """M × (K + 1) × K: the covariance's Cholesky factor and the mean, without `fold`."""
+        _, mean, _, covariance, target = self._without(fold)
+        return torch.cat([torch.linalg.cholesky(covariance + 0.1 * target), mean], 1).float()
+
+
+def logits(x_ND: Tensor, head: Tensor) -> Tensor:
+    """N × C for one head, or S × N × C for a stack."""
+    return x_ND @ head[..., : x_ND.shape[1], :] + head[..., -1:, :]
+
+
+def distances(x_ND: Tensor, gaussian: Tensor) -> Tensor:
+    """Each image's Mahalanobis distance from the training images, per feature."""
+    centred = _blocks(x_ND) - gaussian[:, -1:]
+    whitened = torch.linalg.solve_triangular(gaussian[:, :-1], centred.mT, upper=False)
+    return whitened.square().mean((0, 1)).sqrt()
+
+
+def scorable(logits_NC: Tensor, labels: Tensor) -> Tensor:
+    """Whether the head had seen each image's class."""
+    return logits_NC.gather(1, labels[:, None])[:, 0] > _PRESENT
+
+
+def calibrate(logits_NC: Tensor, labels: Tensor, counts_C: Tensor) -> tuple[float, Tensor, float]:
+    """The scale and class offsets that give held-out logits the least log loss, and that loss.
+
+    Probabilities are softmax(scale × logits + offsets + log counts). As in Platt scaling, the
+    targets are softened by one image, so that a few separable images don't yield certainty.
+    """
+    present = logits_NC > _PRESENT
+    z = (logits_NC - logits_NC.amax(1, keepdim=True)) * present
+    spread = float(z.abs().mean()) + 1e-6
+    z, prior, size = z / spread, counts_C.float().log().where(present, -1e4), len(labels)
+    targets = (size * F.one_hot(labels, len(counts_C)) + prior.softmax(1)) / (size + 1)
+
+    def loss(values: np.ndarray) -> tuple[float, np.ndarray]:
+        scale, offsets = float(np.exp(values[0])), torch.from_numpy(values[1:]).float()
+        log_p = (scale * z + offsets + prior).log_softmax(1)
+        error = log_p.clamp(min=-50).exp() - targets
+        value = offsets.square().sum() / 2 - (targets * log_p).sum()
+        slope = torch.cat([scale * (error * z).sum()[None], error.sum(0) + offsets])
+        return float(value) / size, slope.double().numpy() / size
+
+    bounds = [(-7, 7)] * (1 + len(counts_C))
+    best = minimize(loss, np.zeros(len(bounds)), jac=True, bounds=bounds, tol=1e-5)
+    return float(np.exp(best.x[0])) / spread, torch.from_numpy(best.x[1:]).float(), float(best.fun)

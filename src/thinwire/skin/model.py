@@ -1,0 +1,135 @@
+"""A trained folder: JSON and safetensors, which load offline and hold no code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save
+from torch import Tensor
+
+from thinwire.errors import InputError
+from thinwire.files import read_text
+from thinwire.report.whole import write_whole
+from thinwire.skin import heads
+from thinwire.skin.encoders import Batch, Encoders, open_image
+from thinwire.skin.fitting import Blend, Fit
+from thinwire.skin.settings import NOTICE, Member
+from thinwire.vision.backbones import load_backbone, read_config, save_backbone
+from thinwire.vision.decode import ImageError, image_size
+
+__all__ = ["SkinModel", "load_model", "save_model"]
+
+_FORMAT = 1
+_BATCH = 8
+_WARNING = "This picture is unlike the training images. Its probabilities are unreliable."
+
+
+@dataclass(frozen=True)
+class SkinModel:
+    """The ensemble, the detector and the novelty check."""
+
+    classes: Sequence[str]
+    encoders: Encoders
+    tensors: dict[str, Tensor]
+
+    def predict(self, images: Sequence[str | Path | bytes]) -> Iterator[dict[str, Any]]:
+        """One result per path or file content, in order. An unreadable one has an "error"."""
+        if isinstance(images, str | Path | bytes):
+            raise InputError("predict takes a list of images; put a single one in brackets")
+        for start in range(0, len(images), _BATCH):
+            results, readable, decoded, sizes = [], [], [], []
+            for source in images[start : start + _BATCH]:
+                results.append({"image": None if isinstance(source, bytes) else str(source)})
+                try:
+                    image, size = open_image(source), image_size(source)
+                except ImageError as error:
+                    results[-1]["error"] = error.problem
+                    continue
+                readable.append(results[-1])
+                decoded.append(image)
+                sizes.append(size)
+            if decoded:
+                answers = self._classify(Batch(len(decoded), decoded.__getitem__), sizes)
+                for result, answer in zip(readable, answers, strict=True):
+                    result.update(answer)
+            yield from results
+
+    def _classify(self, batch: Batch, sizes: Sequence[tuple[int, int]]) -> Iterator[dict[str, Any]]:
+        stored = self.tensors
+        boxes, features = self.encoders.encode(batch, stored.get("detector"))
+        logits = torch.stack([heads.logits(x, stored[f"head.{i}"]) for i, x in enumerate(features)])
+        blend = Blend(stored["weights"], stored["offsets"])
+        usual = blend.probabilities(logits, stored["counts"])
+        balanced = blend.probabilities(logits, stored["counts"].sign())
+        novelty = heads.distances(features[0], stored["gaussian"]) / stored["limit"]
+        for i, size in enumerate(sizes):
+            pixels = (torch.tensor(boxes[i]).view(-1, 4) * torch.tensor(size * 2)).round().int()
+            yield {
+                "label": self.classes[int(balanced[i].argmax())],
+                "probabilities": dict(zip(self.classes, usual[i].tolist(), strict=True)),
+                "balanced": dict(zip(self.classes, balanced[i].tolist(), strict=True)),
+                "size": list(size),
+                "box": pixels[0].tolist() if boxes[i] else None,
+                "boxes": pixels.tolist(),
+                "novelty": float(novelty[i]),
+                "warning": _WARNING if novelty[i] > 1 else None,
+                "notice": NOTICE,
+            }
+
+
+def save_model(
+    folder: Path, classes: Sequence[str], encoders: Encoders, detector: Tensor | None, fit: Fit
+) -> None:
+    """skin.json goes first and comes last, so parts of two trainings never load as one model."""
+    (folder / "skin.json").unlink(missing_ok=True)
+    for i, backbone in enumerate(encoders.distinct):
+        save_backbone(backbone, folder / "backbones" / str(i))
+    tensors = {f"head.{i}": head for i, head in enumerate(fit.heads)}
+    tensors |= fit.blends["ensemble"]._asdict()
+    tensors |= {"counts": fit.counts, "gaussian": fit.gaussian, "limit": torch.tensor(fit.limit)}
+    tensors |= {} if detector is None else {"detector": detector}
+    write_whole(folder / "heads.safetensors", save({k: v.contiguous() for k, v in tensors.items()}))
+    number = encoders.distinct.index
+    config = {
+        "format": _FORMAT,
+        "notice": NOTICE,
+        "classes": list(classes),
+        "members": [member._asdict() for member in encoders.members],
+        "backbones": [number(backbone) for backbone in encoders.backbones],
+        "detector": None if encoders.for_detector is None else number(encoders.for_detector),
+    }
+    write_whole(folder / "skin.json", json.dumps(config, indent=2).encode())
+
+
+def load_model(folder: str | Path, device: str = "cpu") -> SkinModel:
+    """The model that `thinwire skin train` wrote to a folder."""
+    folder = Path(folder).absolute()
+    if not (folder / "skin.json").is_file():
+        raise InputError(f"{folder} has no skin.json. Give the --out folder of a finished training")
+    try:
+        config = json.loads(read_text(folder / "skin.json"))
+        if config["format"] != _FORMAT:
+            raise ValueError(f"it has format {config['format']}; this thinwire reads {_FORMAT}")
+        tensors, loaded = load_file(folder / "heads.safetensors"), {}
+        for number in {*config["backbones"], config["detector"]} - {None}:
+            part = folder / "backbones" / str(int(number))
+            # Any other model's folder would go to its library, which may unpickle.
+            if {"thinwire_format", "timm_classifier"} & set(read_config(part)) != {
+                "thinwire_format"
+            }:
+                raise ValueError(f"{part} was not written by thinwire skin")
+            loaded[number] = load_backbone(part)
+        members = [Member(**member) for member in config["members"]]
+        if (len(members), len(config["classes"])) != tuple(len(tensors[k]) for k in Blend._fields):
+            raise ValueError("skin.json and heads.safetensors differ in members or classes")
+    except (OSError, ValueError, KeyError, TypeError, SafetensorError) as error:
+        raise InputError(f"{folder} can't be loaded; copy or train it again ({error})") from error
+    backbones = [loaded[number] for number in config["backbones"]]
+    encoders = Encoders(members, backbones, loaded.get(config["detector"]), device)
+    return SkinModel(config["classes"], encoders, tensors)

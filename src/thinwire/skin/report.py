@@ -1,0 +1,128 @@
+"""The report: one offline page."""
+
+from __future__ import annotations
+
+import base64
+import io
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from jinja2 import ChoiceLoader, Environment, PackageLoader
+from PIL import Image
+
+from thinwire.report.charts import Axis, Scale, dashes, frame
+from thinwire.skin.clinic import Clinic
+from thinwire.skin.detector import true_boxes
+from thinwire.skin.encoders import open_image
+from thinwire.skin.fitting import Fit
+from thinwire.skin.folds import TEST
+from thinwire.skin.scores import Scores
+from thinwire.skin.settings import NOTICE
+from thinwire.units import format_size
+
+__all__ = ["data_url", "examples_of", "headline", "number", "render", "report_page"]
+
+_EXAMPLES = 6
+_X, _Y = Scale(low=0, high=1, start=46, end=420), Scale(low=0, high=1, start=338, end=10)
+
+
+def number(value: float | Sequence[float] | None, form: str = ".3f") -> str:
+    """A score, with its interval if it has one.
+
+    >>> number([0.5, 0.25, 0.75], ".0%"), number(None)
+    ('50% (25% to 75%)', '–')
+    """
+    if isinstance(value, int | float):
+        return format(value, form)
+    return "{} ({} to {})".format(*(format(x, form) for x in value)) if value else "–"
+
+
+def headline(results: dict[str, Any]) -> str:
+    """The result in one sentence."""
+    return (
+        f"Mean AUC {number(results['auc'])} and balanced accuracy "
+        f"{number(results['balanced_accuracy'], '.1%')} on "
+        f"{sum(results['census']['test'].values()):,} test images."
+    )
+
+
+def data_url(image: Image.Image, side: int) -> str:
+    """A reduced JPEG, without the file's metadata."""
+    image, stream = image.copy(), io.BytesIO()
+    image.thumbnail((side, side))
+    image.save(stream, "JPEG", quality=85)
+    return f"data:image/jpeg;base64,{base64.b64encode(stream.getvalue()).decode()}"
+
+
+def examples_of(site: Clinic, fit: Fit, reply: dict[str, Any]) -> dict[str, list[dict[str, Any]]]:
+    """The most confident right and wrong answers, taken from the classes in turn."""
+    scores = Scores(fit, "ensemble", reply["logits"], reply["labels"])
+    rows = np.flatnonzero(site.folds == TEST)
+    confidence = scores.probabilities[np.arange(len(rows)), scores.calls]
+
+    def example(i: int) -> dict[str, Any]:
+        record = site.cases[rows[i]].record
+        return {
+            "picture": data_url(open_image(record), 256),
+            "file": Path(record.path).name,
+            "label": record.label,
+            "call": site.classes[scores.calls[i]],
+            "probability": float(confidence[i]),
+            "boxes": {"marked": true_boxes(record), "found": site.encoded[0][rows[i]]},
+        }
+
+    def best(among: np.ndarray) -> list[dict[str, Any]]:
+        order = np.flatnonzero(among)[np.argsort(-confidence[among])]
+        turn = np.empty(len(order))
+        for c in np.unique(scores.labels):
+            own = scores.labels[order] == c
+            turn[own] = np.arange(own.sum())
+        return [example(i) for i in order[np.argsort(turn, kind="stable")[:_EXAMPLES]]]
+
+    right = scores.calls == scores.labels
+    return {"Right": best(right), "Wrong": best(~right)}
+
+
+def render(template: str, **values: Any) -> str:
+    """A page in the style of thinwire's reports. All values are escaped."""
+    loader = ChoiceLoader([PackageLoader(f"thinwire.{name}") for name in ("skin", "report")])
+    pages = Environment(loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True)
+    pages.filters |= {"number": number, "size": format_size}
+    return pages.get_template(template).render(notice=NOTICE, zip=zip, **values)
+
+
+def _axes(title: str) -> str:
+    axis = Axis(title=title, low=0, high=1, words="{:.0%}".format, numbers=(0, 0.25, 0.5, 0.75, 1))
+    return frame(axis, axis, _X, _Y, 440, 380)
+
+
+def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]]]) -> str:
+    """The page for the content of results.json."""
+    counts = results["census"]
+    classes = [
+        {"name": name, "i": i, **{s: counts[s].get(name, 0) for s in ("train", "test")}, **row}
+        for i, (name, row) in enumerate(zip(results["classes"], results["by_class"], strict=True))
+    ]
+    cells = [
+        {
+            "truth": classes[i],
+            "call": classes[j],
+            "count": results["confusion"][i][j],
+            "off": i != j,
+        }
+        for i, j in np.argwhere(results["confusion"])
+    ]
+    return render(
+        "skin_report.html",
+        r=results,
+        headline=headline(results),
+        classes=classes,
+        cells=cells,
+        examples=examples,
+        axes=_axes,
+        x=_X,
+        y=_Y,
+        dashes=dashes,
+    )
