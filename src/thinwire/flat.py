@@ -20,8 +20,8 @@ from thinwire.first_use import before_first_use
 
 __all__ = ["PIECE", "Flat", "Layer", "digest", "is_finite", "pieces"]
 
-PIECE = 1 << 18
-"""Elements of a large vector that are worked on at a time, so that temporaries stay in cache."""
+PIECE = 1 << 20
+"""Elements of a large vector that are worked on at a time. Smaller pieces cost more in calls."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import torch
 
+from thinwire.compress.differences import outer_kernels
 from thinwire.passes import step_bytes
 from thinwire.wire.base import Comm, Work
 
@@ -63,11 +64,10 @@ class OwnOptimizer:
             part: of the parameters; the others and their momentum stay.
         """
         with self._comm.phase("apply"):
-            self.step(direction, part)
+            self._step(direction, part)
             self._comm.spend(step_work(self.params[part]))
 
-    def step(self, direction: torch.Tensor, part: slice) -> None:
-        """As `apply`, without virtual time: for a caller that charges many pieces at once."""
+    def _step(self, direction: torch.Tensor, part: slice) -> None:
         params = self.params[part]
         if self._weight_decay:
             direction = direction.add(params, alpha=self._weight_decay)
@@ -75,3 +75,25 @@ class OwnOptimizer:
             moving = self._moving[part].mul_(self._momentum).add_(direction)
             direction = direction.add(moving, alpha=self._momentum) if self._nesterov else moving
         params.add_(direction, alpha=-self._rate())
+
+    def step_and_copy(self, direction: torch.Tensor, part: slice, copy: torch.Tensor) -> None:
+        """As `apply`, then copy the part's parameters; in one pass over a large model. The caller
+        charges the virtual time.
+
+        Args:
+            direction: as long as the part, contiguous, with the dtype of the parameters.
+            part: of the parameters.
+            copy: as long as the part, contiguous, of any device and dtype.
+        """
+        params = self.params[part]
+        assert len(params) == len(direction) == len(copy)
+        native = self._nesterov and not self._weight_decay and outer_kernels(self.params)
+        if native and self._moving is not None:
+            out = copy if copy.is_cpu and copy.dtype == params.dtype else torch.empty_like(params)
+            arrays = params.numpy(), self._moving[part].numpy(), direction.numpy()
+            native.nesterov(*arrays, self._momentum, self._rate(), out.numpy())
+            if out is copy:
+                return
+        else:
+            self._step(direction, part)
+        copy.copy_(params)

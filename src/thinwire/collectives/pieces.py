@@ -22,7 +22,7 @@ __all__ = ["PIECES_ABOVE", "all_reduce_in_pieces"]
 PIECES_ABOVE = SEGMENTS * PIECE
 """Elements per worker above which the segments of `all_reduce` are larger than pieces."""
 
-_WINDOW = 16
+_WINDOW = 4
 """Pieces in flight on each link: 16 MiB of float32 fill 1 Gbit/s at a round trip of 250 ms."""
 
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Any
 
 from llvmlite import ir
-from numba.core import types
+from numba.core import cgutils, types
 from numba.extending import intrinsic
 
-__all__ = ["LANES", "add_lanes", "load_word", "lowest_bit", "store_word"]
+__all__ = ["LANES", "add_lanes", "fma", "load_word", "lowest_bit", "prefetch", "store_word"]
 
 LANES = 64
 """Elements at a time: as many as an integer has bits."""
@@ -108,6 +108,30 @@ def store_word(_, data, at, word):
         return context.get_dummy_value()
 
     return types.void(data, types.uint64, types.uint64), generate
+
+
+@_in_place
+def fma(_, a, b, c):
+    """`a · b + c` in float32, rounded once on every processor."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.fma(*args)
+
+    return types.float32(types.float32, types.float32, types.float32), generate
+
+
+@_in_place
+def prefetch(_, data, at):
+    """Begin to load an element into the cache; `at` may lie outside the array."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        address = builder.bitcast(_word_in(context, builder, signature, args), cgutils.voidptr_t)
+        kind = ir.FunctionType(ir.VoidType(), [address.type, _INT, _INT, _INT])
+        call = builder.module.declare_intrinsic("llvm.prefetch", [address.type], kind)
+        builder.call(call, [address, _INT(0), _INT(2), _INT(1)])  # to read, into L2, data
+        return context.get_dummy_value()
+
+    return types.void(data, types.int64), generate
 
 
 def _word_in(context: Any, builder: Any, signature: Any, args: Any) -> Any:

@@ -1,6 +1,6 @@
-"""Compiled loops for `chunks` and `few_bits`, which have the same in torch operations.
+"""Compiled loops of methods with rounds. Their callers have the same in torch operations.
 
-No operations are fused: each rounds by itself, so all processors give the same bits.
+Operations are fused only where `fma` says so, so all processors give the same bits.
 Inner loops use unsigned indices, since the check for negative ones prevents vectorising.
 """
 
@@ -11,9 +11,10 @@ from typing import Any
 import numba
 import numpy as np
 
-from thinwire.compress._lanes import LANES, add_lanes, lowest_bit
+from thinwire.compress._lanes import LANES, add_lanes, fma, lowest_bit, prefetch
 
-__all__ = ["add_sum", "from_e3m0", "from_two_bits", "largest", "to_e3m0", "to_two_bits"]
+__all__ = ["accumulate", "add_sum", "difference", "from_e3m0", "from_two_bits", "largest",
+           "nesterov", "to_e3m0", "to_two_bits"]  # fmt: skip
 
 _MAGNITUDE = np.int32(0x7FFFFFFF)
 """All bits of a float32 but its sign. As integers, magnitudes are in the same order, NaN last."""
@@ -23,6 +24,28 @@ _TINY = np.finfo(np.float32).tiny
 
 def _compiled(signature: str, *fast: str) -> Any:
     return numba.njit(signature, cache=True, nogil=True, fastmath=set(fast), error_model="numpy")
+
+
+@_compiled("void(float32[::1], float32[::1], float32, float32[::1])")
+def difference(theta, x, share, out):
+    """`out = share · (theta − x)`."""
+    for i in range(out.size):
+        out[i] = (theta[i] - x[i]) * share
+
+
+@_compiled("void(float32[::1], float32[::1], float32, float32, float32[::1])")
+def accumulate(theta, x, share, decay, error):
+    """`error = decay · error + share · (theta − x)`."""
+    for i in range(error.size):
+        error[i] = fma(theta[i] - x[i], share, error[i] * decay)
+
+
+@_compiled("void(float32[::1], float32[::1], float32[::1], float32, float32, float32[::1])")
+def nesterov(theta, moving, delta, momentum, rate, copy):
+    """A step of SGD with Nesterov momentum; the new `theta` is also written to `copy`."""
+    for i in range(theta.size):
+        now = moving[i] = moving[i] * momentum + delta[i]
+        theta[i] = copy[i] = fma(fma(now, momentum, delta[i]), -rate, theta[i])
 
 
 @_compiled("int32(int32[::1], int32)", "reassoc")
@@ -71,7 +94,11 @@ def largest(x, regions, index, value):
                     sizes[target + i] = bits[source + i] & _MAGNITUDE
             limit, ties = _threshold(sizes, k, limit)
             threshold = np.int32(limit).view(np.float32)
+            ahead = start + (chunk // across + 1) * height * stride + chunk % across * size
             for base in range(0, size, LANES):
+                # The next row of chunks, in memory order: processors don't follow 64 rows at once.
+                for line in range(0, LANES, 16):
+                    prefetch(x, ahead + base + line)
                 reached = add_lanes(floats, zeros, np.float32(0), spare, np.uint64(base), threshold)
                 while reached:
                     at = base + np.int64(lowest_bit(reached))
@@ -100,6 +127,7 @@ def add_sum(x, regions, index, value, scale):
                     if at >= np.uint64(size):
                         return False
                     total[at] += value[row, i]
+                    prefetch(x, corner + offsets[at])
             for row in range(len(index)):
                 for i in own:
                     at = np.uint64(index[row, i] - first)

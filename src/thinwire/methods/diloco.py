@@ -106,12 +106,12 @@ class DiLoCo(Method):
         theta, mu = w.remember_model("theta", on_host=True), self.outer_momentum
         outer = w.optimizer(theta, lr=self.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike")
 
-        def to_mean(delta: torch.Tensor, part: slice) -> None:
-            theta[part].sub_(delta)
+        def to_mean(delta: torch.Tensor, part: slice, x: torch.Tensor) -> None:
+            x.copy_(theta[part].sub_(delta))
 
         for done, share in self._two_levels(w) if self.site_every else self._one_level(w):
             model, short = GlobalModel(w, theta), done % self.every
-            update = partial(model.update, to_mean if short else outer.step)
+            update = partial(model.update, to_mean if short else outer.step_and_copy)
             if self.site_every:
                 whole = slice(0, len(theta))
                 with w.phase("merge"):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from thinwire.compress.differences import difference
 from thinwire.flat import Layer, pieces
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
@@ -38,25 +39,28 @@ class GlobalModel:
         Idle layers get −0.0. A sum is −0.0 only if all its terms are, and `a − a` is +0.0. So all
         workers learn from the sum which layers are idle everywhere, without another message.
         """
-        delta = torch.sub(self._theta[part], *to_host(self._params[part])).mul_(share)
+        delta = self._theta.new_empty(part.stop - part.start)
+        difference(self._theta, self._params, share, part, delta)
         for layer in self.idle:
             delta[within(part, layer)] = -0.0
         return delta
 
     def update(
-        self, step: Callable[[torch.Tensor, slice], object], part: slice, delta: torch.Tensor
+        self,
+        step: Callable[[torch.Tensor, slice, torch.Tensor], object],
+        part: slice,
+        delta: torch.Tensor,
     ) -> None:
         """Step a part of θ, except for layers that are idle on all workers, and copy it to x.
 
         Args:
-            step: changes θ, given some of Δ and its place.
+            step: as `OwnOptimizer.step_and_copy`.
             part: of the parameters.
             delta: that part of Δ, the sum of all workers' `delta`.
         """
         idle = [layer for layer in self.idle if _minus_zero(delta[within(part, layer)])]
         for span in outside(part, idle):
-            step(delta[within(part, span)], span)
-        self._params[part].copy_(self._theta[part])
+            step(delta[within(part, span)], span, self._params[span])
 
 
 def within(part: slice, span: slice | Layer) -> slice:

@@ -73,11 +73,11 @@ class SlowMo(Method):
         u = w.remember("momentum", torch.zeros_like(theta), ranks="alike")
         rates = w.remember("rates", torch.zeros((), dtype=torch.float64), ranks="alike")
 
-        def step(delta: torch.Tensor, part: slice) -> None:
+        def step(delta: torch.Tensor, part: slice, x: torch.Tensor) -> None:
             if gamma := float(rates):
                 u[part].mul_(self.outer_momentum).add_(delta, alpha=1 / gamma)
                 delta = u[part] * (self.outer_lr * gamma)
-            theta[part].sub_(delta)
+            x.copy_(theta[part].sub_(delta))
 
         for ended in local_rounds(w, self.every, stepped=lambda: rates.add_(w.lr)):
             model, share = GlobalModel(w, theta), ended.shares[w.rank]

@@ -6,13 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
-import torch
-
 from thinwire.compress import memory_for
 from thinwire.compress.chunks import Chunks
+from thinwire.compress.differences import accumulate_difference
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.flat import pieces
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.chunked import gather_largest
 from thinwire.methods.outer import GlobalModel
@@ -24,7 +22,6 @@ from thinwire.methods.rounds import (
     local_rounds,
     long_look,
 )
-from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
 __all__ = ["SparseLoCo"]
@@ -106,9 +103,7 @@ class SparseLoCo(Method):
         error = w.remember("memory", memory_for(theta), ranks="sum")
         for ended in local_rounds(w, self.every, self.pace):
             with w.phase("select"):
-                for part in pieces(theta):
-                    delta = torch.sub(theta[part], *to_host(w.params[part]))
-                    error[part].mul_(self.decay).add_(delta, alpha=ended.shares[w.rank])
+                accumulate_difference(theta, w.params, ended.shares[w.rank], self.decay, error)
                 for layer in GlobalModel(w, theta).idle:
                     error[layer.start : layer.stop] = 0
             with w.phase("apply"):

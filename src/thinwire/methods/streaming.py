@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 
 import torch
 
+from thinwire.compress.differences import difference
 from thinwire.errors import InputError
 from thinwire.flat import pieces
 from thinwire.methods.background import Reader, start_sum_in_pieces
 from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
-from thinwire.methods.outer import outside
+from thinwire.methods.outer import outside, within
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
-from thinwire.wire.staging import to_host
 from thinwire.worker import Worker, step_work
 
 __all__ = ["StreamingDiLoCo"]
@@ -178,10 +178,11 @@ class _Stream:
         with w.phase("apply"):
             for piece in pieces(self._theta[part]):
                 place = slice(part.start + piece.start, part.start + piece.stop)
-                self._outer.step(read(piece), place)
+                theta = torch.empty_like(w.params[place])
+                self._outer.step_and_copy(read(piece), place, theta)
                 for span in outside(place, frozen):
-                    local = w.params[span]
-                    local.lerp_(self._theta[span].to(local), 1 - self._method.mixing)
+                    w.params[span].lerp_(theta[within(place, span)], 1 - self._method.mixing)
+                del theta  # or the device would hold two pieces
             w.comm.spend(step_work(self._theta[part]))
         self._wait = None
         self._fragment.fill_(-1)
@@ -199,10 +200,9 @@ class _Stream:
         return self._sent[: part.stop - part.start]
 
     def _write_delta(self, part: slice) -> None:
-        w, theta = self._w, self._theta[part]
-        local, share = w.params[part], w.plan.shares[w.rank] / w.plan.global_batch
-        for piece in pieces(theta):
-            torch.sub(theta[piece], *to_host(local[piece]), out=self._sent[piece]).mul_(share)
+        w = self._w
+        share = w.plan.shares[w.rank] / w.plan.global_batch
+        difference(self._theta, w.params, share, part, self._sent_of(part))
 
     def _start_sum(self, part: slice) -> Callable[[], Reader]:
         # With the length: a sum from before layers were unfrozen may still be under way.

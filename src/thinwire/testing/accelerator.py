@@ -18,6 +18,7 @@ It is made for the process, for good: call it in one that was started for the te
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -59,6 +60,8 @@ class SimulatedAccelerator:
         to_device: bytes that were copied to the device.
         waits: times that a thread had to wait for the device: for a number, for a copy, for an
             event.
+        allocated: bytes of device memory that tensors hold.
+        peak: the most of that since `restart`.
         threads: operations by the name of the thread that called them.
     """
 
@@ -66,6 +69,7 @@ class SimulatedAccelerator:
         backend_registration._setup_privateuseone_for_python_backend(_NAME)
         self.device = torch.device(_NAME, 0)
         self.threads: Counter[str] = Counter()
+        self.allocated = 0
         self.restart()
         self._under_way: list[Callable[[], Any]] = []
         self._libraries = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
@@ -76,6 +80,7 @@ class SimulatedAccelerator:
     def restart(self) -> None:
         """Count from zero."""
         self.to_host = self.to_device = self.waits = 0
+        self.peak = self.allocated
         self.threads.clear()
 
     def wait(self, copies: list[Callable[[], Any]]) -> None:
@@ -137,10 +142,16 @@ class SimulatedAccelerator:
             memory.data_ptr(), self.device, memory.nbytes()
         )
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
+        self._allocate(memory.nbytes())
+        weakref.finalize(storage, self._allocate, -memory.nbytes())
         into = _acc.create_empty_tensor([0], x.dtype) if into is None else into
         return _SET.redispatch(
             _HOST_KERNELS, into, storage, x.storage_offset(), x.shape, x.stride()
         )
+
+    def _allocate(self, nbytes: int) -> None:
+        self.allocated += nbytes
+        self.peak = max(self.peak, self.allocated)
 
     def _copy(self, src: torch.Tensor, dst: torch.Tensor, non_blocking: bool = False) -> Any:
         nbytes = src.numel() * dst.itemsize
