@@ -126,7 +126,7 @@ class Training(Talking):
             raise InputError("nesterov has no effect without momentum")
         moving = None
         if momentum:
-            moving = self.remember(name, torch.zeros_like(params), ranks)
+            moving = self.remember_zeros(name, params, ranks)
         rate = (lambda: self.lr) if lr is None else (lambda: lr)
         return OwnOptimizer(self.comm, params, rate, momentum, moving, nesterov, weight_decay)
 
@@ -136,6 +136,12 @@ class Training(Talking):
         """Keep a tensor in `state`."""
         setattr(self.state, name, tensor)
         return tensor
+
+    def remember_zeros(
+        self, name: str, like: torch.Tensor, ranks: OverRanks | None = None
+    ) -> torch.Tensor:
+        """Keep zeros in `state`."""
+        return self.remember(name, torch.zeros_like(like), ranks)
 
     def log(self, **values: float) -> None:
         """Put numbers into the run record: the report draws them, by worker and server."""

@@ -144,6 +144,7 @@ class Worker(Training):
         self.over_ranks: dict[str, OverRanks | None] = {}
         self.models: list[str] = []
         self._stream = stream
+        self._reusable: Mapping[str, torch.Tensor] = {}
         self.begun = self._steps = 0
         self.ahead = 0, 0
         self._said = 0, 0
@@ -211,6 +212,13 @@ class Worker(Training):
         setattr(self.state, name, tensor)
         return tensor
 
+    def remember_zeros(
+        self, name: str, like: torch.Tensor, ranks: OverRanks | None = None
+    ) -> torch.Tensor:
+        """As `remember` of `torch.zeros_like(like)`; a restart in place allocates nothing."""
+        kept = self._reusable.get(name)
+        return self.remember(name, torch.zeros_like(like) if kept is None else kept, ranks)
+
     def remember_model(self, name: str, *, on_host: bool = False) -> torch.Tensor:
         """Remember a copy of the parameters that the method keeps alike on all ranks, such as the
         global model of an outer optimizer; in float32 for a model of half precision.
@@ -223,17 +231,23 @@ class Worker(Training):
             on_host: keep it in host memory, also where the parameters are on an accelerator.
         """
         self.models.append(name)
+        if name in self._reusable:
+            return self.remember(name, self._reusable[name], ranks="alike")
         dtype = torch.promote_types(self.params.dtype, torch.float32)
         device = "cpu" if on_host and on_accelerator(self.params) else self.params.device
         return self.remember(name, self.params.to(device, dtype, copy=True), ranks="alike")
 
-    def resume(self, steps: int, state: Mapping[str, torch.Tensor]) -> None:
+    def resume(
+        self, steps: int, state: Mapping[str, torch.Tensor], *, in_place: bool = False
+    ) -> None:
         """Begin where another run was; called before the program.
 
         Args:
             steps: that it had done.
             state: what it remembered.
+            in_place: the tensors are those of this rank's ended program, and need no copy.
         """
+        self._reusable = state if in_place else {}
         self._steps = steps
         self.state = SimpleNamespace(**state)
 

@@ -68,8 +68,8 @@ def thawed(device, method, resume):
         if not resume:
             return train(model, optimizer, range(5, 8))
         weights, state = {k: v.cpu() for k, v in model.state_dict().items()}, tw.state_dict()
-    model.load_state_dict(weights)
     with distribute(model, optimizer, method):
+        model.load_state_dict(weights)
         tw.load_state_dict(state)
         return train(model, optimizer, range(5, 8))
 
@@ -109,7 +109,6 @@ def ranks():
 @pytest.mark.parametrize("method", EQUAL + PACED)
 def test_adamw_needs_at_most_17_bytes_of_device_memory_a_parameter(ranks, method):
     peaks, digests = zip(*(found["peak", method] for found in ranks), strict=True)
-    print(method, peaks)
     assert 16 <= min(peaks) <= max(peaks) <= 17
     assert digests[0] == digests[1] or method == STREAMING
 

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from thinwire import flat, worker
 from thinwire.cluster import load_cluster
+from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.planner import make_workload
+from thinwire.methods.background import start_sum, start_sum_in_pieces
+from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.run.settings import MethodSpec
@@ -45,6 +49,44 @@ def test_special_settings_give_a_simpler_method(run_method, special, simple):
     found, wanted = (run_method(method(each), 3, **uneven).params for each in (special, simple))
     torch.testing.assert_close(found[0], wanted[0])
     assert torch.equal(found[0], found[2])
+
+
+@pytest.mark.parametrize(
+    "name", ["diloco", "slowmo", "localsgd", "sparseloco", "streaming:bits=32"]
+)
+def test_the_size_of_pieces_changes_no_bit(run_method, monkeypatch, name):
+    wanted = run_method(method(f"{name}:every=4"), 2, steps=10).params
+    for module, key in ((flat, "PIECE"), (pieces, "PIECE"), (worker, "PIECES_ABOVE")):
+        monkeypatch.setattr(module, key, max(1, len(wanted[0]) // 11))
+    assert all(map(torch.equal, run_method(method(f"{name}:every=4"), 2, steps=10).params, wanted))
+
+
+def test_a_sum_in_four_bits_can_be_formed_and_read_in_pieces(monkeypatch):
+    def summed(finish):
+        def program(comm):
+            x = torch.randn(2003, generator=torch.Generator().manual_seed(comm.rank))
+            return finish(SimpleNamespace(comm=comm, rank=comm.rank, size=3, phase=comm.phase), x)
+
+        return World(quick_cluster(3, 1e6)[0]).run(program)
+
+    def in_pieces(w, x):
+        read = start_sum_in_pieces(w, x, 4, "sum")()
+        return torch.cat([read(slice(start, start + 167)) for start in range(0, len(x), 167)])
+
+    wanted = summed(lambda w, x: start_sum(w, x, 4, "sum")())
+    monkeypatch.setattr(flat, "PIECE", 256)
+    assert all(map(torch.equal, summed(in_pieces), wanted))
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_only_a_restart_in_place_reuses_the_tensors_it_is_given(in_place):
+    body = SimpleNamespace(plan=SimpleNamespace(seed=0), params=torch.zeros(3))
+    w = worker.Worker(SimpleNamespace(rank=0, size=1), body)
+    state = {"theta": torch.ones(3), "memory": torch.ones(3)}
+    w.resume(4, state, in_place=in_place)
+    w.remember_zeros("memory", w.remember_model("theta").add_(1)).add_(1)
+    assert [int(x[0]) for x in vars(w.state).values()] == [2, 2]
+    assert [int(x[0]) for x in state.values()] == [1 + in_place] * 2
 
 
 def test_slowmo_with_rounds_of_one_step_is_ssgd_with_momentum(run_method):

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
-from thinwire.compress import memory_for
 from thinwire.compress.chunks import Chunks
 from thinwire.compress.differences import accumulate_difference
 from thinwire.compress.topk import check_density
@@ -100,7 +99,7 @@ class SparseLoCo(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         theta, chunks = w.remember_model("theta", on_host=True), Chunks(w.layers, self.density)
-        error = w.remember("memory", memory_for(theta), ranks="sum")
+        error = w.remember_zeros("memory", theta, ranks="sum")
         for ended in local_rounds(w, self.every, self.pace):
             with w.phase("select"):
                 accumulate_difference(theta, w.params, ended.shares[w.rank], self.decay, error)
