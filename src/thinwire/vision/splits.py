@@ -11,7 +11,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.vision.images import IGNORE, ImageSet, in_order
 from thinwire.vision.readers.folder import column_name, own_folders
 
-__all__ = ["class_counts", "split_clients", "train_test"]
+__all__ = ["class_counts", "classes_shown", "split_clients", "train_test"]
 
 _RULES = ("auto", "iid", "dirichlet:ALPHA", "classes:COUNT", "column:NAME", "folder", "FILE.json")
 
@@ -96,13 +96,14 @@ def train_test(
 def class_counts(images: ImageSet, task: str) -> np.ndarray:
     """Images by classes: 1 for a label, the number of boxes, or 1 for each class in a mask."""
     counts = np.zeros((len(images), len(images.classes_of(task))), np.int32)
-    for row, classes in zip(counts, _classes(images, task), strict=True):
+    for row, classes in zip(counts, classes_shown(images, task), strict=True):
         for index in classes:
             row[index] += 1
     return counts
 
 
-def _classes(images: ImageSet, task: str) -> list[list[int]]:
+def classes_shown(images: ImageSet, task: str) -> list[list[int]]:
+    """For each image the class index of its label, of each box, or of each class in its mask."""
     index = {name: i for i, name in enumerate(images.classes_of(task))}
     if task == "detection":
         return [[index[box.label] for box in r.boxes or ()] for r in images]
@@ -114,7 +115,7 @@ def _classes(images: ImageSet, task: str) -> list[list[int]]:
 def _main_classes(images: ImageSet, task: str | None, seed: int) -> np.ndarray:
     """One class for each image: the rarest that it shows, or a random one if it shows none."""
     task = task or next(iter(images.tasks), "classification")
-    shown = _classes(images, task)
+    shown = classes_shown(images, task)
     if task == "segmentation":
         shown = [[index for index in classes if index] for classes in shown]
     totals = Counter(index for classes in shown for index in classes)
