@@ -48,7 +48,7 @@ def data(
 ) -> None:
     """Check labelled images: layout, counts, flaws, and the split over clients.
 
-    Reads class folders, images beside masks, CSV, COCO, VOC and YOLO; up to 250 megapixels an image.
+    Reads class folders, images beside masks, CSV, COCO, VOC and YOLO. Limit: 250 megapixels.
 
     thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png
     """
