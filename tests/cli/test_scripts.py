@@ -74,7 +74,7 @@ def test_a_script_runs_with_each_method_and_a_failed_one_can_be_resumed(tmp_path
     [
         "",
         "torch.distributed.all_reduce(torch.ones(1))",
-        "torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))",
+        "torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))",  # never trained
     ],
 )
 def test_a_script_that_would_ignore_the_method_is_refused(tmp_path, body):

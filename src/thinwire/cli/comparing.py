@@ -71,8 +71,8 @@ def compare(
         list[str] | None,
         typer.Argument(
             metavar="[CLUSTER] [SCRIPT.py [-- ARGS]]",
-            help=f"A TOML file or a preset ({', '.join(PRESETS)}); a script that calls "
-            "tw.distribute().",
+            help=f"A TOML file or a preset ({', '.join(PRESETS)}); a script with "
+            "tw.distribute(), DDP, Transformers' Trainer, Lightning, Accelerate or Fabric.",
         ),
     ] = None,
     cluster: ClusterOption = "",
@@ -123,7 +123,7 @@ def compare(
 
         thinwire compare mine.toml --task cifar10 --data ~/cifar --seeds 1
 
-        thinwire compare mine.toml train.py --methods alone,ddp,gtopk
+        thinwire compare mine.toml train.py --methods alone,ddp,diloco
 
     Without arguments, and on the three-pcs presets, a small language model is trained (the task
     shakespeare). With another cluster, or with methods, settings or a target but no cluster, the

@@ -60,8 +60,8 @@ def simulate(
 ) -> int:
     """Run your training script on a simulated cluster.
 
-    The script uses tw.distribute() or DistributedDataParallel. Each worker is a process that
-    computes real gradients; time comes from the cluster's description.
+    The script uses tw.distribute(), DistributedDataParallel or a framework built on it. Each
+    worker is a process that computes real gradients; time comes from the cluster's description.
 
         thinwire simulate train.py
 

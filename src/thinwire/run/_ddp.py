@@ -23,10 +23,13 @@ from thinwire.errors import InputError
 from thinwire.fibers import inside_backward
 from thinwire.flat import Layer
 from thinwire.loop._cost import ForwardCost
+from thinwire.loop._hook import open_hooks
 from thinwire.loop._journal import Journal, VirtualBook
+from thinwire.loop._running import running
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import SSGD
 from thinwire.operations import Inputs, layer_shares
+from thinwire.passes import step_bytes
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
@@ -96,7 +99,7 @@ class Reducer:
         size = sum(p.numel() for p in params)
         about = {"method": "DistributedDataParallel", "num_params": size}
         expected = {"shapes of the parameters": str([tuple(p.shape) for p in params])}
-        self._comm = session.meet(0, expected, about)
+        self._comm = session.meet(session.size, expected, about)  # servers for a later method
         self._params, self._buckets = list(params), buckets
         self._caps, self._find_unused = caps, find_unused
         self._rebuilt = False
@@ -179,7 +182,10 @@ class Reducer:
         if not self._rebuilt and not self._find_unused:
             self._rebuild(ready)
         self._steps += 1
-        if self._comm.rank == 0:
+        if not running:  # a method charges the optimizer's step itself
+            nbytes = sum(step_bytes(p.numel(), p.itemsize) for p in self._params)
+            self._comm.spend(Work(memory_bytes=nbytes, kind="step"))
+        if self._comm.rank == 0 and not any(each.model is self._model for each in open_hooks):
             self._journal.stepped(self._steps)
 
     def _unused(self, ready: Sequence[int]) -> dict[int, None]:

@@ -142,7 +142,8 @@ class _Engine:
     def wire(self, group: Any) -> RemoteComm:
         self._check(group)
         if self._comm is None:
-            self._comm = self._session.meet(0, {}, {})
+            # The first meeting fixes the world's servers, and a method may be hooked in later.
+            self._comm = self._session.meet(self._session.size, {}, {})
             atexit.register(self._leave, self._comm)
         return self._comm
 
@@ -193,6 +194,10 @@ _WHY_TRAFFIC = (
     "its traffic would go past the virtual network. Let tw.distribute() or "
     "DistributedDataParallel do the exchange, or run the script under torchrun"
 )
+_WHY_SPAWN = (
+    "thinwire starts the processes, as torchrun does. Call the function itself, with the rank and "
+    "the size from the environment's RANK and WORLD_SIZE"
+)
 _WHY_GRAPH = "its replays cannot be timed: run the passes as they are, or under torchrun"
 
 
@@ -210,6 +215,7 @@ def install(session: Session) -> None:
     for name in ("backward", "grad"):
         setattr(torch.autograd, name, charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
+    torch.multiprocessing.spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
         refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})

@@ -1,38 +1,46 @@
-"""In a compared script, `tw.distribute` takes the comparison's method instead of the script's."""
+"""Makes a compared script use the comparison's method: its line of thinwire is changed or added."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import functools
+import importlib
 import inspect
 import json
 import os
 import random
+import shutil
 import sys
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
-from thinwire.errors import InputError
 from thinwire.flat import digest
-from thinwire.loop import distribute
+from thinwire.loop import ddp_hook, distribute, log
+from thinwire.loop._buckets import by_buckets
+from thinwire.loop._hook import open_hooks
+from thinwire.loop.ddp import hook_method
 from thinwire.methods import Method, load_method
+from thinwire.run._frameworks import LIGHTNINGS, redirect_outputs, when_imported
 from thinwire.run.settings import MethodSpec
 
 __all__ = ["NEEDS_DISTRIBUTE", "counts_passes", "impose", "imposing", "settings_for"]
 
 NEEDS_DISTRIBUTE = (
-    "compare needs a script that calls tw.distribute(model, optimizer), without "
-    "DistributedDataParallel: see docs/howto/own_loop.md. thinwire simulate runs a DDP script as "
-    "it is"
+    "compare needs a script that calls tw.distribute(model, optimizer), or that trains with "
+    "DistributedDataParallel, Transformers' Trainer, Lightning, Accelerate or Fabric. For a plain "
+    "loop, see docs/howto/own_loop.md"
 )
 
 _VARIABLE = "THINWIRE_IMPOSED"
+_OUTPUT = "output"
 
 
 @contextlib.contextmanager
@@ -41,9 +49,11 @@ def imposing(method: str, start: Path) -> Iterator[None]:
 
     Args:
         method: as `MethodSpec.parse` reads it.
-        start: where rank 0 writes a digest of the weights that it gives to `distribute` first.
+        start: where rank 0 writes a digest of the weights that its training starts from.
+            Trainers save beside it.
     """
     start.unlink(missing_ok=True)
+    shutil.rmtree(start.with_name(_OUTPUT), ignore_errors=True)  # of a run that was stopped
     os.environ[_VARIABLE] = json.dumps([method, str(start.absolute())])
     try:
         yield
@@ -58,28 +68,130 @@ def impose(rank: int) -> None:
     text, file = json.loads(os.environ.pop(_VARIABLE))
     spec, start = MethodSpec.parse(text), Path(file)
     load_method(spec.name)  # while the working folder is on the path
-    named = inspect.signature(distribute).parameters
-
-    @functools.wraps(distribute)
-    def instead(model: nn.Module, optimizer: torch.optim.Optimizer, **given: Any) -> Any:
-        own = given.pop("method", named["method"].default)
-        settings = {key: given.pop(key) for key in list(given) if key not in named}
-        given |= settings_for(spec, own, settings)
-        pair = distribute(model, optimizer, method=spec.name, **given)
-        if rank == 0 and not start.exists():
-            start.write_text(" ".join(digest(p.detach().flatten()) for p in model.parameters()))
-        return pair
-
-    for home in ("thinwire", "thinwire.loop", "thinwire.loop.public"):
-        vars(sys.modules[home])["distribute"] = instead
-    nn.parallel.DistributedDataParallel.__init__ = _refuse
+    _Imposed(spec, start if rank == 0 else None).install()
+    redirect_outputs(start.with_name(_OUTPUT))
     # A script without seeds of its own still gives every method the same model and data.
     for seed in (torch.manual_seed, np.random.seed, random.seed):
         seed(rank)
 
 
-def _refuse(*args: Any, **kwargs: Any) -> NoReturn:
-    raise InputError(NEEDS_DISTRIBUTE)
+class _Imposed:
+    """The patches of one rank's process.
+
+    Args:
+        spec: the method.
+        start: see `imposing`; None on other ranks than 0.
+    """
+
+    def __init__(self, spec: MethodSpec, start: Path | None):
+        self._spec = spec
+        self._start = start
+        self._hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._has_callback = False
+        self._logs_loss = False
+
+    def install(self) -> None:
+        """Patch thinwire and torch now, and frameworks when the script imports them."""
+        for line in (distribute, ddp_hook):
+            for home in ("thinwire", "thinwire.loop", line.__module__):
+                setattr(sys.modules[home], line.__name__, self._with_method(line))
+        self._hook_at_first_step()
+        self._log_losses()
+        for name in ("transformers", "lightning"):
+            when_imported(f"thinwire.integrations.{name}", self._change_callback)
+        when_imported("transformers.trainer", functools.partial(_add_callback, "transformers"))
+        for name in LIGHTNINGS:
+            when_imported(f"{name}.trainer.trainer", functools.partial(_add_callback, "lightning"))
+
+    def _arguments(self, line: Callable[..., Any], given: dict[str, Any]) -> dict[str, Any]:
+        """The script's keywords for a line of thinwire, with the compared method."""
+        named = inspect.signature(line).parameters
+        options = {*named, *inspect.signature(distribute).parameters}
+        own = given.pop("method", named["method"].default)
+        settings = {key: given.pop(key) for key in list(given) if key not in options}
+        name, settings = self._spec.name, settings_for(self._spec, own, settings)
+        if line is not distribute:
+            if name == "ddp" and not settings:
+                name = "ssgd"  # DDP's own buckets and all-reduce, so whatever DDP takes works
+            if by_buckets(hook_method(name, settings)):  # these refuse `distribute`'s options
+                given = {key: value for key, value in given.items() if key in named}
+        return {**given, **settings, "method": name}
+
+    def _with_method(self, line: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(line)
+        def instead(model: nn.Module, *args: Any, **given: Any) -> Any:
+            result = line(model, *args, **self._arguments(line, given))
+            self._hooked.update(model.modules())
+            self._note_start(model)
+            return result
+
+        return instead
+
+    def _change_callback(self, module: Any) -> None:
+        init = module.ThinwireCallback.__init__
+
+        @functools.wraps(init)
+        def instead(callback: Any, **given: Any) -> None:
+            self._has_callback = True
+            init(callback, **self._arguments(init, given))
+
+        module.ThinwireCallback.__init__ = instead
+
+    def _hook_at_first_step(self) -> None:
+        """By then the script has made its optimizer, and has hooked the model if it ever will."""
+        forward = DistributedDataParallel.__call__
+
+        @functools.wraps(forward)
+        def hooked_forward(ddp: Any, *args: Any, **kwargs: Any) -> Any:
+            if torch.is_grad_enabled() and ddp not in self._hooked:
+                self._hooked.add(ddp)
+                self._note_start(ddp)
+                if not self._has_callback:
+                    ddp_hook(ddp, **self._arguments(ddp_hook, {}))
+                    self._logs_loss = True
+            return forward(ddp, *args, **kwargs)
+
+        setattr(DistributedDataParallel, "__call__", hooked_forward)  # noqa: B010
+
+    def _log_losses(self) -> None:
+        """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
+        backward, scale = torch.Tensor.backward, torch.GradScaler.scale
+
+        def noting_scale(scaler: Any, outputs: Any) -> Any:
+            scaled = scale(scaler, outputs)
+            if isinstance(scaled, torch.Tensor):
+                vars(scaled)["_unscaled"] = outputs.detach()
+            return scaled
+
+        def logging_backward(loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+            backward(loss, *args, **kwargs)
+            if self._logs_loss and open_hooks and loss.numel() == 1 and not loss.is_meta:
+                log(loss=vars(loss).get("_unscaled", loss))
+
+        setattr(torch.GradScaler, "scale", noting_scale)  # noqa: B010
+        setattr(torch.Tensor, "backward", logging_backward)  # noqa: B010
+
+    def _note_start(self, model: nn.Module) -> None:
+        if self._start is not None and not self._start.exists():
+            self._start.write_text(
+                " ".join(digest(p.detach().flatten()) for p in model.parameters())
+            )
+
+
+def _add_callback(integration: str, module: Any) -> None:
+    """Give a Trainer the callback when it begins to train, unless it has one by then."""
+    verb = "train" if integration == "transformers" else "fit"
+    train = getattr(module.Trainer, verb)
+
+    @functools.wraps(train)
+    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        ours = importlib.import_module(f"thinwire.integrations.{integration}").ThinwireCallback
+        callbacks = getattr(trainer, "callback_handler", trainer).callbacks
+        if not any(isinstance(callback, ours) for callback in callbacks):
+            callbacks.append(ours())
+        return train(trainer, *args, **kwargs)
+
+    setattr(module.Trainer, verb, with_callback)
 
 
 def counts_passes(cls: type[Method]) -> bool:

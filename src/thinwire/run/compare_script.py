@@ -53,7 +53,7 @@ def compare_script(
         done: (label, seed) that the record already holds.
 
     Raises:
-        InputError: anything that can be corrected, such as a script without `tw.distribute`.
+        InputError: anything that can be corrected, such as a script that is not distributed.
         Stopped: the user stopped it.
     """
     methods = list(methods or _METHODS)
@@ -126,8 +126,7 @@ def _run(request: Scripting, cluster: Cluster, method: str, recorder: Recorder, 
                 raise InputError(NEEDS_DISTRIBUTE)
     except ThinwireError as error:
         printed = _last_lines(logs / f"rank-{getattr(error, 'rank', 0)}.log")
-        never_called = isinstance(error, InputError) and "tw.distribute" in str(error)
-        if never_called or NEEDS_DISTRIBUTE in printed:
+        if str(error) == NEEDS_DISTRIBUTE or str(error).startswith("the script has ended without"):
             raise InputError(f"{request.script}: {NEEDS_DISTRIBUTE}") from None
         progress().print(f"{spec.label}: failed")
         return f"{error}{printed}"

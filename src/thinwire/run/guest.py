@@ -16,6 +16,7 @@ from typing import NoReturn
 import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
+from thinwire.run._frameworks import place_frameworks
 from thinwire.run._guards import install
 from thinwire.run._imposed import impose
 from thinwire.run.forks import die_with_starter
@@ -88,6 +89,7 @@ def _code_of(command: Sequence[str]) -> int:
 def _execute(command: Sequence[str]) -> None:
     fd, rank, size = map(int, os.environ.pop(LINE).split(","))
     install(attach(fd, rank, size))
+    place_frameworks()
     impose(rank)
     script = command[0]
     sys.argv = list(command)

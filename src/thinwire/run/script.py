@@ -9,16 +9,17 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
-from thinwire.report import End, Recorder
-from thinwire.report.activity import activity_lines
-from thinwire.report.record import Eval, Line, Note, Run, Span, Step
+from thinwire.printing import progress
+from thinwire.report import Recorder
+from thinwire.report.record import Run
+from thinwire.report.writer import MAX_SPANS, RunWriter, Totals
 from thinwire.run._processes import Processes
 from thinwire.run.compare import header, named_cluster
 from thinwire.run.experiment import joules_of
@@ -30,8 +31,10 @@ from thinwire.wire.virtual.clock_server import ClockServer, Logged
 
 __all__ = ["Scripting", "cluster_for", "recorded_run", "run_script", "script_settings"]
 
-MAX_SPANS = 6000
 _MAX_REPLAYED_SPANS = 300_000
+_PROGRESS_EVERY = 20.0
+_QUIET = 120.0
+"""Seconds before a comparison, which shows its progress, warns of a busy rank."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,17 +119,32 @@ def recorded_run(
             processes.lines,
             ended=processes.how_ended,
             warn=processes.say,
+            watch=_progress_of(spec.label) if spec else lambda _: None,
             link_model=cast(LinkModel, request.link_model),
             seed=request.seed,
             trace=True,
             max_spans=_MAX_REPLAYED_SPANS,
-            warn_after=request.warn_after,
+            warn_after=max(request.warn_after, _QUIET if spec else 0.0),
             deadline=request.deadline,
         )
         with _recorded(recorder, request, cluster, server, spec), _pointed_to(processes, logs):
             server.run()
             processes.join()
             yield server
+
+
+def _progress_of(label: str) -> Callable[[ClockServer], None]:
+    """Prints a line now and then, since a comparison hides the script's own output."""
+    last = time.monotonic()
+
+    def show(server: ClockServer) -> None:
+        nonlocal last
+        if time.monotonic() - last > _PROGRESS_EVERY:
+            last = time.monotonic()
+            state = f"step {server.steps}, {format_time(server.elapsed)} (virtual)"
+            progress().print(f"  {label}: {state if server.steps else 'starting'}", markup=False)
+
+    return show
 
 
 def cluster_for(request: Scripting) -> Cluster:
@@ -171,59 +189,44 @@ def _recorded(
 ) -> Iterator[None]:
     """Write the run's lines, however it ends."""
     began = time.perf_counter()
-    status, text = "ok", ""
+    failure = None
     try:
         yield
     except BaseException as error:
-        status = "failed" if isinstance(error, Exception) else "interrupted"
-        text = str(error) or type(error).__name__
+        failure = error
         raise
     finally:
         start = _run_line(request, cluster, server, spec)
-        run = start.run
-        recorder.write(start)
-        recorder.write_many(activity_lines(run, server.spans, server.size))
-        recorder.write_many(_logged(run, server.logged))
-        recorder.write_many(Note(run=run, time=at, text=note) for note, at in server.notes.items())
-        spans = server.spans[:MAX_SPANS]
-        recorder.write_many(
-            Span(run=run, rank=rank, what=what, start=start / 1e9, end=end / 1e9, peer=peer,
-                 nbytes=nbytes)
-            for rank, what, start, end, peer, nbytes in spans
-        )  # fmt: skip
-        if len(spans) == MAX_SPANS and spec is None:
-            note = f"the timeline has the first {MAX_SPANS} spans"
-            recorder.write(Note(run=run, time=spans[-1][3] / 1e9, text=note))
-        workers = server.meters[: server.size]
-        recorder.write(
-            End(
-                run=run,
-                status=status,
-                time=server.elapsed,
-                steps=server.steps,
-                sent=[m.sent for m in workers],
-                messages=[m.messages_sent for m in workers],
-                waited=[m.waited for m in workers],
-                computed=[m.computed for m in workers],
-                server_sent=sum(m.sent for m in server.meters[server.size :]),
-                digest=server.digests[0] if server.digests else "",
-                agree=len(set(server.digests)) <= 1,
-                joules=joules_of(server.world, list(range(server.size))) if server.world else [],
-                wall=time.perf_counter() - began,
-                error=text,
-            )
+        writer = RunWriter(start.run, recorder.write)
+        writer.write(start)
+        _write_logged(writer, server.logged)
+        writer.timeline(server.spans, server.size)
+        for text, moment in server.notes.items():
+            writer.note(moment, text)
+        if len(server.spans) >= MAX_SPANS and spec is None:
+            end = server.spans[MAX_SPANS - 1][3] / 1e9
+            writer.note(end, f"the timeline has the first {MAX_SPANS} spans")
+        writer.end(
+            server.elapsed,
+            [Totals.of(meter) for meter in server.meters[: server.size]],
+            failure,
+            phases=[],
+            steps=server.steps,
+            server_sent=sum(meter.sent for meter in server.meters[server.size :]),
+            digest=server.digests[0] if server.digests else "",
+            agree=len(set(server.digests)) <= 1,
+            joules=joules_of(server.world, list(range(server.size))) if server.world else [],
+            wall=time.perf_counter() - began,
         )
 
 
-def _logged(run: str, logged: Sequence[Logged]) -> Iterator[Line]:
-    """What the script has logged."""
+def _write_logged(writer: RunWriter, logged: Sequence[Logged]) -> None:
     last = Logged("measure", 0, 0.0, 0, 0.0, {})
     for each in logged:
         values = dict(each.values)
         loss = values.pop("loss", math.nan)
         if each.kind == "evaluation":
-            yield Eval(
-                run=run,
+            writer.evaluation(
                 step=each.step,
                 time=each.time,
                 samples=int(values["samples"]),
@@ -237,10 +240,7 @@ def _logged(run: str, logged: Sequence[Logged]) -> Iterator[Line]:
             values["step_time"] = elapsed / steps
             values["wait_share"] = (each.waited - last.waited) / elapsed
         last = each
-        yield Step(
-            run=run, rank=0, step=each.step, time=each.time, loss=loss, sent=each.sent,
-            values=values,
-        )  # fmt: skip
+        writer.step(each.step, each.time, loss, sent=each.sent, values=values)
 
 
 def _run_line(

@@ -215,7 +215,7 @@ class Proxy:
                 f"this tw.distribute() needs {num_servers} servers, the first of the script "
                 f"{server.world.num_servers}: call the one with most servers first"
             )
-        server.about = about
+        server.about = about or server.about
         self._share(key, "meeting", None)
 
     def _barrier(self) -> None:

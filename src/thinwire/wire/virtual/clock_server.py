@@ -84,6 +84,7 @@ class ClockServer:
         ended: called with a rank whose line has ended; says how its process did ("was killed by
             SIGKILL"), or "" if well.
         warn: called with a warning.
+        watch: called a few times a second, for a display.
         link_model: see `World`.
         seed: see `World`.
         trace: see `World`.
@@ -107,6 +108,7 @@ class ClockServer:
         *,
         ended: Callable[[int], str],
         warn: Callable[[str], None],
+        watch: Callable[[ClockServer], None] = lambda _: None,
         link_model: LinkModel = "fair",
         seed: int = 0,
         trace: bool = False,
@@ -118,6 +120,7 @@ class ClockServer:
         self._peers = [Peer(rank, sock) for rank, sock in enumerate(sockets)]
         self._how_ended = ended
         self._warn = warn
+        self._watch = watch
         self._options = {"link_model": link_model, "seed": seed, "trace": trace}
         self._max_spans = max_spans
         self._warn_after = warn_after
@@ -326,6 +329,7 @@ class ClockServer:
         warn_at = began + starting * self._warn_after
         while not box and not peer.ended:
             self._pump(_SLICE)
+            self._watch(self)
             busy = time.monotonic() - began
             if busy > self._deadline:
                 raise DeadlineError(
@@ -337,7 +341,7 @@ class ClockServer:
 
     def _busy(self, peer: Peer, seconds: float) -> str:
         if self.world is None:
-            return f"rank {peer.rank} has not called tw.distribute() in {seconds:.0f} s"
+            return f"rank {peer.rank} has not begun to train in {seconds:.0f} s"
         return (
             f"rank {peer.rank} has been busy with its own code for {seconds:.0f} s (step "
             f"{peer.step}, virtual time {self.elapsed:.3f} s)"
