@@ -18,7 +18,7 @@ from thinwire.methods import Method
 from thinwire.parts import OwnSamples, Samples
 from thinwire.plan import Plan
 from thinwire.runtime import MethodState, Runner, Snapshot
-from thinwire.runtime.frozen import frozen_digests
+from thinwire.runtime.frozen import frozen_digests, replaceable
 from thinwire.wire.among import Among
 from thinwire.wire.base import Tag, Work
 from thinwire.worker import Replica, Worker
@@ -175,7 +175,7 @@ class Member:
         if (came := receive_tree(self._comm, 0, tag)) is None:
             raise PeerDiedError(0, f"rank 0 ended while rank {self._comm.rank} was joining")
         for name, x in came.pop("frozen", {}).items():
-            self._replica.model.get_parameter(name).data.copy_(x)
+            replaceable(self._replica.model, name).copy_(x)
         body = came.pop("replica")
         method = MethodState(**came, rng=self._saved.method.rng)
         self._saved = Snapshot(**body["trained"], own=body["own"], method=method)

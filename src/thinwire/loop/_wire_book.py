@@ -215,7 +215,8 @@ class WireBook(RankBook):
         self._record.close()
         self._record.sinks.clear()
         if (folder := self._asked.record) is not None:  # for a test after the training
-            self._record.sinks.append(partial(Observer("the record"), self._append, folder))
+            observe = Observer("the record")
+            self._record.sinks.append(lambda line: observe(self._append, folder, line))
         view, self._view = self._view, None
         if view is not None:
             with contextlib.suppress(Exception):

@@ -8,7 +8,7 @@ from thinwire import collectives
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.rounding import rounding, rounding_warning
 from thinwire.runtime.control import share
-from thinwire.runtime.frozen import frozen_digests, listed, note_origin
+from thinwire.runtime.frozen import frozen_digests, listed, note_origin, replaceable
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import DTYPES
 from thinwire.worker import Replica
@@ -31,12 +31,12 @@ def begin_alike(comm: Comm, replica: Replica, note: Callable[[str], None]) -> No
     frozen = frozen_digests(model)
     tensors = {"": replica.params, **dict(model.named_buffers())}
     digests = {name: fingerprint(x) for name, x in tensors.items()} | frozen
-    tensors |= {name: model.get_parameter(name).data for name in frozen}
     own = {"model": digests, "rounding": rounding(replica.params.device)}
     found = share(comm, own, "beginning")
     differ = [name for name in digests if len({each["model"].get(name) for each in found}) > 1]
     note_origin(model, {name: x for name, x in frozen.items() if name not in differ})
     if base := [name for name in differ if name in frozen]:
+        tensors |= {name: replaceable(model, name) for name in base}
         note(f"the ranks' frozen weights differ, so rank 0 sends its own: {listed(base)}")
     for index, name in enumerate(differ):
         if tensors[name].dtype in DTYPES:

@@ -29,7 +29,7 @@ from thinwire.errors import InputError
 from thinwire.flat import Flat
 from thinwire.observing import tell
 
-__all__ = ["FrozenWeights", "frozen_digests", "listed", "note_origin"]
+__all__ = ["FrozenWeights", "frozen_digests", "listed", "note_origin", "replaceable"]
 
 _ORIGIN: weakref.WeakKeyDictionary[nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 """Digests of each module's own parameters as the script built them; empty where unknown."""
@@ -51,6 +51,21 @@ def frozen_digests(model: nn.Module) -> dict[str, str]:
     """The digests of the parameters that require no gradient, by name."""
     params = model.named_parameters()
     return {name: fingerprint(p) for name, p in params if not p.requires_grad and _dense(p.data)}
+
+
+def replaceable(model: nn.Module, name: str) -> torch.Tensor:
+    """The memory of a frozen parameter, to receive rank 0's values.
+
+    Raises:
+        InputError: it is quantised, so its scales would no longer fit.
+    """
+    if _packed(param := model.get_parameter(name)):
+        raise InputError(f"the ranks' quantised {name!r} differ: give all the same base model")
+    return param.data
+
+
+def _packed(param: nn.Parameter) -> bool:
+    return not param.requires_grad and type(param).__module__.startswith("bitsandbytes.")
 
 
 def _dense(value: Any) -> bool:
@@ -78,11 +93,7 @@ class FrozenWeights:
     def quantised(self, state: Mapping[str, Any]) -> set[str]:
         """The packed weights in a state dict, and the scales that their layers add to it."""
         params = dict(self._model.named_parameters(remove_duplicate=False))
-        packed = {
-            name
-            for name, param in params.items()
-            if not param.requires_grad and type(param).__module__.startswith("bitsandbytes.")
-        }
+        packed = {name for name, param in params.items() if _packed(param)}
         layers = tuple(name.removesuffix("weight") for name in packed)
         return {k for k in state if k in packed or (k.startswith(layers) and k not in params)}
 
