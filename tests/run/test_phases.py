@@ -10,8 +10,9 @@ import torch
 from thinwire.cluster import load_cluster
 from thinwire.collectives import barrier
 from thinwire.methods import build_method
+from thinwire.report import Step
 from thinwire.report.writer import RunWriter, Totals
-from thinwire.run.experiment import Job, Programs
+from thinwire.run.experiment import Job, Programs, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.testing.processes import run_processes
@@ -81,3 +82,10 @@ def test_a_task_beside_a_real_program_counts_only_where_it_is_waited_for():
     for phases, whole in run_processes(with_a_task, 2, deadline=30):
         assert set(phases) == {"other", "select", "wait"}  # no "send", no "merge"
         assert sum(phases.values()) <= whole
+
+
+def test_a_step_line_includes_the_computing_of_its_own_step():
+    job = Job(run="", label="", name="", method=build_method("alone", {}),
+              cluster=load_cluster("office"), train=TrainSettings(epochs=1))  # fmt: skip
+    end = run_virtual(job, Moons(), (lines := []).append)
+    assert [x for x in lines if isinstance(x, Step)][-1].computed == end.phases[0]["compute"] > 0

@@ -254,8 +254,9 @@ class Programs:
             elif kind == "values":
                 values.update(given)
             elif comm.rank == 0:
+                now = comm.now()  # first: it charges the work that is still owed
                 so_far = {"sent": meter.sent, "computed": meter.phases.so_far()["compute"] / 1e9}
-                record.step(comm.step, comm.now(), given["loss"], values=dict(values), **so_far)
+                record.step(comm.step, now, given["loss"], values=dict(values), **so_far)
                 values.clear()
 
         return Replica(self.learner, self.plan, comm, log, self._device)

@@ -139,8 +139,9 @@ class Runner:
         """Make the program start from a state. A paused one runs to its first pause. May block."""
         self.kill()
         self.steps = saved.steps
+        in_place = saved.state is vars(self.worker.state)
         self.worker = worker = Worker(self.body.comm, self.body, self.stream, self._group)
-        worker.resume(saved.steps, saved.state)
+        worker.resume(saved.steps, saved.state, in_place=in_place)
         worker.over_ranks = dict(saved.ranks)
         worker.rng.set_state(saved.rng)
         worker.shared_rng.set_state(saved.shared_rng)
