@@ -5,6 +5,7 @@ import gc
 import math
 import random
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -377,3 +378,25 @@ def test_three_rounds_equal_flowers_aggregation(monkeypatch):
             replies.append(app.RecordDict({"arrays": app.ArrayRecord(own), "metrics": size}))
         model.load_state_dict(aggregate_arrayrecords(replies, "num-examples").to_torch_state_dict())
     assert_same(simulate(PLAIN, PARTS, settings).model, model, 1e-6)
+
+
+def test_a_round_that_cannot_fit_in_memory_is_refused():
+    huge = replace(PLAIN, build=lambda: nn.Linear(10**6, 10**7, device="meta"), device="meta")
+    with pytest.raises(InputError, match="lower per_round"):
+        simulate(huge, PARTS, Settings())
+
+
+@pytest.mark.distributed
+def test_own_local_training_may_use_loader_workers_and_only_float64_buffers():
+    def build():
+        (model := nn.Module()).register_buffer("mean", torch.zeros(30, dtype=torch.float64))
+        return model
+
+    def local(model, index):
+        loader = torch.utils.data.DataLoader(X[index].double(), 16, num_workers=2)
+        model.mean = torch.cat(list(loader)).mean(0)
+        return 0.0
+
+    task = SimpleNamespace(model=build, evaluate=lambda *_: {"score": 0.0})
+    run = simulate(task, PARTS, Settings(rounds=1), local=local)
+    torch.testing.assert_close(run.model.mean, X.double().mean(0), rtol=0, atol=1e-14)

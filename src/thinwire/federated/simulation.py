@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import os
 import tempfile
 import zlib
 from collections import deque
@@ -31,6 +32,7 @@ from thinwire.federated.weights import checksum
 from thinwire.federated.workload import Workload, build_model, seeded
 from thinwire.methods.averaging import Mean
 from thinwire.operations import FlopCount
+from thinwire.units import format_size
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World
 
@@ -135,6 +137,7 @@ def simulate(
         for key, value in (("split", split), ("cluster", cluster or SITES))
     }
     model = build_model(workload, settings)
+    _check_memory(model, settings, len(parts))
     with tempfile.TemporaryDirectory(prefix="thinwire-") as scratch:
         simulation = _Simulation(
             workload=workload,
@@ -184,6 +187,18 @@ def alone(
         }
         if len(part):
             yield name, simulate(workload, {name: part}, _without_server(settings), **own)
+
+
+def _check_memory(model: nn.Module, settings: Settings, num_clients: int) -> None:
+    """A round's uploads are all in memory at once."""
+    count = settings.per_round or num_clients
+    needed = count * sum(p.nbytes for p in model.parameters() if p.requires_grad)
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if settings.up == "none" and needed > memory:
+        raise InputError(
+            f"the uploads of {count:,} clients need {format_size(needed)}, and this machine has "
+            f"{format_size(memory)}: lower per_round, compress them with up, or freeze the backbone"
+        )
 
 
 def _without_server(settings: Settings) -> Settings:
@@ -304,7 +319,8 @@ class _Simulation:
         done = self.server.done
         if done or (self.eval_every and closed.number % self.eval_every == 0):
             closed.scores = self._evaluate(self._global_model())
-        if self.checkpoints and (done or self.store.save_is_cheap):
+        learnt = any(each.clients for each in self.server.rounds)
+        if self.checkpoints and learnt and (done or self.store.save_is_cheap):
             totals = {"sent": self.sent, "computed": self.computed, "flops": self.flops}
             self.store.save({"server": self.server.state_dict(), **totals})
         self.on_round(closed)

@@ -235,8 +235,9 @@ def _export(vision: VisionTask, result: Result, test: ImageSet, folder: Path) ->
     if result.local:
         torch.save(result.local, folder / "model" / "local_layers.pt")
     (drawn := folder / "predictions").mkdir(exist_ok=True)
+    side = 160 if vision.settings.task == "classification" else 256
     for i, at in enumerate(np.unique(np.linspace(0, len(test) - 1, _NUM_DRAWN, dtype=int))):
-        vision.draw(test[int(at)]).convert("RGB").save(drawn / f"{i:02}.jpg", quality=85)
+        vision.draw(test[int(at)], side).convert("RGB").save(drawn / f"{i:02}.jpg", quality=85)
 
 
 class _Log:

@@ -106,7 +106,10 @@ class FederatedReport:
         tables = self._tables()
         console.print(Text(plain(f"\n{self.verdict()}\n", console), style="bold"))
         shown = tables["clients"][:_PRINTED_ROWS]
-        for title, rows in (("all test images", tables["runs"]), ("each client's own", shown)):
+        for title, rows in (
+            ("all test images", tables["runs"]),
+            ("each client's test images", shown),
+        ):
             if rows:
                 first, *rest = rows[0]
                 columns = (Column(key, justify="right") for key in rest)
@@ -128,8 +131,10 @@ class FederatedReport:
                 x, y = zip(*((getattr(e, field), e.accuracy) for e in run.evals), strict=True)
                 curves.append(Curve(label=run.start.label, x=x, mean=y, low=y, high=y, num_seeds=1))
             top = min(1.0, 1.1 * max(alone or 0.01, *(max(curve.mean) for curve in curves)))
+            end = max(curve.x[-1] for curve in curves) or 1
+            whole = range(0, end + 1, max(1, end // 5)) if key == "steps" else ()
             axes = (
-                Axis(title=title, low=0, high=max(c.x[-1] for c in curves) or 1, words=words),
+                Axis(title=title, low=0, high=end, words=words, numbers=whole),
                 Axis(title="", low=0, high=top, words=lambda value: f"{100 * value:g} %"),
             )
             options: dict[str, Any] = {

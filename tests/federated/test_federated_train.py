@@ -1,0 +1,121 @@
+"""`thinwire fed train` on small folders: its report, its model, resuming and wrong input."""
+
+import json
+import runpy
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from typer.testing import CliRunner
+
+from thinwire.cli.main import app
+from thinwire.errors import InputError, ThinwireError
+from thinwire.federated.study import train_images
+from thinwire.report import read_record, render
+
+pytestmark = pytest.mark.slow
+
+SITES = {"<i>north": 10, "[bold]south": 6}
+SMALL = {"model": "small", "size": 8}
+
+
+@pytest.fixture
+def data(tmp_path):
+    (folder := tmp_path / "data").mkdir()
+    rng, rows = np.random.default_rng(0), ["image,label,client,split"]
+    for site, count in SITES.items():
+        for i in range(2 * count):
+            pixels = rng.integers(0, 60, (8, 8, 3), np.uint8)
+            pixels[..., i % 2] += 190
+            Image.fromarray(pixels).save(folder / (name := f"{len(rows)}.png"))
+            rows.append(
+                f"{name},{('red', '<u>green')[i % 2]},{site},{('train', 'test')[i // count]}"
+            )
+    (folder / "labels.csv").write_text("\n".join(rows))
+    return folder
+
+
+def command(data, options):
+    args = ["fed", "train", str(data), "--out", str(data.parent / "run"), "--model=small"]
+    return CliRunner().invoke(app, [*args, "--size=8", *options.split()], catch_exceptions=False)
+
+
+def test_the_report_has_every_client_as_text_and_the_model_predicts(data):
+    printed, out = command(data, "--rounds 6 --steps 5").stdout, data.parent / "run"
+    assert all(site in printed for site in SITES)
+    summary, page = (
+        json.loads((out / "summary.json").read_text()),
+        (out / "report.html").read_text(),
+    )
+    assert [run["accuracy"] for run in summary["runs"]] == [1] * 4
+    assert {row["client"]: row["tested"] for row in summary["clients"]} == SITES
+    assert "&lt;i&gt;north" in page
+    assert not any(text in page for text in ("<i>north", "<u>green"))
+    assert page.count("data:image/jpeg") == 12
+    saved = runpy.run_path(str(out / "model" / "model.py"))
+    network = saved["load"](out / "model")
+    found = [saved["predict"](network, data / f"{i}.png")["probabilities"] for i in (1, 2)]
+    assert [network.spec["label_names"][each.argmax()] for each in found] == ["red", "<u>green"]
+
+
+def test_an_interrupted_study_has_a_report_and_resumes_to_the_same_models(data):
+    def interrupt(stage, done, *_):
+        if stage == "FedBN" and done == 2:
+            raise KeyboardInterrupt
+
+    out = data.parent / "run"
+    options = {"model": SMALL, "rounds": 3, "up": "int8", "share": "no-norm"}
+    with pytest.raises(KeyboardInterrupt):
+        train_images(data, out=out, progress=interrupt, **options)
+    assert "stopped after round 2" in render(out).verdict
+    resumed, whole = (train_images(data, out=each, **options) for each in (out, None))
+    ours, theirs = resumed.task.model.state_dict(), whole.federated.model.state_dict()
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+    assert not all(map(torch.equal, ours.values(), whole.central.model.state_dict().values()))
+    assert [len(run.steps) for run in read_record(out).runs] == [3] * 4
+    assert torch.load(out / "model" / "local_layers.pt").keys() == SITES.keys()
+
+    record = (out / "record.jsonl").read_bytes()
+    Image.new("RGB", (8, 8)).save(data / "1.png")
+    with pytest.raises(InputError, match="data checksum"):
+        train_images(data, out=out, **options)
+    assert (out / "record.jsonl").read_bytes() == record
+
+
+def test_drawn_clients_are_tested_on_their_own_classes(data):
+    study = train_images(data, model=SMALL, split="classes:1", clients=2, rounds=2, steps=10)
+    for name, run in study.alone.items():
+        assert (run.scores["score"], run.by_client[name]["score"]) == (0.5, 1)
+
+
+def test_a_run_without_updates_fails_and_leaves_the_folder_usable(data):
+    with pytest.raises(ThinwireError, match=r"(?s)no client delivered.*missed the deadline"):
+        command(data, "--rounds 2 --deadline 0.001")
+    assert not (data.parent / "run" / "model").exists()
+    assert command(data, "--rounds 1 --baselines none").exit_code == 0
+
+
+def test_somebody_elses_model_is_not_overwritten(data):
+    (data.parent / "run" / "model").mkdir(parents=True)
+    with pytest.raises(InputError, match="belongs to another run"):
+        command(data, "")
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        "--task detection",
+        "--task segment",
+        "--baselines both",
+        "--per-round 3",
+        "--up zip",
+        "--cluster nowhere",
+        "--clients 500",
+        "--seed -1",
+    ],
+)
+def test_wrong_options_are_named_and_leave_no_folder(data, wrong):
+    with pytest.raises(InputError, match=wrong.split()[1]):
+        command(data, wrong)
+    assert not (data.parent / "run").exists()
