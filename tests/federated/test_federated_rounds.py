@@ -28,6 +28,8 @@ from thinwire.federated.client import batches
 from thinwire.federated.machines import SITES
 from thinwire.methods.averaging import ServerOptimizer, UpdateCodec
 from thinwire.seeds import seed_for
+from thinwire.testing.accelerator import simulate_accelerator
+from thinwire.testing.processes import run_processes
 
 X = torch.randn(120, 30, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > X[:, 0].median()).long()
@@ -400,3 +402,19 @@ def test_own_local_training_may_use_loader_workers_and_only_float64_buffers():
     task = SimpleNamespace(model=build, evaluate=lambda *_: {"score": 0.0})
     run = simulate(task, PARTS, Settings(rounds=1), local=local)
     torch.testing.assert_close(run.model.mean, X.double().mean(0), rtol=0, atol=1e-14)
+
+
+def on_both_devices(rank, size):
+    devices = "cpu", simulate_accelerator().device
+    for share in ("all", "no-norm"):
+        settings = replace(STATEFUL, rounds=2, share=share, proximal=0.1, clip=1)
+        a, b = (simulate(replace(NORMED, device=d), PARTS, settings) for d in devices)
+        assert b.notes == []
+        assert_same(a.model, b.model.cpu(), 1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+@pytest.mark.skipif(torch.__version__ < "2.14", reason="the simulated accelerator needs 2.14")
+def test_an_accelerator_gives_the_same_model():
+    run_processes(on_both_devices, 1)

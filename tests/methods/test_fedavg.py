@@ -6,10 +6,13 @@ import pytest
 import torch
 from torch import nn
 
+import thinwire as tw
 from thinwire.cluster import load_cluster
 from thinwire.methods import ASTW, FedAvg
 from thinwire.parts import OwnSamples
 from thinwire.tasks import AbstractClassification
+from thinwire.testing.accelerator import simulate_accelerator
+from thinwire.testing.processes import run_processes
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
 
@@ -57,3 +60,21 @@ def test_only_the_chosen_compute_and_all_end_equal(kind):
     (a, b), passes = train(kind(every=2, fraction=0.5), 11)
     assert passes == 11
     torch.testing.assert_close(a.state_dict(), b.state_dict(), rtol=0, atol=0)
+
+
+def own_loop(rank, size):
+    device = simulate_accelerator().device if torch.__version__ >= "2.14" else "cpu"
+    model = TwoSites().model().to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with tw.distribute(model, optimizer, method="fedavg", every=2):
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.full((4, 1), float(rank)).to(device)).sum().backward()
+            optimizer.step()
+    return model[0].running_mean.item()
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_an_own_loop_on_an_accelerator_averages_its_statistics():
+    assert run_processes(own_loop, 2) == pytest.approx([(1 - 0.9**3) / 2] * 2)

@@ -240,6 +240,10 @@ def _export(vision: VisionTask, result: Result, test: ImageSet, folder: Path) ->
         vision.draw(test[int(at)], side).convert("RGB").save(drawn / f"{i:02}.jpg", quality=85)
 
 
+def _known(scores: Mapping[str, float | None]) -> dict[str, float]:
+    return {key: value for key, value in scores.items() if value is not None}
+
+
 class _Log:
     """Passes the rounds of one run after another to the record and to the user."""
 
@@ -302,9 +306,9 @@ class _Log:
         writer.write(
             Scores(
                 run=writer.run,
-                overall=result.scores["overall"],
-                by_class=result.scores["by_class"],
-                by_client={name: each["score"] for name, each in by_client.items()},
+                overall=_known(result.scores["overall"]),
+                by_class=_known(result.scores["by_class"]),
+                by_client=_known({name: each["score"] for name, each in by_client.items()}),
                 tested={name: each["images"] for name, each in by_client.items()},
             )
         )

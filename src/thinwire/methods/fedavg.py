@@ -34,7 +34,7 @@ class FedAvg(Method):
 
     Traffic per chosen worker and round: m values down and k up, all over rank 0's link. Rank 0 is
     the server and a worker. Workers that aren't chosen don't compute, except in a loop of your own,
-    where their gradients are discarded. `thinwire fed train` has FedAvg's variants.
+    where their steps are discarded. `thinwire fed train` has FedAvg's variants.
 
     Update rule: `x ← x + Σ_i s_i · C(x_i − x)` over the chosen workers. s_i is a worker's share of
     their data (`train.parts`), or else of their batches. Below density 1 this is S-FedAvg (Konečný
@@ -159,10 +159,9 @@ def run_rounds(w: Worker, every: int, fraction: float, uploads: _Uploads) -> Non
     chosen = chosen_for(w, fraction, w.steps // every)
     w.evaluate(w.steps)
     for batch in w.batches():
-        if w.rank in chosen:
+        # A user's loop computes anyway, and its optimizer needs a state on every rank to resume.
+        if w.rank in chosen or math.isinf(w.plan.steps):
             uploads.apply(w.gradient(batch))
-        elif math.isinf(w.plan.steps):
-            w.gradient(batch)  # a user's loop computes it anyway
         rounds, within = divmod(w.steps + 1, every)
         if not within:
             _exchange(w, chosen, rounds - 1, uploads)

@@ -164,13 +164,13 @@ class Clients(msgspec.Struct, tag_field="kind", tag="clients", kw_only=True):
 
 
 class Scores(msgspec.Struct, tag_field="kind", tag="scores", kw_only=True):
-    """A final model's scores in 0..1, None where there was nothing to score. `tested` is the
+    """A final model's scores in 0..1, absent where there was nothing to score. `tested` is the
     number of each client's test images."""
 
     run: str
-    overall: dict[str, float | None]
-    by_class: dict[str, float | None]
-    by_client: dict[str, float | None]
+    overall: dict[str, float]
+    by_class: dict[str, float]
+    by_client: dict[str, float]
     tested: dict[str, int]
 
 
