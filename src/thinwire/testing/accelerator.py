@@ -142,6 +142,10 @@ class SimulatedAccelerator:
             memory.data_ptr(), self.device, memory.nbytes()
         )
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
+        # For deepcopy: torch's own would crash, since this device has no allocator.
+        storage.clone = lambda: self._move(
+            torch.empty(0, dtype=torch.uint8).set_(memory.clone())
+        ).untyped_storage()
         self._allocate(memory.nbytes())
         weakref.finalize(storage, self._allocate, -memory.nbytes())
         into = _acc.create_empty_tensor([0], x.dtype) if into is None else into

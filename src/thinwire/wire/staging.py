@@ -25,9 +25,10 @@ def on_accelerator(x: torch.Tensor) -> bool:
 
 def host_buffer(like: torch.Tensor) -> torch.Tensor:
     """Main memory for a copy of a tensor of an accelerator, pinned where that can be had."""
+    pinned = like.device.type in ("cuda", "xpu")
     try:
-        return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=True)
-    except RuntimeError:  # a back end without, or the system lets no more be pinned
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=pinned)
+    except RuntimeError:  # the system lets no more be pinned
         return torch.empty(like.shape, dtype=like.dtype, device="cpu")
 
 
