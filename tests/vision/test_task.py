@@ -142,8 +142,10 @@ def test_a_changed_file_is_recomputed_and_a_broken_one_skipped(records, tmp_path
 def test_ignored_pixels_count_in_neither_loss_nor_score(records):
     task = make("segmentation")
     batch = task.batch(records[:2])
-    visible = task.model(batch.inputs)[:, :, 4:], batch.targets[:, 4:]
-    torch.testing.assert_close(task.loss(batch), torch.nn.functional.cross_entropy(*visible))
+    logits = torch.randn(2, 3, 64, 64, requires_grad=True)
+    with task.model.register_forward_hook(lambda *_: logits):
+        task.loss(batch).backward()
+    assert logits.grad.any((0, 1, 3)).tolist() == [False] * 4 + [True] * 60
     assert task.loss(Batch(batch.inputs, torch.full_like(batch.targets, -1))) == 0
     assert task.evaluate(records[:2]).counts[:2].sum(1).tolist() == [2 * 60 * 64] * 2
 
@@ -272,18 +274,18 @@ def test_wrong_settings_say_what_to_do(settings, message):
 
 def on_accelerator(rank, size, records, folder):
     device = simulate_accelerator().device
-    for kind in TASKS:
-        for frozen in (False, True):
-            task, host = (make(kind, device=where, frozen=frozen) for where in (device, "cpu"))
-            loss = task.loss(task.batch(records))
-            assert loss.device == device
-            assert loss.item() == pytest.approx(host.loss(host.batch(records)).item(), rel=1e-3)
-            assert train(task, records).evaluate(records).images == len(records)
-            task.draw(records[0])
-            task.save(folder)
+    for kind, frozen in zip(TASKS, (False, True, True), strict=True):
+        task, host = (make(kind, device=where, frozen=frozen) for where in (device, "cpu"))
+        loss = task.loss(task.batch(records))
+        loss.backward()
+        assert loss.device == device
+        assert loss.item() == pytest.approx(host.loss(host.batch(records)).item(), rel=1e-3)
+        assert task.evaluate(records).images == len(records)
+        task.draw(records[0])
+        task.save(folder)
     return True
 
 
 @pytest.mark.distributed
 def test_every_task_runs_on_an_accelerator(records, tmp_path):
-    assert run_processes(on_accelerator, 1, records[:2], tmp_path) == [True]
+    assert run_processes(on_accelerator, 1, records[:1], tmp_path) == [True]

@@ -68,7 +68,8 @@ def reproduce(
     reproduction = reproducing.load_reproduction(name)
     if data is not None:
         reproduction = reproducing.with_data(reproduction, data)
-    with Console(stderr=True).status(f"reproducing {name}: up to two minutes"):
+    duration = "up to two minutes" if data is None else "training on images can take 20 minutes"
+    with Console(stderr=True).status(f"reproducing {name}: {duration}"):
         result = reproduction.run()
     if json_ is not None:
         write_file(

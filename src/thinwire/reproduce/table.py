@@ -14,6 +14,7 @@ from thinwire.reproduce.base import Reproduction
 from thinwire.reproduce.ddto import DDTOPaper
 from thinwire.reproduce.diloco import DiLoCoPaper
 from thinwire.reproduce.dvfs import DVFSPaper
+from thinwire.reproduce.fedcv import FedCVPaper
 from thinwire.reproduce.gtopk import GTopKPaper
 from thinwire.reproduce.lags import LAGSPaper
 from thinwire.reproduce.lossless_survey import LosslessSurvey
@@ -35,6 +36,7 @@ REPRODUCTIONS: dict[str, Callable[[], Reproduction]] = {
     "ddto": DDTOPaper,
     "diloco": DiLoCoPaper,
     "dvfs": DVFSPaper,
+    "fedcv": FedCVPaper,
     "gtopk": GTopKPaper,
     "lags": LAGSPaper,
     "lossless-survey": LosslessSurvey,

@@ -206,12 +206,19 @@ def _transformers(
         )
     with needs("transformers", f"model {name}"):
         from transformers import AutoModel
+        from transformers.utils import logging
     processor = _model_json(name, "preprocessor_config.json")
     stats = {"mean": processor["image_mean"], "std": processor["image_std"]}
     unused = ("id2label", "label2id", "dtype", "torch_dtype")
     arguments = {key: value for key, value in config.items() if key not in unused}
     spec = _spec("transformers", kind, arguments, size or 224, dense, stats)
-    return spec, AutoModel.from_pretrained(name).float() if pretrained else library_model(spec)
+    had_bars = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()  # they would garble the caller's own
+    try:
+        return spec, AutoModel.from_pretrained(name).float() if pretrained else library_model(spec)
+    finally:
+        if had_bars:
+            logging.enable_progress_bar()
 
 
 def _torchvision(

@@ -210,21 +210,23 @@ class _NoTransform:
 
 
 def _fcos(channels: list[int], num_classes: int, size: int, width: int = 64) -> _Detector:
-    """torchvision's FCOS, narrow enough for thin links, on the three coarsest maps."""
+    """torchvision's FCOS on the three coarsest maps, narrow and without towers, for thin links."""
     from torchvision.models.detection.anchor_utils import AnchorGenerator
     from torchvision.models.detection.fcos import FCOS, FCOSHead
     from torchvision.ops import FeaturePyramidNetwork
 
     def norm(num_channels: int) -> nn.Module:
-        return nn.GroupNorm(8, num_channels)
+        return nn.Sequential(nn.GroupNorm(8, num_channels), nn.ReLU())
 
     pyramid: Any = FeaturePyramidNetwork(channels[-3:], width, norm_layer=norm)
     pyramid.out_channels = width
-    head: Any = FCOSHead(width, 1, num_classes + 1, num_convs=1)
+    head: Any = FCOSHead(width, 1, num_classes + 1, num_convs=0)
     # Boxes that start empty have no gradient behind the head's ReLU.
-    nn.init.constant_(head.regression_head.bbox_reg.bias, 2.0)
+    nn.init.constant_(head.regression_head.bbox_reg.bias, 1.5)
     anchors = AnchorGenerator(((8,), (16,), (32,)), ((1.0,),) * 3)
     limits: Spec = {"score_thresh": 0.1, "nms_thresh": 0.5, "topk_candidates": 500}
+    # With the usual 1.5, large boxes get many more training points, and small ones learn late.
+    limits["center_sampling_radius"] = 0.75
     detector = FCOS(pyramid, num_classes + 1, anchor_generator=anchors, head=head, **limits)
     return _Detector(detector, [], size, pyramid)
 

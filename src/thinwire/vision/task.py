@@ -92,9 +92,10 @@ def _recipe(settings: ModelSettings, library: str) -> Recipe:
     pretrained_head = library == "torchvision" and settings.task != "classification"
     if settings.pretrained and (pretrained_head or not settings.frozen):
         return Recipe(lr=2e-4, batch=max(batch, 8))
-    if settings.task == "classification" and not settings.frozen:
-        return Recipe(optimizer="sgd", lr=0.05)
-    return Recipe(batch=batch)
+    if settings.task == "classification":
+        # Adam takes full steps against the classes that a client lacks.
+        return Recipe(optimizer="sgd", lr=0.03 if settings.frozen else 0.05)
+    return Recipe(batch=2 if settings.task == "detection" and settings.frozen else batch)
 
 
 @dataclass(frozen=True)
@@ -130,6 +131,18 @@ def _evaluating(modules: Iterable[nn.Module]) -> Iterator[None]:
     finally:
         for module in training:
             module.training = True
+
+
+def _mask_loss(logits: Tensor, masks: Tensor) -> Tensor:
+    """Cross-entropy, plus soft IoU of the classes present so that small ones count."""
+    scored = (masks >= 0)[:, None]
+    truth = masks[:, None] == torch.arange(logits.shape[1], device=masks.device).view(-1, 1, 1)
+    log_p = logits.log_softmax(1)
+    p = log_p.exp() * scored
+    shared, predicted, true = (x.sum((0, 2, 3)) for x in (p * truth, p, truth))
+    missed = (1 - shared / (predicted + true - shared).clamp(min=1)) * (true > 0)
+    entropy = -(log_p * truth).sum() / true.sum().clamp(min=1)
+    return entropy + missed.sum() / (true > 0).sum().clamp(min=1)
 
 
 class VisionTask:
@@ -235,8 +248,7 @@ class VisionTask:
                 return torch.stack(list(self.model(batch.inputs, batch.targets).values())).sum()
             logits = self.model(batch.inputs)
         if self.settings.task == "segmentation":
-            total = F.cross_entropy(logits, batch.targets, ignore_index=-1, reduction="sum")
-            return total / (batch.targets >= 0).sum().clamp(min=1)
+            return _mask_loss(logits, batch.targets)
         smoothing = 0.1 if self.settings.augment == "strong" else 0.0
         return F.cross_entropy(logits, batch.targets, label_smoothing=smoothing)
 
