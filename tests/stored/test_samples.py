@@ -20,6 +20,8 @@ from thinwire.run.settings import read_settings
 from thinwire.serve.keys import new_keys, read_keys
 
 OLD = Path(__file__).with_name("9a843c7")
+RUNNING_STATISTICS = slice(28, 36)
+"""Batch norm's mean and variance among the weights of `samples.loop`."""
 
 _spec = importlib.util.spec_from_file_location("stored_samples", OLD.with_name("samples.py"))
 samples = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
@@ -80,6 +82,9 @@ def test_every_verb_has_the_flags_that_it_had():
 def test_checkpoints_of_loops_and_tasks_lead_where_they_did(runs, ends):
     for now, then in zip(samples.on_two_ranks(runs, True), ends["trainings"], strict=True):
         assert isinstance(now, dict), now
+        for name in then:
+            if name.startswith(("loop fedavg", "loop astw")):  # 9a843c7 didn't average these
+                del now[name][RUNNING_STATISTICS], then[name][RUNNING_STATISTICS]
         assert [name for name in then if now[name] != close(then[name])] == []
 
 
