@@ -51,7 +51,9 @@ def _take_splits(levels: dict[str, list[str]]) -> dict[str, str | None]:
     dividing = {
         above
         for above, names in siblings.items()
-        if 2 * len(set(map(split_in, names)) - {None}) > len(names)
+        if (all(map(split_in, names)) and len(set(map(split_in, names))) > 1)
+        or 2 * sum(name.lower() in SPLITS for name in names) > len(names)
+        or all(split_in(name) and (*above, name) in siblings for name in names)
         or any(name.lower() in SPLITS and (*above, name) in siblings for name in names)
     }
     splits = {}

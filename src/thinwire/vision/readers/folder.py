@@ -72,6 +72,11 @@ class Index:
         self._paths: dict[str, list[str]] = defaultdict(list)
         for path in paths:
             self._paths[stem(path)].append(path)
+        self._within: dict[tuple[str, str], list[str]] = defaultdict(list)
+        for key, same in self._paths.items():
+            for path in same if len(same) > 8 else ():
+                for part in set(_parts(path)[:-1]):
+                    self._within[key, part].append(path)
 
     def matches(self, name: str, near: str) -> list[str]:
         """The files that fit a name best; of equals, those nearest to the file `near`."""
@@ -79,6 +84,9 @@ class Index:
         if len(found) < 2:
             return found
         wanted, beside = _parts(name)[::-1], _parts(near)
+        # Thousands of patients may each have a 1.png: compare only those in a folder that is named.
+        narrowed = (self._within.get((stem(name), part)) for part in wanted[1:] + beside[:-1])
+        found = min(filter(None, narrowed), key=len, default=found)
         split = split_in("/".join(beside[-3:]))
 
         def fit(path: str) -> tuple[int, ...]:
@@ -115,6 +123,7 @@ class Folder:
         self.root, self.only = root, only
         self.flaws: list[Flaw] = []
         self.notes: list[str] = []
+        self.unlabelled: list[str] = []
         self.category_ids: dict[str, int] = {}
         self.mask_names: dict[int, str] = {}
         self.pictures: list[str] = []
@@ -132,6 +141,9 @@ class Folder:
             named = _holds_masks(os.path.dirname(path[top:])) or _MASK_ENDING.search(stem(path))
             (masks if named else others).append(path)
         stems = set(map(stem, others)) if masks else set()
+        if 2 * len(stems) <= len(others) and len(set(map(os.path.dirname, masks))) == 1:
+            # One class among several that all number their files alike is called "mask".
+            masks = [path for path in masks if mask_stem(path) != stem(path)]
         paired = sum(mask_stem(path) in stems for path in masks)
         return masks if 2 * paired > min(len(masks), len(others)) else []
 

@@ -52,7 +52,8 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
     names = {0: "background"} | (folder.mask_names or _listed_names(folder))
     binary = set(values) <= {1, 255} and not any({1, 255} <= each for each in held)
     if 255 in values and 255 not in names:
-        if binary and len(names) <= 2:
+        if binary and (len(names) <= 2 or values == [255]):
+            names = names if len(names) <= 2 else {0: "background"}
             names[255] = names.get(1, "object")
             folder.notes.append("Masks hold only 0 and 255: 255 is read as the object.")
         elif values[0] < 32 or len(names) > 1:  # in 0, 128, 255 it is a grey level like the others

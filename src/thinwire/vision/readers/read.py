@@ -72,6 +72,7 @@ def read_images(
     if not records:
         found = f"{len(folder.images):,} images, none usable" if folder.images else "no images"
         causes = "".join(f"\n  {flaw.file}: {flaw.problem}" for flaw in flaws[:3])
+        causes += "".join(f"\n  {table}" for table in folder.unlabelled[:3])
         raise InputError(f"{path}: {found}. {_EXPECTED}{causes}")
     _unify_case(folder, records)
     mask_classes = name_values(folder, records)
@@ -119,6 +120,10 @@ def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
             rows, entries = entries, []
         if entries:
             break
+    if name == "folders" and (folder.flaws or folder.unlabelled):
+        # Beside label files that couldn't be used, a single folder is no class.
+        entries = entries if len({entry.record.label for entry in entries}) > 1 else []
+        folder.notes += folder.unlabelled
     found: dict[str, Entry] = {}
     for entry in [*pair_masks(folder, entries), *rows]:
         record = entry.record

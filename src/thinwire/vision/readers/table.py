@@ -18,6 +18,7 @@ from thinwire.vision.readers.folder import (
     Index,
     column_name,
     split_in,
+    stem,
 )
 
 __all__ = ["joined", "read_tables"]
@@ -97,6 +98,11 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
         folder.notes.append(f"{folder.relative(file)}: {', '.join(used)}.")
     masks = Index((folder.masks or folder.pictures) if "mask" in at else [])
     names = list(map(column_name, header))
+    parents = {_parent(row.at(at["image"])) for row in rows}
+    if not labelled and not {"split", "patient", "lesion", "client"} & at.keys():
+        folder.unlabelled.append(
+            f"{folder.relative(file)}: no label column in {', '.join(header[:12])}"
+        )
     patients = {}
     if "patient" in at and "lesion" in at:
         pairs = ((row.at(at["lesion"]), row.at(at["patient"])) for row in rows)
@@ -106,7 +112,10 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
             continue
         with folder.reading(source := f"{file}:{row.line}"):
             cells = {role: row.at(i) for role, i in at.items() if row.at(i).lower() not in _BLANK}
-            path = folder.index.find(row.at(at["image"]), file)
+            path = folder.index.find(name := row.at(at["image"]), file)
+            # A missing p2/1.png must not find p1/1.png.
+            if _parent(name) != _parent(path) and _parent(name) and _parent(path) in parents:
+                raise InputError(f"image {name!r} not found")
             label = _hot_label(row, hot) if hot else cells.get("label")
             label = label and re.sub(r"^(\d+)[.,]0+$", r"\1", label)
             split = split_in(cells["split"]) if "split" in cells else None
@@ -125,6 +134,10 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
             columns = dict(zip(names, row.cells, strict=False))
             record = Record(path, label, split, group, cells.get("client"), mask, boxes, columns)
             yield Entry(record, source)
+
+
+def _parent(name: str) -> str:
+    return stem(os.path.dirname(name.replace("\\", "/")))
 
 
 def _one_hot(header: list[str], rows: Sequence[Row], at: dict[str, int]) -> dict[int, str]:
