@@ -92,7 +92,7 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
 
     Args:
         path: the file.
-        words: its cells are mostly text, so the first line decides the separator.
+        words: its cells are mostly text, so the header decides the separator.
         limit: see `read_text`.
 
     Raises:
@@ -106,7 +106,8 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
     lines = ["" if _COMMENT.match(line) else line for line in lines]
     filled = [line for line in lines if line.strip()][:_LOOK]
     if words and filled:
-        separator = max(_SEPARATORS[:-1], key=filled[0].count)
+        header = next((line for line in filled if set(line) & set(_SEPARATORS[:-1])), "")
+        separator = max(_SEPARATORS[:-1], key=header.count)
     else:
         separator = max(_SEPARATORS, key=lambda each: _worth(filled, each))
     try:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.common.serde import message_to_proto
 from flwr.serverapp.strategy import FedAvg, FedMedian
 from flwr.supercore.task_identity import TaskIdentity
 
@@ -52,13 +53,8 @@ class Grid:
         replies = [
             self.app(copy.deepcopy(m), self.contexts[m.metadata.dst_node_id]) for m in messages
         ]
-        self.down += sum(m.content["arrays"].count_bytes() for m in messages)
-        self.up += sum(
-            r.count_bytes()
-            for m in replies
-            if m.has_content()
-            for r in m.content.array_records.values()
-        )
+        self.down += sum(message_to_proto(m).ByteSize() for m in messages)
+        self.up += sum(message_to_proto(m).ByteSize() for m in replies)
         return replies
 
     def run(self, strategy, rounds=4, **options):
@@ -93,6 +89,12 @@ def test_sampled_and_restarted_nodes_all_start_from_one_model(down):
     strategy = Compressed(FedAvg(fraction_train=0.5, fraction_evaluate=0), down=down)
     grid.run(strategy, 10, evaluate_fn=restart)
     assert [np.array_equal(*pair) for pair in grid.seen.values()] == [True] * 10
+
+
+def test_large_patches_travel_as_arrays_with_the_same_result(monkeypatch):
+    inline = Grid().run(Compressed(FedAvg()))
+    monkeypatch.setattr("thinwire.integrations.flower._MAX_INLINE", 0)
+    np.testing.assert_array_equal(Grid().run(Compressed(FedAvg()))[0], inline[0])
 
 
 def test_nodes_without_the_mod_train_as_before():

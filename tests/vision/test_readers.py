@@ -68,7 +68,9 @@ LAYOUTS = {
     "coco": {"annotations/all.json": coco({"segmentation": [[4, 2, 20, 2, 20, 10, 4, 10]]})},
     "voc": {"Annotations/a.xml": voc()},
     "yolo": {"labels/a.txt": "0 0.3 0.3 0.4 0.4\n", "data.yaml": "names:\n  0: cat\n"},
-    "csv": {"boxes.csv": "File Name;Class;X;Y;W;H\n\nC:\\old\\A.PNG;cat;4,0;2;16;8\n;;\n"},
+    "csv": {
+        "boxes.csv": "Export\n\nFile Name;Class;X;Y;W;H\n\nC:\\old\\A.PNG;cat;4,0;2;16;8\n;;\n"
+    },
 }
 
 
@@ -78,6 +80,7 @@ def test_every_layout_gives_the_same_box(make, layout, encoding):
     files = {n: t.replace("\n", "\r\n").encode(encoding) for n, t in LAYOUTS[layout].items()}
     found = make("images/a.png", files)
     assert (found.layout, found.box_classes, found.flaws) == (layout, ("cat",), ())
+    assert found.tasks[0] == "detection"
     assert found[0].boxes[0][:4] == pytest.approx(BOX)
 
 

@@ -104,7 +104,8 @@ def _server(
     if app == "skin":
         from thinwire.skin import deployed
 
-        deployed.check(settings := dict(each.partition("=")[::2] for each in set_ or ()))
+        settings = {key: value for key, _, value in (each.partition("=") for each in set_ or ())}
+        deployed.check(settings)
         run = partial(deployed.serve, settings=settings, out=out, say=_say)
     else:
         run = Coordinator(out, task, model, rounds).run

@@ -37,6 +37,7 @@ __all__ = ["Compressed", "compression_mod"]
 Model = dict[str, np.ndarray]
 
 _KEY, _BASE, _MEMORY = "thinwire", "thinwire.base", "thinwire.memory"
+_MAX_INLINE = 1 << 18
 _LOST = "thinwire: this node lacks the model that the patches apply to"
 
 
@@ -66,8 +67,8 @@ class Compressed:
         self,
         strategy: Strategy,
         *,
-        up: str = "topk:0.01",
-        down: str = "topk:0.05",
+        up: str = "topk:0.015",
+        down: str = "topk:0.1",
         exact: str = "running_|moving_",
     ):
         if not isinstance(strategy, Strategy):
@@ -104,12 +105,11 @@ def compression_mod(
     if _KEY not in content:
         return call_next(message, context)
     header = msgspec.json.decode(str(content[_KEY]["header"]), type=_Header)
-    received = content.array_records[header.record]
     if not header.base:
-        base = _model(received)
+        base = _model(content.array_records[header.record])
     elif state.get(_KEY, {}).get("version") == header.base:
         base = _model(state.array_records[_BASE])
-        for patch in received.values():
+        for patch in _attached(content, header.record):
             base = _patched(base, patch, header.down, header.exact)
     else:
         return Message(Error(0, _LOST), reply_to=message)
@@ -120,7 +120,8 @@ def compression_mod(
     reply = call_next(message, context)
     if reply.has_error():
         return reply
-    key, compressed = _model_key(reply.content), ""
+    reply.content = RecordDict({**reply.content, _KEY: ConfigRecord()})
+    key = _model_key(reply.content)
     new = _model(reply.content.array_records[key]) if key else {}
     if header.up != "none" and _follows(new, base, header.exact):
         memory_P = (
@@ -130,8 +131,8 @@ def compression_mod(
         )
         patch, memory_P = _patch(new, base, header.up, header.exact, header.seed, memory_P)
         state[_MEMORY] = _record({"P": memory_P.numpy()})
-        reply.content[key], compressed = ArrayRecord({"patch": patch}), key
-    reply.content[_KEY] = ConfigRecord({"compressed": compressed})
+        reply.content[_KEY] = ConfigRecord({"compressed": key})
+        _attach(reply.content, key, [patch])
     return reply
 
 
@@ -148,7 +149,7 @@ class _CompressingGrid:
         self._run, self._version, self._exchanges = uuid.uuid4().hex[:8], 0, 0
         self._source: object = None
         self._shared: Model = {}
-        self._patches: list[Array] = []
+        self._patches: list[bytes] = []
         self._held: dict[int, int] = {}
         self._plain: set[int] = set()
 
@@ -194,7 +195,7 @@ class _CompressingGrid:
                 patch, _ = _patch(new, self._shared, down, exact, self._version, None)
                 self._shared = _patched(self._shared, patch, down, exact)
                 self._patches.append(patch)
-                while sum(len(each.data) for each in self._patches) > record.count_bytes():
+                while sum(map(len, self._patches)) > record.count_bytes():
                     del self._patches[0]
             else:
                 self._shared, self._patches = new, []
@@ -202,7 +203,7 @@ class _CompressingGrid:
 
     def _outgoing(self, message: Message, key: str, shared: ArrayRecord | None) -> Message:
         meta, record = message.metadata, message.content.array_records[key]
-        node, whole = meta.dst_node_id, record.count_bytes()
+        node, patches = meta.dst_node_id, []
         seed = seed_for(self._exchanges, node)
         header = msgspec.structs.replace(self._header, record=key, seed=seed)
         if shared and node not in self._plain:
@@ -210,29 +211,58 @@ class _CompressingGrid:
             held = self._held.pop(node, 0)
             if held and (first := len(self._patches) - self._version + held) >= 0:
                 header.base = f"{self._run}.{held}"
-                record = ArrayRecord({str(i): p for i, p in enumerate(self._patches[first:])})
-        self.counts["down"] += whole, record.count_bytes()
+                patches = self._patches[first:]
         config = ConfigRecord({"header": msgspec.json.encode(header).decode()})
         content = RecordDict({**message.content, key: record, _KEY: config})
+        if header.base:
+            _attach(content, key, patches)
+        self.counts["down"] += _size(message.content), _size(content)
         return Message(content, node, meta.message_type, ttl=meta.ttl, group_id=meta.group_id)
 
     def _restored(self, reply: Message, message: Message, original: ArrayRecord) -> Message:
         content, node = reply.content, reply.metadata.src_node_id
-        sent = sum(record.count_bytes() for record in content.array_records.values())
+        sent = _size(content)
         if _KEY not in content and node not in self._plain:
             self._plain.add(node)
             log(WARNING, f"thinwire: node {node} has no compression_mod, and gets whole models")
         try:
-            if key := str(content.pop(_KEY, {}).get("compressed", "")):
-                patch, header = content.array_records[key]["patch"], self._header
+            if key := str(content.get(_KEY, {}).get("compressed", "")):
+                (patch,), header = _attached(content, key), self._header
                 content[key] = _record(_patched(_model(original), patch, header.up, header.exact))
             model = _model(content.array_records[key]) if (key := _model_key(content)) else {}
             if not _finite(model) and _finite(_model(original)):
                 raise ValueError("it holds NaN or infinite values")
         except (ValueError, KeyError, TypeError, msgspec.DecodeError) as error:
             return Message(Error(0, f"thinwire: unusable update: {error}"), reply_to=message)
-        self.counts["up"] += sum(r.count_bytes() for r in content.array_records.values()), sent
+        content.pop(_KEY, None)
+        self.counts["up"] += _size(content), sent
         return reply
+
+
+def _attach(content: RecordDict, key: str, patches: list[bytes]) -> None:
+    """Replace a record by patches.
+
+    An array costs three more HTTP requests, so small patches ride in the header. Large ones need
+    the chunks that only arrays get.
+    """
+    if sum(map(len, patches)) <= _MAX_INLINE and len(content.array_records) == 1:
+        del content[key]
+        if patches:  # Flower can't take the size of an empty list
+            content.config_records[_KEY]["patches"] = patches
+    else:
+        arrays = {str(i): Array("uint8", (len(p),), _KEY, p) for i, p in enumerate(patches)}
+        content[key] = ArrayRecord(arrays)
+
+
+def _attached(content: RecordDict, key: str) -> Any:
+    if key in content:
+        return [array.data for array in content.array_records[key].values()]
+    return content[_KEY].get("patches", [])
+
+
+def _size(content: RecordDict) -> int:
+    inline: Any = content.get(_KEY, {}).get("patches", [])
+    return sum(map(len, inline)) + sum(r.count_bytes() for r in content.array_records.values())
 
 
 def _model_key(content: RecordDict) -> str:
@@ -290,19 +320,19 @@ def _follows(new: Model, base: Model, exact: str) -> bool:
 
 def _patch(
     new: Model, base: Model, codec: str, exact: str, seed: int, memory_P: torch.Tensor | None
-) -> tuple[Array, torch.Tensor]:
-    """The change as one array, since Flower makes requests for each, and the new error memory."""
+) -> tuple[bytes, torch.Tensor]:
+    """The encoded change, and the new error memory."""
     names = _lossy(base, exact)
     change_P = _flat(new, names) - _flat(base, names)
     memory_P = memory_P if memory_P is not None and memory_P.shape == change_P.shape else None
     tensors, memory_P = UpdateCodec(codec).encode(change_P, memory_P, seed)
     parts = [x.numpy() for x in tensors], [new[name] for name in base if name not in names]
     data = msgspec.msgpack.encode([[(x.dtype.str, x.tobytes()) for x in part] for part in parts])
-    return Array("uint8", (len(data),), _KEY, data), memory_P
+    return data, memory_P
 
 
-def _patched(base: Model, patch: Array, codec: str, exact: str) -> Model:
-    parts = msgspec.msgpack.decode(patch.data, type=list[list[tuple[str, bytearray]]])
+def _patched(base: Model, patch: bytes, codec: str, exact: str) -> Model:
+    parts = msgspec.msgpack.decode(patch, type=list[list[tuple[str, bytearray]]])
     coded, kept = ([np.frombuffer(data, dtype) for dtype, data in part] for part in parts)
     names = _lossy(base, exact)
     sizes = [base[name].size for name in names]

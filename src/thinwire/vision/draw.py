@@ -63,7 +63,7 @@ def split_chart(
 ) -> Image.Image:
     """A bar for each client, divided by class. `counts` is clients by classes."""
     totals = counts.sum(0)
-    named = sorted(i for i in np.argsort(-totals, kind="stable")[:_MAX_NAMES] if totals[i])
+    named = sorted(int(i) for i in np.argsort(-totals, kind="stable")[:_MAX_NAMES] if totals[i])
     if len(clients) > _MAX_ROWS:
         title += f" (the first {_MAX_ROWS} of {len(clients):,} clients)"
     counts, columns = counts[:_MAX_ROWS], _WIDTH // _TILE

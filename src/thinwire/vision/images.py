@@ -123,7 +123,8 @@ class ImageSet:
     @cached_property
     def tasks(self) -> tuple[str, ...]:
         """The tasks that some record has labels for. The first is the default."""
-        return tuple(t for t in TASKS if any(getattr(r, _FIELDS[t][0]) is not None for r in self))
+        order = TASKS if len(self.classes) > 1 else (*TASKS[1:], TASKS[0])
+        return tuple(t for t in order if any(getattr(r, _FIELDS[t][0]) is not None for r in self))
 
     def for_task(self, task: str) -> ImageSet:
         """The records that are labelled for a task. Raises `InputError` if there are none."""

@@ -61,7 +61,7 @@ def _turn(labelled: Size, size: Size, orientation: int) -> int | None:
         return None
     if math.isclose(labelled[0] * size[1], labelled[1] * size[0], rel_tol=0.02):
         return 1
-    return orientation if orientation >= 5 and _turn(labelled[::-1], size, 1) else None
+    return orientation if orientation >= 5 and _turn((labelled[1], labelled[0]), size, 1) else None
 
 
 def _box(folder: Folder, source: str, box: Box, frame: Size, turn: int) -> Box | None:

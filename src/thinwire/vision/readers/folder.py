@@ -210,7 +210,7 @@ class Folder:
 def image_files(paths: Sequence[str | os.PathLike[str]]) -> list[str]:
     """The files that are named, and the images under the folders that are named."""
     found: list[str] = []
-    for path in map(os.fspath, paths):
+    for path in (os.fspath(each) for each in paths):
         found += filter(_IMAGE.search, _walk(path, [])) if os.path.isdir(path) else [path]
     return found
 

@@ -71,10 +71,12 @@ def read_tables(folder: Folder) -> list[Entry]:
 def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
     if not sheet.rows:
         return
-    file, header, rows = sheet.name, sheet.rows[0].cells, sheet.rows[1:]
+    known = set(_ROLES["image"].split())
+    top = next((i for i, row in enumerate(sheet.rows[:5]) if known & set(map(_key, row.cells))), 0)
+    file, header, rows = sheet.name, sheet.rows[top].cells, sheet.rows[top + 1 :]
     if len(header) == 2 and folder.index.matches(header[0], file):
         header, rows = ["image", "label"], sheet.rows
-    keys = [re.sub(r"[\W_]", "", cell.lower()) for cell in header]
+    keys = list(map(_key, header))
     named = {
         role: [keys.index(n) for n in names.split() if n in keys] for role, names in _ROLES.items()
     }
@@ -136,6 +138,10 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
             yield Entry(record, source)
 
 
+def _key(cell: str) -> str:
+    return re.sub(r"[\W_]", "", cell.lower())
+
+
 def _parent(name: str) -> str:
     return stem(os.path.dirname(name.replace("\\", "/")))
 
@@ -160,7 +166,7 @@ def _hot_label(row: Row, hot: dict[int, str]) -> str:
     return marked[0] if marked else "nevus" if isic_2017 else "other"
 
 
-def _box(sheet: Sheet, row: Row, columns: list[int], form: list[str], label: str) -> Box:
+def _box(sheet: Sheet, row: Row, columns: list[int], form: Sequence[str], label: str) -> Box:
     cells = [row.at(i) for i in columns]
     cells = cells if cells[1:] else re.findall(r"[^\s,;()\[\]]+", cells[0])
     if len(cells) != 4:
