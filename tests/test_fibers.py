@@ -118,3 +118,24 @@ def test_pausing_inside_backward_is_refused():
     Fiber(program).resume()
     assert len(raised) == 1
     assert "post, start and spend" in raised[0].replace("post, start\nand", "post, start and")
+
+
+def test_an_error_of_torch_is_raised_in_a_fibre_resumed_from_any_depth():
+    def program():
+        while True:
+            pause()
+            with pytest.raises(RuntimeError, match="must match"):
+                torch.ones(2).add(torch.ones(3))
+
+    def mapped(depth, call):
+        return next(map(mapped, [depth - 1], [call])) if depth else call()
+
+    def sorting(depth, call):
+        return sorted([0], key=lambda _: sorting(depth - 1, call)) if depth else call()
+
+    for first in range(12):
+        fiber = Fiber(program)
+        mapped(first, fiber.resume_anywhere)
+        for depth in range(12):
+            sorting(depth, fiber.resume_anywhere)
+        fiber.kill()

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -76,6 +77,16 @@ def _set_torch_state(new: tuple[bool, Any], now: tuple[bool, Any]) -> None:
             torch.set_autocast_dtype(device, dtype)
 
 
+_PADDING = 22
+"""Calls of three C frames each. With every error torch walks up 64 frames for a backtrace. Above a
+fibre that was resumed from another depth the stack is stale, and walking into it crashes."""
+
+
+def _below(depth: int, function: Callable[[], Any]) -> Any:
+    # Through `map`, because a call from Python to Python takes no C frame.
+    return next(map(_below, [depth - 1], [function])) if depth else function()
+
+
 class Fiber:
     """A program that can pause.
 
@@ -123,6 +134,8 @@ class Fiber:
     def resume_anywhere(self, value: Any = None) -> Any:
         """As `resume`, for a resumer that may be another one, or in another grad mode and autocast:
         the fibre pauses to the one that resumed it last."""
+        if self._state is None and self.alive:
+            self._greenlet = greenlet(partial(_below, _PADDING, self._greenlet.run))
         self._outer = _torch_state()
         self._greenlet.parent = getcurrent()
         return self.resume(value)
