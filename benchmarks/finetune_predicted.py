@@ -2,9 +2,10 @@
 
     python benchmarks/finetune_predicted.py TEXT
 
-Two hosts of one core each; needs root, for network namespaces, and takes about three minutes. Time
+Two hosts of one core each; needs root, for network namespaces, and takes about eight minutes. Time
 and host 0's bytes count from the call of `train` to the last step. Evaluation is left out, as it is
 in `compare`. Real bytes are the interface's, so they include TCP's headers and acknowledgements.
+`compare` counts payload; the last column adds Ethernet's, IP's and TCP's headers to that.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ THINWIRE = [sys.executable, "-m", "thinwire"]
 WAYS = {"diloco": "example", "ddp": "plain"}
 """By compared method, what the host script calls it. `ddp` really runs as PyTorch's own."""
 UNREACHED_LOSS = "0.001"
+FRAMING = 1514 / 1448
 
 
 def on_hosts(lab: Lab, command: list[str]) -> str:
@@ -42,7 +44,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("text")
     parser.add_argument("--link", default="20mbit")
-    parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--steps", type=int, default=120)
     parser.add_argument("--methods", nargs="+", choices=WAYS, default=list(WAYS))
     parser.add_argument("--out", type=Path, help="keeps the cluster file and the comparison")
     options = parser.parse_args()
@@ -58,8 +60,10 @@ def main() -> None:
             on_hosts(lab, [*THINWIRE, "probe", "--threads=1", "-o", cluster])
         asked = [f"--methods={','.join(options.methods)}", f"--out={compared}", "--", *flags]
         subprocess.run([*THINWIRE, "compare", cluster, EXAMPLE, *asked], check=True)
-        print("| method | predicted | real | error | predicted bytes | real | error |")
-        print("|---" * 7 + "|")
+        print(
+            "| method | predicted | real | error | predicted bytes | real | error | with headers |"
+        )
+        print("|---" * 8 + "|")
         for run in read_record(compared).runs:
             host = [sys.executable, str(HOST), WAYS[run.start.method], UNREACHED_LOSS]
             with Lab(2, options.link) as lab:
@@ -68,8 +72,9 @@ def main() -> None:
             last = run.evals[-1]
             print(
                 f"| {run.start.method} | {last.time:.1f} s | {seconds:.1f} s | "
-                f"{last.time / seconds - 1:+.1%} | {last.sent / 1e6:.2f} MB | {sent / 1e6:.2f} MB | "
-                f"{last.sent / sent - 1:+.1%} |",
+                f"{last.time / seconds - 1:+.1%} | {last.sent / 1e6:.2f} MB | "
+                f"{sent / 1e6:.2f} MB | {last.sent / sent - 1:+.1%} | "
+                f"{FRAMING * last.sent / sent - 1:+.1%} |",
                 flush=True,
             )
 

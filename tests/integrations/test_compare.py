@@ -78,7 +78,7 @@ args = TrainingArguments("trained", num_train_epochs=1, per_device_train_batch_s
 trainer = Trainer(Model(net), args, train_dataset=data, eval_dataset=data[:16],
                   optimizers=(optimizer, None))
 trainer.train()
-print("\\nFINAL", [line["eval_loss"] for line in trainer.state.log_history if "eval_loss" in line][-1])
+print("\\nFINAL", [x["eval_loss"] for x in trainer.state.log_history if "eval_loss" in x][-1])
 """
 
 MODEL_BYTES = 4 * 65 * 64
@@ -114,7 +114,8 @@ def test_each_method_runs_and_is_judged_by_the_scripts_loss(tmp_path, script, me
         assert (run.end.steps, round(run.end.sent[-1] / MODEL_BYTES)) == (steps, exchanges)
         assert not run.notes
         if "FINAL" in script:
-            assert [line.step for line in run.evals] == list(range(8, steps + 1, 8))
+            first = 0 if script is TRAINER else 8
+            assert [line.step for line in run.evals] == list(range(first, steps + 1, 8))
             final = float(log.read_text().split("FINAL")[1].split()[0])
             assert run.evals[-1].loss == pytest.approx(final)
         else:

@@ -176,7 +176,7 @@ def probe(
 
         thinwire compare lab.toml
 
-    It takes about 20 seconds, and 5 more for each pair. Each value in the file says how it was
+    It takes about 25 seconds, and 5 more for each pair. Each value in the file says how it was
     measured, how it spread, and what could not be seen. What was measured stays in the file if a
     host dies or at Ctrl-C.
 

@@ -124,8 +124,8 @@ class ForwardCost:
 
     def _watch(self, module: nn.Module) -> None:
         self._remove += [
-            add_forward_pre_hook(module, self._before, with_kwargs=True),
-            add_forward_hook(module, self._after),
+            add_forward_pre_hook(module, torch.compiler.disable(self._before), with_kwargs=True),
+            add_forward_hook(module, torch.compiler.disable(self._after)),
         ]
 
     def _watch_parts(self) -> None:

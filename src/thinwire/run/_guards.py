@@ -215,7 +215,8 @@ def install(session: Session) -> None:
     for name in ("backward", "grad"):
         setattr(torch.autograd, name, charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
-    torch.multiprocessing.spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
+    spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
+    vars(torch.multiprocessing)["spawn"] = spawn
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
         refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})

@@ -141,14 +141,17 @@ class _Imposed:
         """By then the script has made its optimizer, and has hooked the model if it ever will."""
         forward = DistributedDataParallel.__call__
 
-        @functools.wraps(forward)
-        def hooked_forward(ddp: Any, *args: Any, **kwargs: Any) -> Any:
+        @torch.compiler.disable
+        def hook(ddp: DistributedDataParallel) -> None:
             if torch.is_grad_enabled() and ddp not in self._hooked:
                 self._hooked.add(ddp)
                 self._note_start(ddp)
                 if not self._has_callback:
                     ddp_hook(ddp, **self._arguments(ddp_hook, {}))
                     self._logs_loss = True
+
+        def hooked_forward(ddp: Any, *args: Any, **kwargs: Any) -> Any:
+            hook(ddp)
             return forward(ddp, *args, **kwargs)
 
         setattr(DistributedDataParallel, "__call__", hooked_forward)  # noqa: B010
@@ -173,9 +176,8 @@ class _Imposed:
 
     def _note_start(self, model: nn.Module) -> None:
         if self._start is not None and not self._start.exists():
-            self._start.write_text(
-                " ".join(digest(p.detach().flatten()) for p in model.parameters())
-            )
+            trained = (p.detach().flatten() for p in model.parameters() if p.requires_grad)
+            self._start.write_text(" ".join(map(digest, trained)))
 
 
 def _add_callback(integration: str, module: Any) -> None:
@@ -189,6 +191,8 @@ def _add_callback(integration: str, module: Any) -> None:
         callbacks = getattr(trainer, "callback_handler", trainer).callbacks
         if not any(isinstance(callback, ours) for callback in callbacks):
             callbacks.append(ours())
+        if integration == "transformers" and trainer.args.eval_strategy != "no":
+            trainer.args.eval_on_start = True  # the target is a share of the fall from this loss
         return train(trainer, *args, **kwargs)
 
     setattr(module.Trainer, verb, with_callback)
