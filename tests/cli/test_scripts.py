@@ -60,7 +60,7 @@ def test_a_script_runs_with_each_method_and_a_failed_one_can_be_resumed(tmp_path
     alone, ddp, local = record.runs
     assert record.superseded == 1
     assert [(len(r.start.nodes), r.end.steps) for r in record.runs] == [(1, 20), (2, 20), (2, 20)]
-    assert ddp.end.messages[0] // local.end.messages[0] == 5  # the script's `every` holds
+    assert ddp.end.messages[1] // local.end.messages[1] == 5  # the script's `every` holds
     assert alone.end.computed[0] == pytest.approx(local.end.computed[0], rel=0.2)
     assert alone.steps[0].loss == local.steps[0].loss
     assert "same weights" in ddp.notes[0].text

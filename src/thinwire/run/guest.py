@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from types import ModuleType, TracebackType
 from typing import NoReturn
 
+import numpy as np
 import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
@@ -59,6 +60,8 @@ def run_forked(place: Mapping[str, str], command: Sequence[str], output: int) ->
     threads = os.environ.get("OMP_NUM_THREADS", "")
     if threads.isdecimal() and int(threads) > 0:  # read when the library is loaded, so long ago
         torch.set_num_threads(int(threads))
+    torch.default_generator.seed()  # copies would share these, and real processes don't
+    np.random.seed()
     sys.modules["__main__"] = ModuleType("__main__")
     code = _code_of(command)
     threading._shutdown()  # pyright: ignore[reportAttributeAccessIssue]
