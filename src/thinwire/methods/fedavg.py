@@ -135,17 +135,28 @@ class _Subsampled:
             return w.params.index_select(0, self._mask(number, w.rank))
 
     def merge(self, number: int, uploads: Iterable[tuple[int, torch.Tensor]]) -> None:
-        w, mean, sizes = self._w, Mean(), data_sizes(self._w)
-        for rank, x in uploads:
-            if rank and self._moved_P is not None:
-                start_P, index_K = w.params - self._moved_P, self._mask(number, rank)
-                change_K = x - start_P.index_select(0, index_K)
-                x = start_P.index_add_(0, index_K, change_K, alpha=len(start_P) / len(index_K))
-            mean.add([x], sizes[rank])
-            steps.spend_passes(w, 6)
-        w.params.copy_(mean.result()[0])
-        if self._moved_P is not None:
-            self._moved_P.zero_()
+        w, moved_P, sizes = self._w, self._moved_P, data_sizes(self._w)
+        steps.spend_passes(w, 6)
+        if moved_P is None:
+            mean = Mean()
+            for rank, theirs_P in uploads:
+                mean.add([theirs_P], sizes[rank])
+                steps.spend_passes(w, 6 if rank else 0)
+            w.params.copy_(mean.result()[0])
+            return
+        # The same mean as a sum of changes, so that an upload costs k operations and not m.
+        start_P, sum_P = w.params - moved_P, torch.zeros_like(moved_P)
+        total, everyone = 0.0, sum(sizes)
+        for rank, theirs_K in uploads:
+            total += (share := sizes[rank] / everyone)
+            if rank:
+                index_K = self._mask(number, rank)
+                change_K = theirs_K - start_P.index_select(0, index_K)
+                sum_P.index_add_(0, index_K, change_K, alpha=share * len(sum_P) / len(index_K))
+            else:
+                sum_P.add_(moved_P, alpha=share)
+        w.params.copy_(start_P.add_(sum_P, alpha=1 / total))
+        moved_P.zero_()
 
     def _mask(self, number: int, rank: int) -> torch.Tensor:
         w = self._w
