@@ -2,7 +2,7 @@
 
     python benchmarks/script_time.py
 
-Prices of operations come from the probe's single layers; none of these models has a part in them.
+Prices of operations come from the probe's single layers; none of these models enters the fit.
 Beside that stands one rate for all products, that of ResNet-18. Times are CPU seconds of one
 thread, with random weights. Needs transformers, peft and torchvision; takes about a minute.
 """
