@@ -61,6 +61,7 @@ def train(rank: int, method: str, args: argparse.Namespace) -> tuple[list[float]
     """Seconds of each step after the first round, and the peak memory in models."""
     os.environ["RANK"] = str(rank)
     idle, clock, seconds = peak_bytes(), CLOCKS[args.clock], []
+    torch.manual_seed(0)
     model = nn.ModuleList(nn.Linear(1000, 2000, bias=False) for _ in range(args.millions // 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     exchange = plain_diloco(model) if method == PLAIN else None

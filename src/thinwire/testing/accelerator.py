@@ -143,7 +143,7 @@ class SimulatedAccelerator:
         )
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
         # For deepcopy: torch's own would crash, since this device has no allocator.
-        storage.clone = lambda: self._move(
+        storage.clone = lambda: self._move(  # pyright: ignore[reportAttributeAccessIssue]
             torch.empty(0, dtype=torch.uint8).set_(memory.clone())
         ).untyped_storage()
         self._allocate(memory.nbytes())
