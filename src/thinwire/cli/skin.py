@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,7 +15,8 @@ import typer
 from thinwire import printing
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.skin.settings import NOTICE, FineTuning, Progress, check_packages, members_of
+from thinwire.skin.progress import shown
+from thinwire.skin.settings import NOTICE, FineTuning, check_packages, members_of
 
 __all__ = ["add_to"]
 
@@ -101,7 +100,7 @@ def train(
     from thinwire.skin import training
     from thinwire.vision import read_images
 
-    with _progress() as progress:
+    with shown() as progress:
         results = training.train(
             read_images(data, progress=partial(progress, "Checking images")),
             out,
@@ -160,7 +159,7 @@ def predict(
     if not (files := image_files(images)):
         raise InputError(f"no images in {', '.join(map(str, images))}")
     results = []
-    with _progress() as progress:
+    with shown() as progress:
         for result in load_model(folder, device).predict(files):
             results.append(result)
             if not json_:
@@ -203,35 +202,12 @@ def page(
 
 def _prepare(asked: str) -> str:
     """Check the optional packages, and choose this process's device."""
+    import torch
+
     from thinwire.run.devices import choose_device
 
     check_packages()
-    return str(choose_device(asked, int(os.environ.get("LOCAL_RANK", "0"))))
-
-
-@contextmanager
-def _progress() -> Iterator[Progress]:
-    """Bars on a terminal; in a log, a line per stage and every 15 seconds."""
-    from rich import progress as rich
-
-    console, tasks, told = printing.progress(), {}, {}
-    columns = *rich.Progress.get_default_columns(), rich.MofNCompleteColumn()
-    bars = rich.Progress(*columns, console=console, redirect_stdout=False)
-
-    def show(stage: str, done: int, total: int) -> None:
-        if os.environ.get("LOCAL_RANK", "0") != "0":
-            return
-        if console.is_terminal:
-            if stage not in tasks:
-                tasks[stage] = bars.add_task(stage, total=total)
-                bars.start()
-            bars.update(tasks[stage], completed=done)
-        elif done == total or time.monotonic() - told.setdefault(stage, time.monotonic()) > 15:
-            told[stage] = time.monotonic()
-            console.print(f"{stage}: {done:,} of {total:,}")
-
-    try:
-        yield show
-    finally:
-        if tasks:
-            bars.stop()
+    device = choose_device(asked, int(os.environ.get("LOCAL_RANK", "0")))
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device)
+    return str(device)

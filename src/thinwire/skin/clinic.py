@@ -14,7 +14,7 @@ from torch import Tensor
 from thinwire.skin import detector, heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.folds import TEST, Case
-from thinwire.skin.settings import Progress, silent
+from thinwire.skin.progress import Progress, silent
 from thinwire.vision.features import image_key
 
 __all__ = ["Clinic", "census"]

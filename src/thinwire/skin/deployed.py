@@ -12,6 +12,7 @@ from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
 from thinwire.skin.fitting import classes_of, fit_detector, fit_heads, pooled
 from thinwire.skin.folds import split_cases
+from thinwire.skin.progress import Progress, shown
 from thinwire.skin.report import headline
 from thinwire.skin.scores import brief
 from thinwire.skin.settings import NOTICE, Member, members_of
@@ -84,10 +85,15 @@ def serve(sites: Any, settings: dict[str, str], out: Path, say: Callable[[str], 
 
 def answer(request: dict[str, Any], images: ImageSet, folder: Path, device: str) -> Any:
     """One step at a clinic. Its features stay in the user's cache, shared with `skin train`."""
+    with shown() as progress:
+        return _answer(request, images, device, progress)
+
+
+def _answer(request: dict[str, Any], images: ImageSet, device: str, progress: Progress) -> Any:
     step = request["step"]
     if step not in ("census", *_STEPS):
         raise InputError(f"unknown step {step!r}: install the server's version of thinwire")
-    cases, notes = split_cases(images)
+    cases, notes = split_cases(images, progress=progress)
     if step == "census":
         return census(cases) | {"notes": notes}
     members = [Member(*member) for member in request["members"]]
@@ -96,6 +102,6 @@ def answer(request: dict[str, Any], images: ImageSet, folder: Path, device: str)
         raise InputError(
             "this clinic's pretrained weights differ from the server's: fetch them again"
         )
-    clinic = Clinic(cases, request["classes"], encoders, request["weights"])
+    clinic = Clinic(cases, request["classes"], encoders, request["weights"], progress)
     reply = getattr(clinic, step)(**request["arguments"])
     return reply | {"alone": alone(clinic, clinic)} if step == "test" else reply

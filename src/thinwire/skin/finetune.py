@@ -15,6 +15,7 @@ from torchvision.transforms import v2
 from thinwire import loop
 from thinwire.errors import InputError
 from thinwire.skin.clinic import Clinic
+from thinwire.skin.detector import annotated
 from thinwire.skin.encoders import Encoders, crop, open_image, pretrained
 from thinwire.skin.settings import FineTuning
 from thinwire.vision.features import to_pixels
@@ -29,7 +30,10 @@ class _Views(Dataset[tuple[list[Tensor], Tensor]]):
     """An augmented input for every member. Fold 0 is kept back for calibration."""
 
     def __init__(self, clinic: Clinic):
-        self.clinic, self.rows = clinic, (clinic.folds > 0).nonzero()[:, 0].tolist()
+        # Not the clinic itself: where workers are spawned, this is pickled.
+        self.paths = [case.record.path for case in clinic.cases]
+        self.members, self.labels = clinic.encoders.members, clinic.labels
+        self.rows = (clinic.folds > 0).nonzero()[:, 0].tolist()
         self.boxes, self.jitter = clinic.boxes(), v2.ColorJitter(0.2, 0.2, 0.2)
 
     def __len__(self) -> int:
@@ -37,12 +41,12 @@ class _Views(Dataset[tuple[list[Tensor], Tensor]]):
 
     def __getitem__(self, index: int) -> tuple[list[Tensor], Tensor]:
         row, views = self.rows[index], []
-        image, box = open_image(self.clinic.cases[row].record), next(iter(self.boxes[row]), None)
-        for member in self.clinic.encoders.members:
+        image, box = open_image(self.paths[row]), next(iter(self.boxes[row]), None)
+        for member in self.members:
             pixels = to_pixels(crop(image, box if member.view == "crop" else None), member.size)
             flip, turns = divmod(int(torch.randint(8, ())), 4)
             views.append(self.jitter((pixels.flip(2) if flip else pixels).rot90(turns, (1, 2))))
-        return views, self.clinic.labels[row]
+        return views, self.labels[row]
 
 
 def fine_tune(clinic: Clinic, settings: FineTuning, seed: int, folder: Path) -> Encoders:
@@ -71,10 +75,10 @@ def fine_tune(clinic: Clinic, settings: FineTuning, seed: int, folder: Path) -> 
     counts = clinic.labels[views.rows].bincount(minlength=num_classes)
     # Logit adjustment balances the classes without the huge weights that rare ones would get.
     prior = counts.clamp(min=1).log().to(frozen.device)
-    data = [(case.record.label, case.fold) for case in clinic.cases], frozen.digests()
+    data = [(c.record.label, c.fold, annotated(c.record)) for c in clinic.cases], frozen.digests()
     views_of = [member[1:] for member in frozen.members]
     name = _digest(settings, seed, views_of, data)  # ranks that differ in it refuse each other
-    folder /= _digest(name, loop.size(), [Path(case.record.path).name for case in clinic.cases])
+    folder /= _digest(name, loop.size(), [Path(path).name for path in views.paths])
     loop.distribute(
         model, optimizer, method=settings.method, name=name, deadline=_DEADLINE, progress=False
     )

@@ -14,7 +14,8 @@ from thinwire.errors import InputError
 from thinwire.skin import detector, heads
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.folds import NUM_FOLDS
-from thinwire.skin.settings import Member, Progress, silent
+from thinwire.skin.progress import Progress, silent
+from thinwire.skin.settings import Member
 
 __all__ = [
     "Ask",

@@ -12,7 +12,7 @@ from scipy.cluster.hierarchy import DisjointSet
 from scipy.fft import dctn
 
 from thinwire.errors import InputError
-from thinwire.skin.settings import Progress, silent
+from thinwire.skin.progress import Progress, silent
 from thinwire.vision.decode import load_image
 from thinwire.vision.images import ImageSet, Record
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import NamedTuple
@@ -16,10 +16,8 @@ __all__ = [
     "NOTICE",
     "FineTuning",
     "Member",
-    "Progress",
     "check_packages",
     "members_of",
-    "silent",
 ]
 
 NOTICE = "Research tool, not a medical device. Do not use it to diagnose or treat anyone."
@@ -30,13 +28,6 @@ ENSEMBLES = {
     "default": _DEFAULT,
     "large": (*_DEFAULT, "facebook/dinov2-small@224:crop"),
 }
-
-Progress = Callable[[str, int, int], object]
-"""Called with a stage's name, the items done, and their total."""
-
-
-def silent(stage: str, done: int, total: int) -> None:
-    """A `Progress` that shows nothing."""
 
 
 def check_packages() -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 from thinwire import loop
 from thinwire._version import __version__
 from thinwire.errors import InputError
+from thinwire.methods.table import load_method
 from thinwire.report.whole import write_whole
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
@@ -22,9 +23,10 @@ from thinwire.skin.finetune import fine_tune
 from thinwire.skin.fitting import Fit, TooFewError, ask_locally, classes_of, fit_detector, fit_heads
 from thinwire.skin.folds import TEST, Case, split_cases
 from thinwire.skin.model import save_model
+from thinwire.skin.progress import Progress, silent
 from thinwire.skin.report import examples_of, report_page
 from thinwire.skin.scores import brief, evaluate
-from thinwire.skin.settings import NOTICE, FineTuning, Member, Progress, silent
+from thinwire.skin.settings import NOTICE, FineTuning, Member
 from thinwire.vision.images import ImageSet
 from thinwire.vision.splits import split_clients
 
@@ -63,6 +65,8 @@ def train(
         )
     if loop.size() > 1 and not fine_tuning:
         raise InputError("several ranks help only with --fine-tune; run this without torchrun")
+    if fine_tuning:
+        load_method(fine_tuning.method)  # a typo is refused before the long work
     cases, notes = split_cases(images, seed, progress)
     parts = {} if fine_tuning else _parts(images, cases, clinic)
     counts = census(cases)
