@@ -92,6 +92,12 @@ def test_two_lesions_get_two_boxes_and_plain_skin_none():
     assert found == [[(0.625, 0.5, 1, 0.75), (0.125, 0, 0.375, 0.25)], []]
 
 
+def test_the_detector_scores_the_inputs_that_it_was_fitted_on():
+    torch.manual_seed(0)
+    maps, weights = [torch.randn(2, 3, 16, 16), torch.randn(2, 4, 7, 7)], torch.randn(17)
+    torch.testing.assert_close(detector._scores(maps, weights), detector._cells(maps) @ weights)
+
+
 def test_any_backbone_text_is_refused_or_reads_back():
     rng, read = random.Random(0), 0
     for _ in range(500):

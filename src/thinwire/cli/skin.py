@@ -53,7 +53,9 @@ def train(
     out: Annotated[Path, typer.Option(metavar="FOLDER", help="For the model and its report.")],
     ensemble: Annotated[
         str | None,
-        typer.Option(metavar="small|default|large", help="Larger ones are slower and better."),
+        typer.Option(
+            metavar="small|default", help="ResNet-18 alone, or with ResNet-50 and DINOv2."
+        ),
     ] = None,
     backbone: Annotated[
         list[str] | None,

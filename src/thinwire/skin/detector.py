@@ -96,9 +96,17 @@ def solve(total: Tensor) -> Tensor:
     return torch.linalg.solve(gram + torch.diag(1e-3 * gram.diag() + 1e-9), total[:, -1]).float()
 
 
+def _scores(maps: Sequence[Tensor], weights: Tensor) -> Tensor:
+    """`_cells(maps) @ weights`, weighted first so that only two channels are resized."""
+    parts = zip(maps, weights[:-3].view(2, -1).split([x.shape[1] for x in maps], 1), strict=True)
+    both = [F.interpolate(F.conv2d(x, w[..., None, None]), GRID, mode="bilinear") for x, w in parts]
+    own_and_around = torch.tensor([1.0, 0.0, 0.0, 1.0])
+    return _cells([torch.stack(both).sum(0)]) @ torch.cat([own_and_around, weights[-3:]])
+
+
 def detect(maps: Sequence[Tensor], weights: Tensor) -> list[list[Corners]]:
     """Each image's lesions, largest first. Regions under half of the largest are ignored."""
-    coarse = (_cells(maps) @ weights).view(-1, 1, GRID, GRID)
+    coarse = _scores(maps, weights).view(-1, 1, GRID, GRID)
     found = []
     for score in F.interpolate(coarse, _FINE, mode="bilinear")[:, 0].numpy():
         peak = min(score.max(), 1.0)

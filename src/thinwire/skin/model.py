@@ -124,7 +124,7 @@ def load_model(folder: str | Path, device: str = "cpu") -> SkinModel:
                 "thinwire_format"
             }:
                 raise ValueError(f"{part} was not written by thinwire skin")
-            loaded[number] = load_backbone(part)
+            loaded[number] = load_backbone(part).to(memory_format=torch.channels_last)  # pyright: ignore[reportCallIssue]
         members = [Member(**member) for member in config["members"]]
         if (len(members), len(config["classes"])) != tuple(len(tensors[k]) for k in Blend._fields):
             raise ValueError("skin.json and heads.safetensors differ in members or classes")

@@ -23,11 +23,7 @@ __all__ = [
 NOTICE = "Research tool, not a medical device. Do not use it to diagnose or treat anyone."
 
 _DEFAULT = ("resnet18@128", "resnet50@128", "facebook/dinov2-small@112")
-ENSEMBLES = {
-    "small": _DEFAULT[:1],
-    "default": _DEFAULT,
-    "large": (*_DEFAULT, "facebook/dinov2-small@224:crop"),
-}
+ENSEMBLES = {"small": _DEFAULT[:1], "default": _DEFAULT}
 
 
 def check_packages() -> None:
