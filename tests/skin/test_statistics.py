@@ -85,6 +85,10 @@ def test_repeated_images_of_a_patient_do_not_narrow_an_interval():
     assert scores._wilson(groups < 7, groups) == pytest.approx(expected, abs=1e-4)
 
 
+def test_a_draw_that_misses_a_hard_class_does_not_score_higher():
+    assert scores.mean_of(np.array([[1, 1], [0, np.nan], [np.nan] * 2])).tolist() == [0.5, 0.5]
+
+
 def test_two_lesions_get_two_boxes_and_plain_skin_none():
     maps = torch.zeros(2, 1, 16, 16)
     maps[0, 0, 0:4, 2:6] = maps[0, 0, 8:12, 10:16] = maps[0, 0, 15, 0] = 1

@@ -38,7 +38,8 @@ def interval(draws: np.ndarray) -> list[float] | None:
 
 
 def mean_of(by_class: np.ndarray) -> np.ndarray:
-    """For each draw, the mean over the classes that occur in it."""
+    """For each draw, the mean over the tested classes. One that a draw misses keeps its score."""
+    by_class = np.where(np.isnan(by_class), by_class[:, :1], by_class)
     return np.ma.masked_invalid(by_class).mean(0).filled(np.nan)
 
 
