@@ -25,7 +25,7 @@ class SkinPaper:
     name: ClassVar[str] = "skin"
     title: ClassVar[str] = "Skin diseases: an ensemble beats its members, detection helps some"
     paper: ClassVar[Paper] = Paper(
-        authors="He et al.",
+        authors="He, Wang, Shi, Tang, Wang, Zhao, Dai, Ni, Zhang, Liu, Wu, Yu and Chu",
         title="Computer-Aided Clinical Skin Disease Diagnosis Using CNN and Object Detection "
         "Models",
         venue="IEEE Big Data",
