@@ -122,7 +122,7 @@ def test_a_frozen_backbone_is_computed_once_and_is_no_part_of_the_model(records)
     train(task, records, epochs=2).evaluate(records)
     assert task.features.computed == len(records)
     assert train(make("classification", frozen=True), records).features.computed == 0
-    assert list(task.model.state_dict()) == ["backbone_digest", *task.head_names]
+    assert list(task.model.state_dict()) == ["backbone_digest", "head.weight", "head.bias"]
     torch.testing.assert_close(task.network.backbone.state_dict(), before)
     other = VisionTask(task.settings, seed=1)
     assert not other.model.backbone_digest.equal(task.model.backbone_digest)
@@ -184,6 +184,25 @@ print(json.dumps({k: v.tolist() for k, v in predict(load("."), "a.png").items()}
     assert theirs["boxes"][0] == pytest.approx(ours["boxes"][0].tolist(), abs=1e-3)
     assert theirs["category_ids"] == [(7, 90)[label] for label in theirs["labels"]]
     torch.testing.assert_close(predicted(task, tmp_path / "a.png"), ours)
+
+
+@pytest.mark.parametrize(("name", "channels"), [("large.jpg", 3), ("transparent.png", 4)])
+def test_the_saved_predict_decodes_as_training_does(name, channels, tmp_path):
+    task, file = make("segmentation"), tmp_path / name
+    noise = np.random.default_rng(0).integers(0, 256, (300, 400, channels), np.uint8)
+    Image.fromarray(noise).save(file)
+    torch.testing.assert_close(networks.predict(task.network.eval(), file), predicted(task, file))
+
+
+def test_strong_augmentation_follows_the_seed_and_spares_the_cached_pixels(records):
+    task, drawn = make("classification", augment="strong"), []
+    plain = task.batch(records).inputs
+    for _ in range(2):
+        torch.manual_seed(0)
+        drawn.append(task.batch(records, augment=True).inputs)
+    assert drawn[0].equal(drawn[1])
+    assert not drawn[0].equal(plain)
+    assert task.batch(records).inputs.equal(plain)
 
 
 @pytest.mark.parametrize("model", ["test_vit", "mobilenetv3_small_050"])

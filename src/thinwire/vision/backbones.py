@@ -113,7 +113,8 @@ def _find(name: str, size: int | None, pretrained: bool, dense: bool | None) -> 
     if name == "small":
         spec = _spec("small", name, {}, size or (128 if dense else 32), bool(dense), _IMAGENET)
         return spec, library_model(spec)
-    if (folder / "config.json").is_file() or name.startswith(("/", ".", "~")):
+    is_path = name.startswith(("/", ".", "~")) or ("/" in name and folder.exists())
+    if is_path or (folder / "config.json").is_file():
         name, source, config = str(folder), "local-dir", read_config(folder)
         if "thinwire_format" in config and "timm_classifier" not in config:
             return _saved(folder, config, size, pretrained, dense)

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageOps
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -334,9 +334,14 @@ def to_pixels(image: Image.Image, size: int) -> Tensor:
 @torch.no_grad()
 def predict(network: Network, file: str | Path) -> dict[str, Tensor]:
     """The prediction for an 8-bit image file, as `Network.decode` returns it."""
+    side = network.backbone.size
     with Image.open(file) as opened:
-        image = ImageOps.exif_transpose(opened)
-    if image.mode.startswith(("I", "F")):
-        raise ValueError(f"{file} has more than 8 bits a channel: convert it first")
-    pixels = to_pixels(image, network.spec["size"]).to(network.backbone.mean.device)
-    return network.decode(network(pixels[None])[0], *image.size)
+        if opened.mode.startswith(("I", "F")):
+            raise ValueError(f"{file} has more than 8 bits a channel: convert it first")
+        turned = opened.getexif().get(ExifTags.Base.Orientation) in (5, 6, 7, 8)
+        width, height = opened.size[::-1] if turned else opened.size
+        opened.draft(None, (2 * side, 2 * side))  # as in training
+        image = ImageOps.exif_transpose(opened).convert("RGBA")
+    image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
+    pixels = to_pixels(image, side).to(network.backbone.mean.device)
+    return network.decode(network(pixels[None])[0], width, height)

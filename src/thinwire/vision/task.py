@@ -197,14 +197,6 @@ class VisionTask:
         self._indices = {name: index for index, name in enumerate(s.classes)}
         self._decoded = MemoryCache(_DECODED_BYTES)
 
-    @property
-    def head_names(self) -> list[str]:
-        """The head's keys in `model.state_dict()`; of a user's model, its last layer's."""
-        prefix = "head"
-        if self.network.spec["library"] == "custom":
-            prefix = list(dict(self.model.named_parameters()))[-1].rpartition(".")[0]
-        return [name for name in self.model.state_dict() if name.startswith(f"{prefix}.")]
-
     def prepare(
         self, records: Iterable[Record], progress: Callable[[int], object] | None = None
     ) -> list[Record]:
