@@ -18,7 +18,7 @@ from thinwire.reproduce.line import Line, Result
 
 __all__ = ["FedCVPaper"]
 
-_SEEDS = (0, 1, 2)
+_SEEDS = (0, 1)
 _SKEWED = "dirichlet:0.1"
 _MAX_TEST = 1000
 
