@@ -56,7 +56,7 @@ def draw_prediction(
     elif found.boxes is not None and found.labels is not None and found.scores is not None:
         sure = found.scores >= _MIN_CONFIDENCE
         corners = (found.boxes[sure] / torch.tensor(size * 2)).tolist()
-        labels = [classes[index] for index in found.labels[sure].tolist()]
+        labels = [classes[int(index)] for index in found.labels[sure]]
         boxes = [Box(*box, label=label) for box, label in zip(corners, labels, strict=True)]
         panels = [annotate(image, boxes=b, classes=classes) for b in (record.boxes or (), boxes)]
         captions[1] = f"predicted, confidence at least {_MIN_CONFIDENCE}"
