@@ -77,7 +77,7 @@ class FedCVPaper:
     name: ClassVar[str] = "fedcv"
     title: ClassVar[str] = "FedCV: federated classification, segmentation and detection"
     paper: ClassVar[Paper] = Paper(
-        authors="He et al.",
+        authors="He et al",
         title="FedCV: A Federated Learning Framework for Diverse Computer Vision Tasks",
         venue="arXiv",
         year=2021,
