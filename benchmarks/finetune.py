@@ -3,7 +3,7 @@
     python benchmarks/finetune.py TEXT --out finetune.jsonl
 
 Needs root, for network namespaces, and takes about an hour; runs that are in --out are not repeated.
-Every way tries the same learning rates on seed 0, for the same number of samples. The target is the
+Every way tries three learning rates on seed 0, for the same number of samples. The target is the
 best loss of one host there. Seeds 1 to 3 are then timed from the call of `train`, without their
 evaluations, and interpolated between two of those. PyTorch's DDP is spared its first broadcast.
 """
@@ -24,7 +24,8 @@ from _spread import spread
 from netns import Lab, why_not
 
 HOST = Path(__file__).with_name("_finetune_host.py")
-RATES = (1e-3, 2e-3, 4e-3)
+RATES = (5e-4, 1e-3, 2e-3)
+"""Times the root of the number of accumulated batches."""
 SAMPLES = 240
 """Of a tuning run, over all hosts."""
 EVALUATE_EVERY = 40
@@ -35,6 +36,10 @@ class Way(NamedTuple):
     how: str
     hosts: int = 2
     accumulate: int = 1
+
+    @property
+    def rates(self) -> list[float]:
+        return [rate * self.accumulate**0.5 for rate in RATES]
 
 
 WAYS = {
@@ -103,6 +108,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="keeps the runs")
     parser.add_argument("--link", default="20mbit")
     parser.add_argument("--seeds", type=int, default=3, help="0: only tune")
+    parser.add_argument("--skip", nargs="*", default=[], choices=list(WAYS)[2:], metavar="WAY")
     parser.add_argument("--also", nargs="*", default=[], help="further methods: NAME:KEY=VALUE")
     options = parser.parse_args()
     if reason := why_not():
@@ -111,9 +117,10 @@ def main() -> None:
 
     for kind in (AutoTokenizer, AutoModelForCausalLM):
         kind.from_pretrained("distilbert/distilgpt2")
-    ways = WAYS | {method: Way(method) for method in options.also}
+    ways = {name: way for name, way in WAYS.items() if name not in options.skip}
+    ways |= {method: Way(method) for method in options.also}
     tuned = {
-        name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in RATES)
+        name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in way.rates)
         for name, way in ways.items()
     }
     target = round(tuned["one host"][0], 2)

@@ -37,7 +37,7 @@ def parse(argv: list[str] | None = None) -> tuple[TrainingArguments, argparse.Na
     parser.set_defaults(
         output_dir="adapter",
         max_steps=120,
-        learning_rate=2e-3,
+        learning_rate=1e-3,
         lr_scheduler_type="constant",
         per_device_train_batch_size=1,
         logging_steps=20,

@@ -32,6 +32,7 @@ PACKAGES = sorted(ROOT.rglob("__init__.py"))
 PACKAGE_OF = {
     "PIL": "pillow",
     "sklearn": "scikit-learn",
+    "huggingface_hub": "huggingface-hub",
     "yaml": "pyyaml",
     "faster_coco_eval": "faster-coco-eval",
 }
@@ -52,6 +53,7 @@ OPTIONAL = (
     "pyyaml",
     "faster-coco-eval",
     "flwr",
+    "huggingface-hub",
     "httpx",
     "uvicorn",
     "cryptography",
