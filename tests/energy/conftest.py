@@ -17,6 +17,7 @@ DRIVER = Path(__file__).parent / "driver"
 def nvml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
     """The stand-in for nvidia-ml-py, with one card; `write` changes it."""
     monkeypatch.setenv("FAKE_NVML", str(tmp_path / "cards.json"))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.syspath_prepend(DRIVER)
     monkeypatch.delitem(sys.modules, "pynvml", raising=False)
     module = importlib.import_module("pynvml")

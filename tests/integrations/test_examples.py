@@ -44,3 +44,24 @@ def test_an_example_learns_alone_and_alike_on_real_and_virtual_ranks(example: st
     real = losses(tmp_path, *TORCHRUN, *both)
     assert real[-1] < real[0]
     assert losses(tmp_path, *VIRTUAL, *both) == real
+
+
+def test_the_fine_tune_resumes_and_leaves_an_adapter_that_peft_loads(tmp_path: Path):
+    import peft
+    import transformers
+
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained("distilbert/distilgpt2")
+    except OSError:
+        pytest.skip("no model hub answers")
+    config = transformers.GPT2Config(n_embd=8, n_layer=1, n_head=1)
+    for part in (tokenizer, transformers.GPT2LMHeadModel(config)):
+        part.save_pretrained(tmp_path / "base")
+    (tmp_path / "book.txt").write_text("To be, or not to be.\r\n" * 100, "utf-16")
+    command = [*TORCHRUN, EXAMPLES / "finetune_lora.py", "book.txt", "--model", tmp_path / "base"]
+    command += ["--length=8", "--logging_steps=1", "--disable_tqdm=true"]
+    assert len(losses(tmp_path, *command, "--max_steps=3")) == 3
+    assert len(losses(tmp_path, *command, "--max_steps=5")) == 2
+    model = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter")
+    trained = [bool(p.any()) for name, p in model.named_parameters() if "lora_B" in name]
+    assert trained == [True] * 4

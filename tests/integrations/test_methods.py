@@ -5,6 +5,7 @@ Every framework trains on the same batches in the same order, with accumulation 
 
 from __future__ import annotations
 
+import gc
 import time
 import warnings
 from pathlib import Path
@@ -240,6 +241,7 @@ def every_method(folder):
     for name, train in FRAMEWORKS.items():
         trainer = name in ("trainer", "lightning")
         for method in RUNNING if trainer else ["diloco", "topk"]:
+            gc.freeze()  # or each Trainer's collections walk through all that is imported
             case = f"{method} in {name}"
             model, saved = train(method, f"{folder}/{case}", False)
             assert all_gathered(weights(model)) == [weights(model)] * 2, case
@@ -263,7 +265,7 @@ def inexact_checkpoints(folder):
         with warnings.catch_warnings(record=True, action="always") as told:
             model, _ = in_ddp(method, f"{folder}/a", True, of_rank=0)
         assert any(text in str(each.message) for each in told) == (tw.rank() == 0)
-        # Nothing is linear, but the mean of two replicas goes on almost as they would have.
+        # With the outer momentum, the mean of two replicas trains almost as they would have.
         assert (weights(model) == pytest.approx(whole, abs=0.01)) == (method == "diloco")
 
     model = DistributedDataParallel(net := Net())
@@ -333,8 +335,16 @@ def half_written(folder):
 
 def other_base(folder):
     """DDP doesn't broadcast, and a frozen weight that differs still becomes rank 0's."""
-    for method in ("ssgd", "diloco"):
-        trainer = trainer_for(method, folder)
+    from transformers import Trainer
+
+    from thinwire.integrations.transformers import ThinwireCallback
+
+    for method, added in ("ssgd", False), ("diloco", False), ("diloco", True):
+        trainer = trainer_for(method, folder, eval_strategy="no")
+        if added:
+            given = {"train_dataset": ROWS, "optimizers": (trainer.optimizer, None)}
+            trainer = Trainer(trainer.model, trainer.args, **given)
+            trainer.add_callback(ThinwireCallback(**line(method)))
         trainer.model.base.bias.data += tw.rank()
         with pytest.MonkeyPatch.context() as patch:
             patch.delattr("torch.nn.parallel.distributed._sync_module_states")

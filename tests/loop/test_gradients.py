@@ -80,6 +80,7 @@ def norms(rank: int) -> list[float]:
         after = nn.utils.get_total_norm([p.grad for p in model.parameters()])
         assert tw.stats().sent == sent
         found = [float(before), float(after), tw.stats().grad_norm]
+        tw.digests()  # a rank that ended now would be sent an answer, between the other's readings
     return found
 
 

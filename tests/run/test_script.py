@@ -210,7 +210,7 @@ task = load_task("digits")
 x, y = task.train_data()
 name, settings = sys.argv[1], eval(sys.argv[2])
 stream = SampleStream(task.num_train, 0)
-torch.manual_seed(seed_for(0, "model") if tw.rank() == 0 else tw.rank())
+torch.manual_seed(tw.rank() if tw.rank() and "unlike" in sys.argv else seed_for(0, "model"))
 model = task.model()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 model, optimizer = tw.distribute(model, optimizer, method=name, **settings)
@@ -244,7 +244,12 @@ def test_the_virtual_time_is_the_program_forms_to_the_nanosecond(tmp_path: Path)
         key: ["--workers", "3", str(file), name, repr(settings)]
         for key, (name, settings) in TIMED.items()
     }
-    done = virtually(tmp_path, runs)
+    done = virtually(tmp_path, runs | {"unlike": [*runs["plain"], "unlike"]})
+    # Weights that differ at the start are sent to both other ranks, which takes time.
+    alike, unlike = (only_run(tmp_path / key).end for key in ("plain", "unlike"))
+    weights = sum(p.nbytes for p in load_task("digits").model().parameters())
+    assert (unlike.digest, unlike.time > alike.time) == (alike.digest, True)
+    assert 0 < sum(unlike.sent) - sum(alike.sent) - 2 * weights < 200
     for key, (name, settings) in TIMED.items():
         assert done[key].code == "0", done[key]
         end = only_run(tmp_path / key).end

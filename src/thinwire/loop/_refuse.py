@@ -147,7 +147,7 @@ def warn_of_lora(method: Method, model: nn.Module) -> None:
             f"{type(method).__name__} averages the two factors of each LoRA adapter separately, "
             "which is not the average of their products; the error grows with the steps between "
             "exchanges. Freeze the first factor (lora_A) before training to make it exact",
-            stacklevel=3,
+            stacklevel=5,
         )
 
 

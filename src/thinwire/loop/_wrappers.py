@@ -73,10 +73,11 @@ def alive(module: str, name: str) -> list[Any]:
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
         return []
-    objects = gc.get_objects()
-    kinds = {id(type(each)): type(each) for each in objects}
-    wanted = {key for key, each in kinds.items() if type.__subclasscheck__(kind, each)}
-    return [each for each in objects if id(type(each)) in wanted]
+    kinds = [kind]
+    for each in kinds:
+        kinds += type.__subclasses__(each)
+    # Every instance refers to its class. `isinstance` would wake lazy proxies.
+    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
 
 
 def ddp_in(model: nn.Module) -> DistributedDataParallel | None:
