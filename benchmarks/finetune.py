@@ -2,10 +2,11 @@
 
     python benchmarks/finetune.py TEXT --out finetune.jsonl
 
-Needs root, for network namespaces, and takes about an hour; runs that are in --out are not repeated.
+Needs root, for network namespaces, and takes about an hour. Runs in --out are not repeated.
 Every way tries three learning rates on seed 0, for the same number of samples. The target is the
-best loss of one host there. Seeds 1 to 3 are then timed from the call of `train`, without their
-evaluations, and interpolated between two of those. PyTorch's DDP is spared its first broadcast.
+best loss of one host there, rounded up. Seeds 1 to 3 are then timed from the call of `train`,
+without their evaluations, and interpolated between two of those. A second table has an easier
+target. PyTorch's DDP is spared its first broadcast.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ from _spread import spread
 from netns import Lab, why_not
 
 HOST = Path(__file__).with_name("_finetune_host.py")
+DILOCO = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
 RATES = (5e-4, 1e-3, 2e-3)
 """Times the root of the number of accumulated batches."""
 SAMPLES = 240
 """Of a tuning run, over all hosts."""
+MAX_SAMPLES = 320
+"""Of a timed run; one that misses the target by then has taken "inf" seconds."""
 EVALUATE_EVERY = 40
 """Samples."""
 
@@ -45,6 +49,7 @@ class Way(NamedTuple):
 WAYS = {
     "one host": Way("plain", hosts=1),
     "thinwire": Way("example"),
+    "thinwire's diloco": Way(DILOCO),
     "PyTorch's DDP": Way("plain"),
     "DDP, accumulating 4": Way("plain", accumulate=4),
     "Accelerate's LocalSGD": Way("accelerate"),
@@ -66,9 +71,9 @@ def train(options: argparse.Namespace, way: Way, lr: float, seed: int, target: f
             "seed": seed,
             "learning_rate": lr,
             "gradient_accumulation_steps": way.accumulate,
-            "max_steps": SAMPLES * (3 if target else 1) // per_step,
+            "max_steps": (MAX_SAMPLES if target else SAMPLES) // per_step,
             "eval_steps": (EVALUATE_EVERY if target else SAMPLES) // per_step,
-            "eval_delay": SAMPLES // 2 // per_step,
+            "eval_delay": SAMPLES // 3 // per_step,
             "save_strategy": "no",
             "disable_tqdm": True,
             "use_cpu": True,
@@ -123,24 +128,29 @@ def main() -> None:
         name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in way.rates)
         for name, way in ways.items()
     }
-    target = round(tuned["one host"][0], 2)
+    target = math.ceil(100 * tuned["one host"][0]) / 100
     runs = [
         {name: train(options, way, tuned[name][1], seed, target) for name, way in ways.items()}
         for seed in range(1, options.seeds + 1)
     ]
-    if not runs:
-        return
+    for loss in (target, round(target + 0.03, 2)) if runs else ():
+        show(runs, {name: rate for name, (_, rate) in tuned.items()}, loss)
+
+
+def show(runs: list[dict[str, Any]], rates: dict[str, float], target: float) -> None:
+    """Print a table of the seeds' medians and ranges."""
+    print()
     print(
         f"| to a loss of {target} | rate | seconds | over thinwire's | MB sent | kB before step 1 |"
     )
     print("|---|---|---|---|---|---|")
-    for name in ways:
+    for name, rate in rates.items():
         seconds, sent = zip(*(at_target(run[name]["curve"], target) for run in runs), strict=True)
         ours = [at_target(run["thinwire"]["curve"], target)[0] for run in runs]
         ratios = [theirs / own for theirs, own in zip(seconds, ours, strict=True)]
         first = max(run[name]["first_bytes"] for run in runs) / 1e3
         cells = spread(seconds), spread(ratios), spread([each / 1e6 for each in sent])
-        print(f"| {name} | {tuned[name][1]} | {' | '.join(cells)} | {first:.0f} |")
+        print(f"| {name} | {rate} | {' | '.join(cells)} | {first:.0f} |")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     python benchmarks/finetune_predicted.py TEXT
 
-Two hosts of one core each; needs root, for network namespaces, and takes about eight minutes. Time
+Two hosts of one core each; needs root, for network namespaces, and takes about twelve minutes. Time
 and host 0's bytes count from the call of `train` to the last step. Evaluation is left out, as it is
 in `compare`. Real bytes are the interface's, so they include TCP's headers and acknowledgements.
 `compare` counts payload; the last column adds Ethernet's, IP's and TCP's headers to that.
@@ -17,13 +17,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from finetune import DILOCO
 from netns import Lab, why_not
 from thinwire.report import read_record
 
 HOST = Path(__file__).with_name("_finetune_host.py")
 EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
 THINWIRE = [sys.executable, "-m", "thinwire"]
-WAYS = {"diloco": "example", "ddp": "plain"}
+WAYS = {"localsgd": "example", "diloco": DILOCO, "ddp": "plain"}
 """By compared method, what the host script calls it. `ddp` really runs as PyTorch's own."""
 UNREACHED_LOSS = "0.001"
 FRAMING = 1514 / 1448
@@ -58,7 +59,8 @@ def main() -> None:
         cluster, compared = str(folder / "two.toml"), folder / "compared"
         with Lab(2, options.link) as lab:
             on_hosts(lab, [*THINWIRE, "probe", "--threads=1", "-o", cluster])
-        asked = [f"--methods={','.join(options.methods)}", f"--out={compared}", "--", *flags]
+        methods = ",".join(options.methods).replace("diloco", DILOCO)
+        asked = [f"--methods={methods}", f"--out={compared}", "--", *flags]
         subprocess.run([*THINWIRE, "compare", cluster, EXAMPLE, *asked], check=True)
         print(
             "| method | predicted | real | error | predicted bytes | real | error | with headers |"

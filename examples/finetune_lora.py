@@ -71,13 +71,12 @@ def build(args: TrainingArguments, own: argparse.Namespace) -> Trainer:
     set_seed(args.seed)  # equal adapters on all hosts: nothing is sent before the first round
     model = AutoModelForCausalLM.from_pretrained(own.model)
     lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
-    thinwire = ThinwireCallback(method="diloco", every=20, outer_lr=1.0, outer_momentum=0.5)
     return Trainer(
         get_peft_model(model, lora),
         args,
         train_dataset=rows[:-tenth],
         eval_dataset=rows[-tenth :: max(1, tenth // own.held_out)][: own.held_out],
-        callbacks=[thinwire],
+        callbacks=[ThinwireCallback(method="localsgd", every=20)],  # thinwire
     )
 
 
