@@ -247,7 +247,8 @@ def test_the_virtual_time_is_the_program_forms_to_the_nanosecond(tmp_path: Path)
     done = virtually(tmp_path, runs | {"unlike": [*runs["plain"], "unlike"]})
     # Weights that differ at the start are sent to both other ranks, which takes time.
     alike, unlike = (only_run(tmp_path / key).end for key in ("plain", "unlike"))
-    weights = sum(p.nbytes for p in load_task("digits").model().parameters())
+    drawn = [load_task("digits").model().parameters() for _ in range(2)]
+    weights = sum(a.nbytes for a, b in zip(*drawn, strict=True) if not a.equal(b))
     assert (unlike.digest, unlike.time > alike.time) == (alike.digest, True)
     assert 0 < sum(unlike.sent) - sum(alike.sent) - 2 * weights < 200
     for key, (name, settings) in TIMED.items():
