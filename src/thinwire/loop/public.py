@@ -80,7 +80,7 @@ class Distributed(NamedTuple, Generic[M, O]):
         end_loops(loops, None if isinstance(error, SystemExit) and not error.code else error)
 
 
-def _listed(optimizer: Any) -> list[torch.optim.Optimizer]:
+def _listed(optimizer: Any) -> list[Any]:
     return list(optimizer) if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
 
 

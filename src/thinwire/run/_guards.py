@@ -216,7 +216,7 @@ def install(session: Session) -> None:
         setattr(torch.autograd, name, charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
     spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
-    vars(torch.multiprocessing)["spawn"] = spawn
+    setattr(torch.multiprocessing, "spawn", spawn)  # noqa: B010
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
         refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})
