@@ -19,7 +19,7 @@ from transformers import Trainer, TrainerCallback
 
 import thinwire as tw
 from netns import on_the_wire
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.integrations.transformers import ThinwireCallback
 from thinwire.run.settings import MethodSpec
 

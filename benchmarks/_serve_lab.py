@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.serve.address import Address
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import Setup

@@ -29,7 +29,6 @@ from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsa
 from _wire_models import Emulated, RandomImages, Shapes, SleepingModel, load_shapes
 from netns import on_the_wire
 from thinwire import collectives as co
-from thinwire.batches import SampleStream
 from thinwire.compress import add_sets
 from thinwire.compress._native import kernels
 from thinwire.compress.coded import Coded
@@ -40,6 +39,7 @@ from thinwire.tasks.models import ResNet20
 from thinwire.wire.base import Comm
 from thinwire.wire.sockets import SocketComm, connect
 from thinwire.worker import Body, Optimizer, Plan, Replica, Server, Worker
+from thinwire.worker.batches import SampleStream
 
 BATCH = 32
 LR = 1e-3

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import nn
 
-from thinwire.flat import Layer
+from thinwire._base.flat import Layer
 from thinwire.models import published_table
 from thinwire.seeds import generator_for
 from thinwire.tasks.models import ResNet20

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from _wire_rows import EXCHANGES, KEPT, NUMEL
+from thinwire._base.passes import coded_size
 from thinwire.collectives import (
     Plain,
     Sparse,
@@ -14,7 +15,6 @@ from thinwire.collectives import (
 )
 from thinwire.compress import select_top
 from thinwire.compress.coded import Coded
-from thinwire.passes import coded_size
 from thinwire.planner import quick_cluster
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World

@@ -37,12 +37,12 @@ from torch.utils.benchmark import Timer
 
 import thinwire as tw
 from thinwire import bench
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.printing import page
 from thinwire.bench.operations import matmul
 from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
 from thinwire.energy.device import DeviceMeter
-from thinwire.printing import page
 from thinwire.testing.processes import run_processes
 
 PARITY: dict[str, dict[str, Any]] = {

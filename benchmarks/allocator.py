@@ -21,7 +21,7 @@ MODELS = {"resnet20": (32, 32, 20), "resnet18": (224, 16, 4)}
 STEP = """
 import json, resource, sys, time
 import torch, torchvision
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.tasks.models import ResNet20
 name, side, batch, steps, kept = sys.argv[1], *map(int, sys.argv[2:])
 if kept:

@@ -27,8 +27,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire._base.forks import fork_context
 from thinwire.checkpoints import Store
-from thinwire.run.forks import fork_context
 from thinwire.testing.processes import run_processes
 
 WORDS = 30_522

@@ -25,7 +25,7 @@ import torch
 
 from _spread import spread
 from netns import Lab, why_not
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.coded import CodedLinear, Master, NotEnoughAnswersError, make_code, serve_coded
 from thinwire.reproduce._sazd_bed import accuracy
 from thinwire.tasks import load_task

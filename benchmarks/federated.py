@@ -27,10 +27,10 @@ from thinwire.federated import Round, Settings, TensorWorkload, build_model, sim
 from thinwire.federated.client import batches
 from thinwire.federated.machines import SITES
 from thinwire.methods.averaging import choose
-from thinwire.parts import parts_of
 from thinwire.seeds import seed_for
 from thinwire.tasks.digits import Digits
 from thinwire.tasks.models import digits_cnn
+from thinwire.worker.parts import parts_of
 
 DIGITS = TensorWorkload(digits_cnn, Digits().train_data(), Digits().test_data())
 JOB = Settings(rounds=30, per_round=2, steps=8, batch=16, lr=0.02)

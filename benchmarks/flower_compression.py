@@ -29,10 +29,10 @@ from torch import nn
 
 from thinwire.federated.flower.transport import SuperNode, superlink
 from thinwire.integrations.flower import Compressed, compression_mod
-from thinwire.parts import parts_of
 from thinwire.seeds import seed_for
 from thinwire.serve.address import Address
 from thinwire.tasks.images import FashionMnist
+from thinwire.worker.parts import parts_of
 
 CLIENTS, STEPS, BATCH = 5, 20, 32
 

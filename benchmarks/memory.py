@@ -47,7 +47,7 @@ def program(rank: int, port: int, numel: int, names: list[str], density: float, 
 
     from _wire_host import plan_of
     from _wire_models import Emulated, Shapes
-    from thinwire.flat import Layer
+    from thinwire._base.flat import Layer
     from thinwire.seeds import generator_for
     from thinwire.wire.sockets import connect
     from thinwire.worker import Worker

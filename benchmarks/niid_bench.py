@@ -16,10 +16,10 @@ import torch
 from torch import nn
 from torch.nn.functional import conv2d, max_pool2d, pad
 
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.federated import Round, Settings, TensorWorkload, simulate
-from thinwire.parts import parts_of
 from thinwire.tasks.images import FashionMnist
+from thinwire.worker.parts import parts_of
 
 PUBLISHED = 88.4
 

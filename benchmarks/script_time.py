@@ -20,8 +20,8 @@ import torchvision
 import transformers
 from torch import nn
 
-from thinwire.allocator import keep_freed_memory
-from thinwire.operations import FlopCount
+from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.operations import FlopCount
 from thinwire.run.probe.operations import measure_operations
 
 REPEATS = 3

@@ -28,12 +28,12 @@ from torch.distributed import rpc
 
 from _serve_lab import FORK, KEYS, Lab, silent, work
 from _spread import spread
-from thinwire.batches import SampleStream
 from thinwire.serve.job import Setup, describe
 from thinwire.serve.link import Dialer, Link
 from thinwire.serve.protocol import Commit, Join
 from thinwire.tasks.text import Text
 from thinwire.testing.toys import Moons
+from thinwire.worker.batches import SampleStream
 
 NUMEL, WORKERS = 6_000_000, 8
 COUNTS = FORK.RawArray("q", WORKERS)

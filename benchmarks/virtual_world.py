@@ -33,7 +33,6 @@ from typing import Any
 import simpy
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Node
 from thinwire.methods import SSGD, GTopK
 from thinwire.tasks import load_task
@@ -41,6 +40,7 @@ from thinwire.tasks.timing import Timing
 from thinwire.wire import Comm, Packet
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 RATE, LATENCY, NBYTES = 12.5e6, 0.0003, 4000
 RING, TURNS = 128, 100

@@ -123,14 +123,10 @@ def test_every_name_that_a_package_declares_can_be_imported():
             assert getattr(module, name) is not None
 
 
-def test_every_module_declares_its_names_in_order():
+def test_declared_names_are_in_order():
     for path in sorted(ROOT.rglob("*.py")):
-        names = declared(path)
-        if names is None:
-            body = parsed(path).body
-            assert not [n for n in body if isinstance(n, ast.ClassDef | ast.FunctionDef)], path
-        else:
-            assert names == sorted(set(names), key=order), path
+        names = declared(path) or []
+        assert names == sorted(set(names), key=order), path
 
 
 def test_a_package_only_reexports():

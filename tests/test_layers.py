@@ -13,27 +13,16 @@ SRC = Path(__file__).parents[1] / "src"
 ROOT = SRC / "thinwire"
 FILES = sorted(ROOT.rglob("*.py"))
 
+FORWARDING = ("allocator", "batches", "flat", "parts", "passes", "plan", "printing")
+"""Modules that keep released import paths working. Nothing in `src` imports them."""
+
 LAYERS = (
     "_version",
     "errors",
     "extras",
-    "observing",
-    "printing",
-    "columns",
     "seeds",
-    "numbers",
-    "units",
-    "files",
-    "tables",
-    "cgroups",
-    "cores",
-    "passes",
-    "phases",
-    "rounding",
-    "fibers",
-    "allocator",
-    "first_use",
-    "flat",
+    "_base",
+    "optim",
     "cluster",
     "energy",
     "wire",
@@ -42,18 +31,6 @@ LAYERS = (
     "compress",
     "coded",
     "schedule",
-    "batches",
-    "parts",
-    "operations",
-    "optim",
-    "plan",
-    "messages",
-    "stepping",
-    "batch_norm",
-    "replica",
-    "means",
-    "trainee",
-    "server",
     "worker",
     "gossip",
     "methods",
@@ -64,6 +41,7 @@ LAYERS = (
     "placement",
     "planner",
     "report",
+    "measure",
     "runtime",
     "elastic",
     "loop",
@@ -77,6 +55,7 @@ LAYERS = (
     "cli",
     "api",
     "__main__",
+    *FORWARDING,
 )
 """Lowest first: each may import those before it. Only the command line may use `testing`."""
 
@@ -90,14 +69,19 @@ RESERVED = {
         "run/_guards.py",
         "run/_ddp.py",
     ),
-    "greenlet": ("fibers.py",),
+    "greenlet": ("_base/fibers.py",),
 }
 """Modules that only these files may import."""
 
 
 def place(path: Path) -> str:
     """The layer of a file: the module or package directly under thinwire."""
-    return path.relative_to(ROOT).parts[0].removesuffix(".py")
+    return layer(path.relative_to(ROOT).parts[0].removesuffix(".py"))
+
+
+def layer(name: str) -> str:
+    """`units` is the public part of the foundations."""
+    return "_base" if name == "units" else name
 
 
 def imports(tree: ast.AST, path: Path) -> Iterator[tuple[int, str]]:
@@ -128,9 +112,9 @@ def upward(path: Path, text: str) -> list[str]:
     found = []
     for line, name in imports(parsed(text), path):
         parts = name.split(".")
-        if parts[0] != "thinwire" or parts[1] == own:
+        if parts[0] != "thinwire" or layer(parts[1]) == own:
             continue
-        if parts[1] not in LAYERS or LAYERS.index(parts[1]) > LAYERS.index(own):
+        if layer(parts[1]) not in LAYERS[: LAYERS.index(own)]:
             found.append(f"{path.relative_to(ROOT)}:{line}: {own} imports {name}")
     return found
 

@@ -11,8 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from thinwire._base.flat import Flat, Layer
 from thinwire.errors import InputError
-from thinwire.flat import Flat, Layer
 from thinwire.optim import LAMB, LARS, FlatMuon, FlatSGD, scale_lr, trust_ratio
 from thinwire.testing.toys import Moons
 

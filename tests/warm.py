@@ -207,7 +207,7 @@ def main(orders: int) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, HELD)
     for name in LIBRARIES:
         importlib.import_module(name)
-    importlib.import_module("thinwire.run.forks").load_compiler()
+    importlib.import_module("thinwire._base.forks").load_compiler()
     gc.collect()
     gc.freeze()
     line = socket.socket(fileno=orders)

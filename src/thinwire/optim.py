@@ -17,8 +17,8 @@ import torch
 from torch import nn
 from torch.optim.sgd import sgd
 
+from thinwire._base.flat import Layer
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 
 __all__ = ["LAMB", "LARS", "FlatMuon", "FlatSGD", "scale_lr", "trust_ratio"]
 

@@ -23,8 +23,8 @@ from decimal import Context, Decimal, localcontext
 from functools import lru_cache
 from typing import Any, Literal, TypeAlias
 
+from thinwire._base.numbers import read_number
 from thinwire.errors import InputError
-from thinwire.numbers import read_number
 
 __all__ = [
     "Quantity",

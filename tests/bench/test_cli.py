@@ -19,7 +19,7 @@ cli = importlib.import_module("thinwire.cli.main")
 def thinwire(tmp_path, monkeypatch, capsys):
     """Run the verb in a folder of its own: code, output, errors."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("thinwire.allocator.keep_freed_memory", lambda: False)
+    monkeypatch.setattr("thinwire._base.allocator.keep_freed_memory", lambda: False)
 
     def run(*arguments: str, verb: str = "bench") -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["thinwire", verb, *arguments])

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from thinwire.run import forks
+from thinwire._base import forks
 
 cli = importlib.import_module("thinwire.cli.main")  # the package has a function of that name
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from thinwire._base.passes import KERNELS, selection_bytes
 from thinwire.cluster import Cluster, Node, cluster_from_toml, cluster_to_toml
 from thinwire.cluster._fields import FieldError
 from thinwire.compress import cost
 from thinwire.errors import InputError
-from thinwire.passes import KERNELS, selection_bytes
 from thinwire.planner import make_workload, predict
 from thinwire.wire import Comm, Work
 from thinwire.wire.virtual import World

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from thinwire import collectives as co
+from thinwire._base.passes import coded_size
 from thinwire.collectives import costs, traffic
 from thinwire.collectives.oktopk import adjusted
 from thinwire.collectives.sparse import Sparse
@@ -13,7 +14,6 @@ from thinwire.compress import select_top
 from thinwire.compress.coded import Coded
 from thinwire.compress.cost import code_work
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.passes import coded_size
 from thinwire.seeds import generator_for
 from thinwire.wire.packet import header_nbytes
 

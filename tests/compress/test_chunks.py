@@ -8,9 +8,9 @@ import pytest
 import torch
 from scipy.fft import dctn
 
+from thinwire._base.flat import Layer
 from thinwire.compress.chunks import Chunks
 from thinwire.compress.few_bits import from_e3m0, from_two_bits, to_e3m0, to_two_bits
-from thinwire.flat import Layer
 
 
 def model(*shapes):

@@ -6,13 +6,13 @@ import pytest
 import torch
 
 from thinwire import collectives as co
+from thinwire._base.passes import coded_size
 from thinwire.cluster import Cluster, Node
 from thinwire.collectives import Plain, Sparse, costs, traffic
 from thinwire.compress import coded, encode_indices, select_top
 from thinwire.compress.coded import Coded
 from thinwire.compress.cost import code_work
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.passes import coded_size
 from thinwire.seeds import generator_for
 from thinwire.wire.packet import Packet, header_nbytes
 from thinwire.wire.virtual import World

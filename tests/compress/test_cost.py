@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from thinwire._base.passes import selection_bytes
 from thinwire.compress import cost
-from thinwire.passes import selection_bytes
 from thinwire.planner import Settings, make_workload, predict, quick_cluster
 
 PARAMS, SIZE, DENSITY = 10_000_000, 4, 0.001

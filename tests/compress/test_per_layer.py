@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 
+from thinwire._base.flat import Layer
 from thinwire.compress import (
     feedback,
     num_kept,
@@ -19,7 +20,6 @@ from thinwire.compress import (
     topk,
 )
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.seeds import generator_for
 from thinwire.wire import Packet
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
+from thinwire._base.flat import Layer, digest
 from thinwire.compress import chunks, differences, few_bits
 from thinwire.errors import InputError
-from thinwire.flat import Layer, digest
-from thinwire.stepping import OwnOptimizer
+from thinwire.worker.stepping import OwnOptimizer
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Link, Node
-from thinwire.flat import Layer
 from thinwire.planner import Workload, make_workload, plan
 from thinwire.planner.predict import split
 from thinwire.planner.simulate import Scene, simulate

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import thinwire as tw
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 
 
 def replay(graph: torch.cuda.CUDAGraph | None) -> None:  # as libraries annotate

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 from thinwire.testing.accelerator import SimulatedAccelerator, simulate_accelerator
 from thinwire.testing.processes import run_processes
 

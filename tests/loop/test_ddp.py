@@ -14,8 +14,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
+from thinwire._base.flat import digest
 from thinwire.errors import InputError, PeerDiedError
-from thinwire.flat import digest
 from thinwire.loop.ddp import ddp_hook
 from thinwire.testing.processes import run_processes
 

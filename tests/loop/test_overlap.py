@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire._base.flat import digest
 from thinwire.errors import InputError
-from thinwire.flat import digest
 from thinwire.loop import public
 from thinwire.testing.processes import run_processes
 from thinwire.wire.sockets import SocketComm

@@ -8,9 +8,8 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.batches import SampleStream, batch_slice
+from thinwire._base.flat import digest
 from thinwire.cluster import Cluster, Node
-from thinwire.flat import digest
 from thinwire.methods import Method, build_method
 from thinwire.seeds import seed_for
 from thinwire.tasks import load_task
@@ -18,6 +17,7 @@ from thinwire.testing.processes import run_processes
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream, batch_slice
 
 CASES: list[tuple[str, dict[str, Any]]] = [
     ("ssgd", {}),

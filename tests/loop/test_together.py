@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]

@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 import thinwire as tw
+from thinwire._base.flat import digest
 from thinwire.errors import InputError
-from thinwire.flat import digest
 from thinwire.testing.processes import run_processes
 
 GENERATOR = torch.Generator().manual_seed(0)

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire.batches import SampleStream
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node
-from thinwire.flat import Layer
 from thinwire.methods import Method
 from thinwire.tasks import Task
 from thinwire.testing.toys import Moons
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 from thinwire.worker import Batch, Optimizer, Plan, Replica, Server, Worker
+from thinwire.worker.batches import SampleStream
 
 sys.path.append(str(Path(__file__).parent / "sketches"))  # as users have theirs on PYTHONPATH
 

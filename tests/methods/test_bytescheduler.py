@@ -10,10 +10,9 @@ from torch import nn
 
 import thinwire as tw
 from thinwire import collectives
-from thinwire.batches import SampleStream
+from thinwire._base.flat import digest
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.flat import digest
 from thinwire.methods import SSGD, WFBP, ByteScheduler, Method, build_method
 from thinwire.methods.bytescheduler import Queue
 from thinwire.testing.processes import run_processes
@@ -23,6 +22,7 @@ from thinwire.wire.packet import header_nbytes
 from thinwire.wire.sockets import connect
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 ALL = [
     ByteScheduler(),

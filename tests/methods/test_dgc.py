@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError, WorkerFailedError
 from thinwire.methods import DGC, SSGD, TopK
@@ -19,6 +18,7 @@ from thinwire.seeds import generator_for
 from thinwire.testing.toys import Moons
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 SHAPES = [(20, 10), (8,), (30, 10)]
 SIZES = [200, 8, 300]

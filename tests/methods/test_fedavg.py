@@ -9,12 +9,12 @@ from torch import nn
 import thinwire as tw
 from thinwire.cluster import load_cluster
 from thinwire.methods import ASTW, FedAvg
-from thinwire.parts import OwnSamples
 from thinwire.tasks import AbstractClassification
 from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.parts import OwnSamples
 
 Y = (torch.arange(1000) >= 900).long()
 

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError, WorkerFailedError
 from thinwire.gossip.graphs import matrices_of, push_matrix
@@ -28,6 +27,7 @@ from thinwire.methods import (
 )
 from thinwire.testing.toys import Moons, Quadratic
 from thinwire.wire.virtual import World
+from thinwire.worker.batches import SampleStream
 
 CITIES = load_cluster("cities14")
 

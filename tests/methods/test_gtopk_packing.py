@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from thinwire._base.passes import CODED_FROM
 from thinwire.errors import InputError
 from thinwire.methods import GTopK
-from thinwire.passes import CODED_FROM
 from thinwire.testing.toys import Quadratic
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Node
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import NonFiniteError, WorkerFailedError
@@ -14,6 +13,7 @@ from thinwire.testing.toys import Moons, Quadratic
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 SHAPES: list[tuple[int, ...]] = [(30, 20), (20,), (40, 40), (7,), (3, 50)]
 SIZES = [600, 20, 1600, 7, 150]

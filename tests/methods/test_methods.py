@@ -26,8 +26,8 @@ SYNCHRONOUS = [name for name, cls in METHODS.items() if cls.traits.synchronous]
 
 def alone_reference(size: int, steps: int, batch: int = 4, accumulate: int = 1) -> torch.Tensor:
     """One process that takes the union of the batches: plain torch, none of our code."""
-    from thinwire.batches import SampleStream
     from thinwire.seeds import seed_for
+    from thinwire.worker.batches import SampleStream
 
     task = Moons()
     torch.manual_seed(seed_for(0, "model"))

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import torch
 
+from thinwire._base.passes import CODED_FROM, coded_size
 from thinwire.cluster import Cluster, Node
 from thinwire.collectives import traffic
 from thinwire.errors import InputError, WorkerFailedError
 from thinwire.methods import build_method
-from thinwire.passes import CODED_FROM, coded_size
 from thinwire.run.experiment import Job, Programs, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.seeds import generator_for

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire import flat, worker
+from thinwire._base import flat
 from thinwire.cluster import load_cluster
 from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
@@ -19,6 +19,7 @@ from thinwire.planner.simulate import Scene, simulate
 from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.virtual import World
+from thinwire.worker import worker
 
 PLAIN = "outer_lr=1:outer_momentum=0"
 

@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire._base.flat import digest
 from thinwire.errors import InputError
-from thinwire.flat import digest
 from thinwire.loop._refuse import check_method
 from thinwire.methods import build_method
 from thinwire.report import read_record

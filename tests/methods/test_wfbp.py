@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import PeerDiedError, WorkerFailedError
 from thinwire.methods import SSGD, WFBP
@@ -18,6 +17,7 @@ from thinwire.wire import Comm
 from thinwire.wire.faults import Crash, FaultPlan
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 SHAPES: list[tuple[int, ...]] = [(30, 20), (20,), (40, 40), (7,), (3, 50)]
 P = 600 + 20 + 1600 + 7 + 150

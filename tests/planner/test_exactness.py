@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node
-from thinwire.flat import Layer
 from thinwire.planner import Workload
 from thinwire.planner.exactness import how_exact
 from thinwire.planner.refine import refine

@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Link, Node, Site, load_cluster
 from thinwire.errors import InputError
 from thinwire.methods import SSGD, GTopK, LocalSGD, Method, TopK
@@ -18,6 +17,7 @@ from thinwire.tasks.timing import Timing
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 BATCH, FLOPS, STEPS = 4, 1e8, 5
 SLOW = (1.0, 1.7, 1.0, 1.3, 1.0, 2.0, 1.1, 1.0)

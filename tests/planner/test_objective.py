@@ -6,9 +6,9 @@ import dataclasses
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.planner import Settings, Workload
 from thinwire.planner.objective import Objective, make_objective
 from thinwire.planner.refine import Refined, refine

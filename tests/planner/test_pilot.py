@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.planner import Settings, Workload
 from thinwire.planner.pilot import (
     Curve,

@@ -5,9 +5,7 @@ import math
 
 import pytest
 
-from thinwire.cluster import Cluster, Node
-from thinwire.errors import InputError
-from thinwire.passes import (
+from thinwire._base.passes import (
     CODE_PASSES,
     MERGE_PASSES,
     SCATTER_PASSES,
@@ -15,6 +13,8 @@ from thinwire.passes import (
     SELECT_SAMPLE,
     selection_bytes,
 )
+from thinwire.cluster import Cluster, Node
+from thinwire.errors import InputError
 from thinwire.planner import METHODS, Prediction, Settings, make_workload, predict, quick_cluster
 
 

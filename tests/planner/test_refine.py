@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, cluster_from_toml
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.planner import Settings, Workload
 from thinwire.planner.chosen import Chosen
 from thinwire.planner.refine import Refined, refine

@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Trace, load_cluster
-from thinwire.flat import Layer
 from thinwire.models import LayerRow, ModelTable, TensorRow, describe
 from thinwire.planner import Settings, Workload, make_workload, plan, predict, quick_cluster
 from thinwire.planner.refine import refine

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Trace, load_cluster
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.flat import Layer
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor, published_table
 from thinwire.planner import Workload, plan, predict
 from thinwire.planner.simulate import Scene, simulate

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node
-from thinwire.flat import Layer
 from thinwire.planner import Settings, Workload, plan
 from thinwire.planner.refine import refine
 from thinwire.planner.simulate import Scene

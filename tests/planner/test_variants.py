@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Site, load_cluster
-from thinwire.flat import Layer
 from thinwire.models import describe
 from thinwire.planner import Workload, make_workload
 from thinwire.planner.chosen import Chosen

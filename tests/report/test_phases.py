@@ -6,7 +6,7 @@ import re
 import pytest
 from rich.console import Console
 
-from thinwire.phases import PHASES
+from thinwire._base.phases import PHASES
 from thinwire.report import Recorder, compare, read_record, render, report_html
 from thinwire.report.phases import phases_section, phases_table
 from thinwire.testing.records import write_example_record

@@ -18,8 +18,8 @@ import msgspec
 import pytest
 import torch
 
+from thinwire._base.passes import KERNELS, code_bytes, merge_bytes
 from thinwire.errors import InputError, RendezvousError
-from thinwire.passes import KERNELS, code_bytes, merge_bytes
 from thinwire.run.doctor.pairs import Target
 from thinwire.run.probe import Request, Survey, Watcher, cores, fit, kernels, survey
 from thinwire.run.probe.compute import StepTimer, load_subject, load_task_subject

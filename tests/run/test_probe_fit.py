@@ -10,10 +10,10 @@ import msgspec
 import pytest
 import torch
 
+from thinwire._base.passes import KERNELS
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, load_cluster
 from thinwire.errors import ThinwireError
 from thinwire.models import LayerTimes
-from thinwire.passes import KERNELS
 from thinwire.planner import make_workload, plan
 from thinwire.planner.measured import cautions
 from thinwire.run.doctor.report import Facts, Interface, Lookup

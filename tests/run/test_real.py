@@ -14,8 +14,8 @@ from typing import Any, ClassVar
 import pytest
 import torch
 
+from thinwire._base.rounding import REMEDY
 from thinwire.report import Record, read_record
-from thinwire.rounding import REMEDY
 from thinwire.run._together import begin_alike
 from thinwire.run.real import Running, run_here, start_processes
 from thinwire.testing.accelerator import simulate_accelerator

@@ -16,7 +16,6 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import load_cluster
 from thinwire.methods import METHODS, build_method
 from thinwire.report import RunRecord, read_record
@@ -24,6 +23,7 @@ from thinwire.tasks import load_task
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
@@ -36,7 +36,7 @@ EVERY_METHOD = """
 import sys
 import torch
 import thinwire as tw
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 from thinwire.methods import METHODS
 
 for name, settings in CASES:
@@ -202,7 +202,7 @@ def test_the_example_ends_as_under_torchrun_and_learns(tmp_path: Path):
 
 OWN_LOOP = """
 import sys, torch, thinwire as tw
-from thinwire.batches import SampleStream, batch_slice
+from thinwire.worker.batches import SampleStream, batch_slice
 from thinwire.seeds import seed_for
 from thinwire.tasks import load_task
 

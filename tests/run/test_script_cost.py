@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire._base.operations import FlopCount
+from thinwire._base.passes import OPERATIONS
 from thinwire.cluster import cluster_from_toml, cluster_to_toml
 from thinwire.errors import InputError
-from thinwire.operations import FlopCount
-from thinwire.passes import OPERATIONS
 from thinwire.report import read_record
 from thinwire.run.probe.operations import measure_operations
 

@@ -12,9 +12,9 @@ import pytest
 import torch
 from rich.console import Console
 
+from thinwire._base.flat import Flat, digest
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
-from thinwire.flat import Flat, digest
 from thinwire.methods import METHODS
 from thinwire.methods.serving import Served
 from thinwire.report import read_record, render

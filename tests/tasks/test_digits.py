@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.errors import InputError
 from thinwire.tasks import Digits
 from thinwire.tasks.digits import load_digits
+from thinwire.worker.batches import SampleStream
 
 
 def test_split_sizes_types_and_scale():

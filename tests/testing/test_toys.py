@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.batches import SampleStream
 from thinwire.errors import InputError
 from thinwire.tasks import Task, load_task
 from thinwire.testing.toys import DropoutMoons, Exploding, Moons, Poisoned, Quadratic, two_moons
+from thinwire.worker.batches import SampleStream
 
 
 def _train(task: Task, model: nn.Module, steps: int, batch: int, lr: float) -> list[float]:

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.parts import divide, parts_of
 from thinwire.vision import Box, ImageSet, Mask, Record, class_counts, split_clients, train_test
+from thinwire.worker.parts import divide, parts_of
 
 NAMES = tuple("abcd")
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from rich.console import Console
 
+from thinwire._base import forks
 from thinwire.api._command import run_command
 from thinwire.api.results import PlanResult, RunResult
 from thinwire.cli import planning
@@ -23,7 +24,6 @@ from thinwire.cli.plan_picture import timelines_svg
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError, nearest
 from thinwire.planner import Plan, plan_report
-from thinwire.run import forks
 from thinwire.run.folders import refuse_used
 
 if TYPE_CHECKING:

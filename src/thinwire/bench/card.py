@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.files import read_text
 from thinwire.bench.measure import Row
 from thinwire.errors import InputError
-from thinwire.files import read_text
 
 __all__ = [
     "LIST",

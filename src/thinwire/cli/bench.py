@@ -83,11 +83,11 @@ def bench(
         return
     import torch
 
-    from thinwire.allocator import keep_freed_memory
+    from thinwire._base.allocator import keep_freed_memory
+    from thinwire._base.printing import page
     from thinwire.bench import modes_of, run_list, works
     from thinwire.bench.render import card_report
     from thinwire.energy.device import DeviceMeter
-    from thinwire.printing import page
     from thinwire.report.bench_page import bench_html
 
     check_file("--json", json_)
@@ -129,11 +129,11 @@ def compare(
 
     thinwire bench compare before.json after.json
     """
+    from thinwire._base.printing import page
     from thinwire.bench import compare as compare_cards
     from thinwire.bench import read_card
     from thinwire.bench.card import median_difference
     from thinwire.bench.render import card_remarks, change_table
-    from thinwire.printing import page
 
     cards = read_card(first), read_card(second)
     changes = compare_cards(*cards)

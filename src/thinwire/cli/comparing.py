@@ -12,6 +12,8 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from thinwire._base import forks
+from thinwire._base.printing import NARROW, page, progress
 from thinwire.cli._arguments import (
     cluster_and_script,
     one_thread_a_rank,
@@ -30,8 +32,7 @@ from thinwire.cli.everyday import (
 )
 from thinwire.cluster import PRESETS
 from thinwire.errors import InputError
-from thinwire.printing import NARROW, page, progress
-from thinwire.run import example, forks
+from thinwire.run import example
 from thinwire.run.folders import Stopped, refuse_used
 
 if TYPE_CHECKING:

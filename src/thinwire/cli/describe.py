@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from thinwire._base.columns import WrappingTable
+from thinwire._base.printing import NARROW, page
 from thinwire.cli._output import write_file
 from thinwire.cli.everyday import PANEL
-from thinwire.columns import WrappingTable
-from thinwire.printing import NARROW, page
 from thinwire.units import format_compute, format_size
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from thinwire._base.numbers import read_number
 from thinwire.cli._output import check_file, write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.numbers import read_number
 
 if TYPE_CHECKING:
     from thinwire.energy.curve import Curve, Point
@@ -238,12 +238,12 @@ def slack(
     for each machine, and simulates the step before and after. Joules are the GPUs'; what the rest
     of a machine draws is not in them.
     """
+    from thinwire._base.printing import page
     from thinwire.cluster import cluster_to_toml, load_cluster
     from thinwire.energy.curve import read_curves
     from thinwire.energy.render import percent, plain_table
     from thinwire.energy.slack import measured_curves
     from thinwire.planner.slack import use_slack
-    from thinwire.printing import page
     from thinwire.units import parse_power
 
     check_file("--out", out)
@@ -285,8 +285,8 @@ def restore() -> int:
 
 
 def _show(curve: Curve, best: Point, notes: Sequence[str]) -> None:
+    from thinwire._base.printing import page
     from thinwire.energy.render import choice, curve_table
-    from thinwire.printing import page
 
     page().print(curve_table(curve, best))
     print(choice(curve, best))

@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.printing import NARROW, page, progress
+from thinwire._base.printing import NARROW, page, progress
 
 __all__ = [
     "ClusterOption",

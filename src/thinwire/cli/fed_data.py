@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
+from thinwire._base.columns import WrappingTable
+from thinwire._base.printing import page, progress
 from thinwire.cli._output import check_file
-from thinwire.columns import WrappingTable
 from thinwire.errors import InputError
-from thinwire.printing import page, progress
 
 if TYPE_CHECKING:
     from thinwire.vision import ImageSet

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire._base.columns import WrappingTable
+from thinwire._base.printing import page, progress
 from thinwire.cli.fed_data import read_with_progress
 from thinwire.cli.fed_train import with_training_options
-from thinwire.columns import WrappingTable
 from thinwire.errors import InputError, nearest
-from thinwire.printing import page, progress
 
 if TYPE_CHECKING:
     from thinwire.serve.address import Address

@@ -132,9 +132,9 @@ def _train(
 
     Example: `thinwire fed train photos --clients 8 --split dirichlet:0.5 --up topk:0.01`
     """
+    from thinwire._base.printing import page, progress
     from thinwire.cluster import load_cluster
     from thinwire.extras import needs
-    from thinwire.printing import page, progress
     from thinwire.report import render
     from thinwire.run.devices import choose_device
     from thinwire.run.folders import claim_folder

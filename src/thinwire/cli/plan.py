@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.console import Console, Group, RenderableType
 
+from thinwire._base.printing import NARROW, page
 from thinwire.cli._output import check_file, write_file
 from thinwire.cli.plan_coded import CodedOption, PausesOption, WidthsOption, plan_coded
 from thinwire.cli.plan_slack import IdleOption, SlackOption, slack_of
 from thinwire.errors import InputError
-from thinwire.printing import NARROW, page
 
 if TYPE_CHECKING:
     from thinwire.cli.piloting import Course
@@ -284,7 +284,7 @@ def _task_of(
 ) -> str:
     """The task's name; digits for a pilot that names none. What has no effect is refused."""
     if pilot:
-        from thinwire.run.forks import start_server
+        from thinwire._base.forks import start_server
 
         start_server()  # imports torch for its processes while this one plans
         return task or "digits"

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
-from thinwire.columns import WrappingTable
+from thinwire._base.columns import WrappingTable
+from thinwire._base.printing import NARROW, page
 from thinwire.errors import InputError
-from thinwire.printing import NARROW, page
 from thinwire.units import format_time, parse_time
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
+from thinwire._base.printing import page
 from thinwire.cli._output import check_file, write_file
 from thinwire.cli.research import PANEL
 from thinwire.errors import InputError
-from thinwire.printing import page
 
 __all__ = ["add_to"]
 

@@ -9,10 +9,10 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from thinwire._base.printing import progress
 from thinwire.cli._arguments import cluster_and_script, one_thread_a_rank, refuse_late_cluster
 from thinwire.cli.everyday import ClusterOption, WorkersOption
 from thinwire.errors import InputError
-from thinwire.printing import progress
 from thinwire.run import example
 
 __all__ = ["SimulateCommand", "simulate", "simulate_script"]

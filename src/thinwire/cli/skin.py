@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from thinwire import printing
+from thinwire._base import printing
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown

@@ -11,10 +11,10 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
+from thinwire._base.printing import page
 from thinwire.cli._output import check_file, write_file
 from thinwire.cli.research import PANEL
 from thinwire.errors import InputError
-from thinwire.printing import page
 from thinwire.units import format_rate
 
 if TYPE_CHECKING:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+from thinwire._base.tables import read_sheet
 from thinwire.cluster._lines import line_of
 from thinwire.cluster._matrix_file import file_matrix
 from thinwire.cluster._paths import Paths
 from thinwire.cluster._table import Table, number_of, text_of
 from thinwire.errors import InputError
-from thinwire.tables import read_sheet
 from thinwire.units import parse_rate, parse_time
 
 __all__ = ["read_matrix"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from thinwire._base.tables import Row, Sheet, is_number
 from thinwire.errors import InputError
-from thinwire.tables import Row, Sheet, is_number
 
 __all__ = ["file_matrix"]
 

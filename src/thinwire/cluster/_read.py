@@ -9,6 +9,8 @@ from collections.abc import Callable
 from pathlib import Path as FilePath
 from typing import Any
 
+from thinwire._base.files import parse_toml
+from thinwire._base.passes import KERNELS
 from thinwire.cluster._fields import FieldError
 from thinwire.cluster._lines import line_of, toml_lines
 from thinwire.cluster._matrix import read_matrix
@@ -21,8 +23,6 @@ from thinwire.cluster.links import link_latency, link_rate
 from thinwire.cluster.spec import Cluster, Link, Node, Site
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError
-from thinwire.files import parse_toml
-from thinwire.passes import KERNELS
 from thinwire.seeds import seed_for
 from thinwire.units import parse_compute, parse_power, parse_rate, parse_time
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from thinwire._base.phases import Stopwatch
 from thinwire.cluster.spec import Cluster
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError
-from thinwire.phases import Stopwatch
 
 __all__ = ["SleepingStopwatch", "check_emulation"]
 

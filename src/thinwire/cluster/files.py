@@ -7,10 +7,10 @@ from importlib import resources
 from pathlib import Path
 from types import MappingProxyType
 
+from thinwire._base.files import read_text
 from thinwire.cluster._read import cluster_from_toml
 from thinwire.cluster.spec import Cluster
 from thinwire.errors import InputError, nearest
-from thinwire.files import read_text
 
 __all__ = ["PRESETS", "load_cluster"]
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from thinwire._base.passes import KERNELS, OPERATIONS
 from thinwire.cluster._fields import (
     FieldError,
     check_intervals,
@@ -20,7 +21,6 @@ from thinwire.cluster._fields import (
 )
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError, nearest
-from thinwire.passes import KERNELS, OPERATIONS
 
 __all__ = ["Cluster", "Link", "Node", "Site"]
 

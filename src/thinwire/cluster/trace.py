@@ -9,9 +9,9 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from functools import cached_property
 
+from thinwire._base.tables import Row, Sheet, read_sheet
 from thinwire.cluster._fields import FieldError, check_number
 from thinwire.errors import InputError
-from thinwire.tables import Row, Sheet, read_sheet
 from thinwire.units import parse_time
 
 __all__ = ["Trace"]

@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 import torch
 
+from thinwire._base.flat import PIECE
 from thinwire.collectives._schedule import SEGMENTS, dealt
 from thinwire.collectives._vector import packet, receive
-from thinwire.flat import PIECE
 from thinwire.wire.base import Comm, Tag
 
 __all__ = ["PIECES_ABOVE", "all_reduce_in_pieces"]

@@ -18,10 +18,10 @@ from types import ModuleType
 import numpy as np
 import torch
 
+from thinwire._base.flat import Layer
 from thinwire.compress._native import round_kernels
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.wire.staging import to_host
 
 __all__ = ["SIDE", "Chunks", "sum_entries"]

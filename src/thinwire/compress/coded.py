@@ -13,12 +13,12 @@ from typing import Literal, TypeAlias, get_args
 import numpy as np
 import torch
 
+from thinwire._base.passes import CODED_FROM
 from thinwire.collectives.sparse import Form, Plain, Sparse, index_dtype, merge
 from thinwire.compress._native import kernels
 from thinwire.compress.cost import code_work
 from thinwire.compress.indices import decode_indices, encode_indices
 from thinwire.errors import InputError
-from thinwire.passes import CODED_FROM
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 

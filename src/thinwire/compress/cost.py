@@ -2,12 +2,12 @@
 
 Each figure is the number of times the data could be read at the node's memory rate in the time that
 a good CPU kernel takes; sorting and scattering are slower than reading, so most are far above one.
-Those that the planner needs too are in `thinwire.passes`, which loads no torch.
+Those that the planner needs too are in `thinwire._base.passes`, which loads no torch.
 """
 
 from __future__ import annotations
 
-from thinwire.passes import code_bytes, merge_bytes, scatter_bytes, selection_bytes
+from thinwire._base.passes import code_bytes, merge_bytes, scatter_bytes, selection_bytes
 from thinwire.wire.base import Work
 
 __all__ = ["DEQUANTISE_PASSES", "FACTOR_PASSES", "QUANTISE_PASSES", "SCAN_PASSES",

@@ -12,8 +12,8 @@ from types import ModuleType
 
 import torch
 
+from thinwire._base.flat import pieces
 from thinwire.compress._native import round_kernels
-from thinwire.flat import pieces
 from thinwire.wire.staging import to_host
 
 __all__ = ["accumulate_difference", "difference", "outer_kernels"]

@@ -24,10 +24,10 @@ import math
 import numpy as np
 import torch
 
+from thinwire._base.passes import coded_size
 from thinwire.collectives.sparse import index_dtype
 from thinwire.compress._native import kernels
 from thinwire.errors import InputError
-from thinwire.passes import coded_size
 
 __all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices", "entropy_bits",
            "nominal_nbytes"]  # fmt: skip

@@ -10,18 +10,18 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from thinwire.batches import split_batch
 from thinwire.elastic.handover import receive_tree, send_tree
 from thinwire.elastic.roll_call import Decision, RollCall
 from thinwire.errors import PeerDiedError
 from thinwire.methods import Method
-from thinwire.parts import OwnSamples, Samples
-from thinwire.plan import Plan
 from thinwire.runtime import MethodState, Runner, Snapshot
 from thinwire.runtime.frozen import frozen_digests, replaceable
 from thinwire.wire.among import Among
 from thinwire.wire.base import Tag, Work
 from thinwire.worker import Replica, Worker
+from thinwire.worker.batches import split_batch
+from thinwire.worker.parts import OwnSamples, Samples
+from thinwire.worker.plan import Plan
 
 __all__ = ["Member"]
 

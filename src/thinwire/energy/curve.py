@@ -7,9 +7,9 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from thinwire._base.numbers import read_number
+from thinwire._base.tables import read_sheet
 from thinwire.errors import InputError, nearest
-from thinwire.numbers import read_number
-from thinwire.tables import read_sheet
 
 __all__ = ["OBJECTIVES", "Curve", "Point", "cheapest", "cost_of", "read_curve", "read_curves"]
 

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import torch
 
+from thinwire._base.observing import Observer
 from thinwire.cluster import Node
 from thinwire.energy.device import DeviceMeter, device_identity
-from thinwire.observing import Observer
 
 __all__ = ["RankMeter", "Reading", "energy_fields", "estimated_joules"]
 

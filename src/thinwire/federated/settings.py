@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from thinwire.errors import InputError
 from thinwire.methods.averaging import SERVER_RATES, UpdateCodec
 from thinwire.methods.ranges import check_at_least
-from thinwire.plan import Optimizer
+from thinwire.worker.plan import Optimizer
 
 __all__ = ["Settings", "codec_of"]
 

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.operations import FlopCount
 from thinwire.cluster import Cluster
 from thinwire.errors import DeadlineError, InputError, ThinwireError, WorkerFailedError
 from thinwire.federated.client import Client, Local, batches
@@ -31,7 +32,6 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import checksum
 from thinwire.federated.workload import Workload, build_model, seeded
 from thinwire.methods.averaging import Mean
-from thinwire.operations import FlopCount
 from thinwire.units import format_size
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from thinwire.flat import Layer
+from thinwire._base.flat import Layer
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Batch, Plan, Worker

@@ -6,8 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from thinwire._base.observing import LastingStream
 from thinwire.errors import InputError
-from thinwire.observing import LastingStream
 
 __all__ = ["Asked", "asked"]
 

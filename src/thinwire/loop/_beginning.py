@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from thinwire import collectives
+from thinwire._base.observing import tell
+from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop._talk import AbstractTalk
-from thinwire.observing import tell
-from thinwire.rounding import round_alike, rounding, rounding_warning
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
 from thinwire.wire.among import Among

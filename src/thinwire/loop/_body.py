@@ -15,17 +15,17 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.fibers import pause
+from thinwire._base.flat import Flat, Layer
+from thinwire._base.phases import Phases
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.fibers import pause
-from thinwire.flat import Flat, Layer
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
 from thinwire.methods import Method
-from thinwire.parts import Samples
-from thinwire.phases import Phases
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
+from thinwire.worker.parts import Samples
 
 __all__ = ["APPLY", "BATCH", "GRADIENT", "LoopBody", "ServedBody"]
 

@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, is_dataclass
 from typing import Any, NamedTuple
 
+from thinwire._base.flat import Flat, digest
+from thinwire._base.observing import Observer
 from thinwire.energy.ranks import RankMeter
-from thinwire.flat import Flat, digest
 from thinwire.loop._ask import Asked
 from thinwire.loop._interface import counters, interface_of
 from thinwire.loop._journal import Book
 from thinwire.loop._talk import AbstractTalk
 from thinwire.methods import METHODS, Method
-from thinwire.observing import Observer
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.wire._address import host_id

@@ -16,12 +16,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
+from thinwire._base.fibers import inside_backward
 from thinwire.collectives import all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.cost import selection_work
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, ThinwireError
-from thinwire.fibers import inside_backward
 from thinwire.loop._beginning import compare_models, send_missing
 from thinwire.loop._hook import AbstractHook, open_hooks
 from thinwire.loop._journal import Journal, Values, VirtualBook

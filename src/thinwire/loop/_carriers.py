@@ -19,10 +19,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
+from thinwire._base.observing import tell
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop._hook import AbstractHook, Part
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced
-from thinwire.observing import tell
 
 __all__ = ["KEY", "ScriptCheckpoints", "gather_parts", "part_file", "read_parts", "write_part"]
 

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._base.flat import Flat
 from thinwire.errors import InputError
-from thinwire.flat import Flat
 from thinwire.loop._frameworks import remedy
 
 __all__ = ["Changes", "Unexchanged", "follow_moves", "refuse_wrapped"]

@@ -17,9 +17,9 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from thinwire.fibers import inside_backward
+from thinwire._base.fibers import inside_backward
+from thinwire._base.operations import FlopCount, Inputs
 from thinwire.loop._hooks import add_forward_hook, add_forward_pre_hook
-from thinwire.operations import FlopCount, Inputs
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm
 

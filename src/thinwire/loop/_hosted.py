@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from thinwire import collectives
+from thinwire._base.observing import tell
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop._beginning import equalize
@@ -24,7 +25,6 @@ from thinwire.loop._loop import Loop
 from thinwire.loop._wrappers import asked_by_thinwire, mute, ranks_of, refresh_scaled_steps
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.methods import Alone, DiLoCo, LocalSGD, Method, SlowMo, SparseLoCo
-from thinwire.observing import tell
 from thinwire.units import format_size
 
 __all__ = ["LoopHook"]

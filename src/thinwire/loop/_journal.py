@@ -14,9 +14,9 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop._hooks import add_forward_pre_hook
-from thinwire.observing import tell
 from thinwire.wire.virtual.remote import RemoteComm
 
 __all__ = ["Book", "Journal", "Values", "VirtualBook"]

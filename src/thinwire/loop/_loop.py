@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.flat import Flat
 from thinwire.errors import InputError, ThinwireError
-from thinwire.fibers import inside_backward, refuse_in_backward
-from thinwire.flat import Flat
 from thinwire.loop._agree import AbstractEnds, adopt, settings_of
 from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
 from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody

@@ -18,10 +18,10 @@ from typing import TypeAlias
 import torch
 from torch import nn
 
+from thinwire._base.flat import Flat, is_finite
+from thinwire._base.operations import Inputs, layer_shares
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.flat import Flat, is_finite
 from thinwire.methods import Method
-from thinwire.operations import Inputs, layer_shares
 from thinwire.wire.base import Comm, Work
 
 __all__ = ["Overlap", "overlap_of"]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import torch
 
-from thinwire.flat import Flat
+from thinwire._base.flat import Flat
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
 

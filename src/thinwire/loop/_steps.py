@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
+from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError
-from thinwire.flat import Flat, digest, is_finite
 from thinwire.loop._facts import AbstractFacts, OwnFacts
 from thinwire.loop._rules import Rules
 from thinwire.loop._talk import AbstractTalk

@@ -14,13 +14,13 @@ from typing import Any
 
 from rich.console import Console
 
+from thinwire._base.flat import Flat
+from thinwire._base.observing import LastingStream, Observer
 from thinwire.energy.ranks import energy_fields
-from thinwire.flat import Flat
 from thinwire.loop._ask import Asked
 from thinwire.loop._book import About, RankBook
 from thinwire.loop._outlets import event_writer
 from thinwire.loop._talk import AbstractTalk
-from thinwire.observing import LastingStream, Observer
 from thinwire.report import Line, Recorder, Run, RunView
 from thinwire.report.heading import header
 from thinwire.report.recorder import part_name

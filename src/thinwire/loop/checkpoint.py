@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.observing import tell
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
 from thinwire.loop._extras import Randomness, has_state, restore, state_of
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import running
 from thinwire.loop.public import finish
-from thinwire.observing import tell
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm

@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop._buckets import DDPHook, bucket_hook, by_buckets, open_hook, refuse_other_hook
 from thinwire.loop._carriers import KEY, ScriptCheckpoints
@@ -23,7 +24,6 @@ from thinwire.loop._refuse import optimized
 from thinwire.loop._wrappers import ddp_in, optimizers_of, ranks_of, release_frozen, unwrapped
 from thinwire.loop.public import choose_method, distribute, rank, size
 from thinwire.methods import Method
-from thinwire.observing import tell
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size
 

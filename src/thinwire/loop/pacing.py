@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from thinwire.batches import split_batch
 from thinwire.errors import InputError
 from thinwire.loop._agree import settings_of
 from thinwire.loop._hook import open_hooks
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import running_loops
 from thinwire.loop._wrappers import alive, replaced, unwrapped
+from thinwire.worker.batches import split_batch
 
 __all__ = ["Pacer", "rounds"]
 

@@ -14,8 +14,8 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 import torch
 from torch import nn
 
+from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.flat import Flat, digest
 from thinwire.loop._ask import Asked, asked
 from thinwire.loop._changes import Unexchanged
 from thinwire.loop._exit import at_exit

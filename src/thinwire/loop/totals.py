@@ -13,8 +13,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from thinwire._base.flat import digest
 from thinwire.errors import InputError
-from thinwire.flat import digest
 from thinwire.loop._division import Division
 from thinwire.loop._generators import Generators
 from thinwire.loop._loaders import check_undivided, is_plain, made_generators

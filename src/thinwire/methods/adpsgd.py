@@ -11,12 +11,12 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
-from thinwire.batches import split_batch
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.wire.base import ANY
 from thinwire.worker import Batch, Received, Worker
+from thinwire.worker.batches import split_batch
 
 __all__ = ["ADPSGD"]
 

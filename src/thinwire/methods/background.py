@@ -7,10 +7,10 @@ from typing import TypeAlias
 
 import torch
 
+from thinwire._base.flat import pieces
 from thinwire.collectives import all_gather_buffers, all_reduce
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
-from thinwire.flat import pieces
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host

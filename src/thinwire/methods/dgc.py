@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import torch
 
+from thinwire._base.flat import Layer
 from thinwire.collectives import Form, Sparse, all_gather_sparse
 from thinwire.collectives.sparse import index_dtype
 from thinwire.compress import LayerwiseTop, add_sets, memory_for, num_kept, prepare
@@ -20,7 +21,6 @@ from thinwire.compress.sampled import select_sampled
 from thinwire.compress.values import finite_flat
 from thinwire.compress.warmup import check_warmup, num_warmed, warmed
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.fit import check_optimizer
 from thinwire.seeds import seed_for

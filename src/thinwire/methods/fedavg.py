@@ -20,10 +20,10 @@ from thinwire.gossip import steps
 from thinwire.methods.averaging import Mean, choose, norm_statistics, pack, unpack
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.rounds import check_rounds
-from thinwire.parts import OwnSamples
 from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
+from thinwire.worker.parts import OwnSamples
 
 __all__ = ["FedAvg", "chosen_for", "data_sizes", "download", "run_rounds"]
 

@@ -12,9 +12,9 @@ import torch
 from thinwire.coded import GradientCode, cyclic_gradients, ignored_gradients, repeated_gradients
 from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
-from thinwire.server import Taken
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
+from thinwire.worker.server import Taken
 
 __all__ = ["GradientCoding"]
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from thinwire._base.flat import Layer, pieces
 from thinwire.compress.differences import difference
-from thinwire.flat import Layer, pieces
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 

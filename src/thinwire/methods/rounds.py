@@ -12,11 +12,11 @@ from typing import Literal, TypeAlias
 
 import torch
 
-from thinwire.batches import split_batch
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Traits, Wishes
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
+from thinwire.worker.batches import split_batch
 
 __all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average", "average_models", "check_outer",
            "check_rounds", "local_rounds", "long_look"]  # fmt: skip

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import torch
 
 from thinwire import collectives
-from thinwire.flat import Layer
+from thinwire._base.flat import Layer
 from thinwire.schedule.groups import Groups
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.staging import HostCopy, on_accelerator

@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 
 import torch
 
+from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
 from thinwire.errors import InputError
-from thinwire.flat import pieces
 from thinwire.methods.background import Reader, start_sum_in_pieces
 from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
 from thinwire.methods.outer import outside, within

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.utils import _pytree
 
+from thinwire._base.operations import without_data
 from thinwire.errors import InputError, nearest
 from thinwire.models.bert import bert_base, bert_large
 from thinwire.models.inception_v4 import inception_v4
@@ -21,7 +22,6 @@ from thinwire.models.language import SEQUENCE, SHAPES, language_model
 from thinwire.models.lstm_ptb import LSTMPTB
 from thinwire.models.published import PUBLISHED
 from thinwire.models.vgg_cifar import vgg16_cifar
-from thinwire.operations import without_data
 from thinwire.tasks.models import ResNet20
 
 __all__ = ["Make", "Sizes", "Subject", "runnable", "subject_of"]

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 from thinwire.models._toml import parsed, quoted
 
 __all__ = ["LayerRow", "ModelTable", "TensorRow", "load_table", "make_layers"]
@@ -81,7 +81,7 @@ class ModelTable:
         sample: what one sample is.
         source: how the figures were obtained.
         layers: in the order of the forward pass.
-        tensors: in the order of `model.parameters()`, that of `thinwire.flat.Flat.layers`.
+        tensors: in the order of `model.parameters()`, that of `thinwire._base.flat.Flat.layers`.
         notes: what was assumed or could not be seen.
     """
 

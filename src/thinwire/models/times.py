@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError, nearest
-from thinwire.files import read_text
 from thinwire.models._toml import parsed, quoted
 
 __all__ = ["LayerTimes", "NodeTimes", "TimedTensor", "layers_beside", "load_layer_times"]

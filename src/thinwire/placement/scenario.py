@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from thinwire._base.files import read_text
 from thinwire.cluster import PRESETS
 from thinwire.cluster._read import ClusterFile, read_cluster_file
 from thinwire.cluster._table import Table, number_of, text_of
 from thinwire.errors import InputError, nearest
-from thinwire.files import read_text
 from thinwire.placement._of_cluster import DeviceTask, problem_of
 from thinwire.placement.problem import Problem
 from thinwire.units import parse_count, parse_power, parse_size

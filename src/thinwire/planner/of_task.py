@@ -53,7 +53,7 @@ def load_of_task(task: Task) -> Load:
     Args:
         task: its first training sample is looked at for its shape.
     """
-    from thinwire.flat import Flat
+    from thinwire._base.flat import Flat
     from thinwire.planner.timed import Load, load_of_table
 
     model = _model_of(task)

@@ -6,7 +6,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.columns import WrappingTable
+from thinwire._base.columns import WrappingTable
 from thinwire.planner._words import ratio_text
 from thinwire.planner.pilot import Learned, Pilot
 from thinwire.planner.refined_table import short_label

@@ -22,8 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from thinwire.errors import InputError
-from thinwire.passes import (
+from thinwire._base.passes import (
     merge_bytes,
     packed_code_bytes,
     packed_size,
@@ -31,6 +30,7 @@ from thinwire.passes import (
     selection_bytes,
     step_bytes,
 )
+from thinwire.errors import InputError
 from thinwire.planner.rounds import (
     Cost,
     Round,

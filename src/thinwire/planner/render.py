@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.columns import WrappingTable
+from thinwire._base.columns import WrappingTable
 from thinwire.planner._words import percent, ratio_text
 from thinwire.planner.advise import Plan
 from thinwire.planner.predict import Prediction

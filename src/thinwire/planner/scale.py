@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from thinwire.errors import InputError, nearest
-from thinwire.passes import (
+from thinwire._base.passes import (
     merge_bytes,
     packed_code_bytes,
     packed_size,
@@ -17,6 +16,7 @@ from thinwire.passes import (
     selection_bytes,
     step_bytes,
 )
+from thinwire.errors import InputError, nearest
 from thinwire.planner.fleet import Fleet, grow
 from thinwire.planner.predict import (
     BACKWARD_SHARE,

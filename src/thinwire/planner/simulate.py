@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 from thinwire.cluster import Trace
 from thinwire.errors import InputError
 from thinwire.methods import Method, build_method
-from thinwire.plan import sites_of
 from thinwire.planner.timed import Load, Pace, TimedBody, paces_of, with_extra
 from thinwire.planner.totals import (
     Totals,
@@ -31,6 +30,7 @@ from thinwire.wire.base import Comm
 from thinwire.wire.virtual import World
 from thinwire.wire.virtual.world import LinkModel
 from thinwire.worker import Batch, Plan, Server, Worker
+from thinwire.worker.plan import sites_of
 
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster, Node

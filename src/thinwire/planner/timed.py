@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from thinwire._base.flat import Layer
 from thinwire.errors import InputError
-from thinwire.flat import Layer
 from thinwire.models import LayerTimes, ModelTable, NodeTimes
 from thinwire.planner.roofline import Extra
 from thinwire.wire.base import Comm, Work

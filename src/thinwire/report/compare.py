@@ -24,7 +24,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from thinwire.phases import PHASES
+from thinwire._base.phases import PHASES
 from thinwire.report.losses import loss_metric, losses_of
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import End, waits_of

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from importlib import metadata
 from typing import Any
 
+from thinwire._base.cores import num_processors
 from thinwire._version import __version__
-from thinwire.cores import num_processors
 from thinwire.report.record import Header
 
 __all__ = ["header"]

@@ -7,8 +7,8 @@ from html import escape
 from rich.console import Console
 from rich.table import Table
 
-from thinwire.columns import WrappingTable
-from thinwire.phases import PHASES
+from thinwire._base.columns import WrappingTable
+from thinwire._base.phases import PHASES
 from thinwire.report.compare import Comparison, MethodSummary
 from thinwire.report.table import plain
 from thinwire.report.words import percent_words, time_words

@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from thinwire.columns import WrappingTable
+from thinwire._base.columns import WrappingTable
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import End
 from thinwire.report.table import plain

@@ -187,7 +187,7 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
 
     Lists are per worker: seconds waited and computed, bytes and messages sent; `server_sent` is
     the servers' bytes together. `phases` is where the time of each worker's program went: seconds
-    by the names in `thinwire.phases.PHASES`, those without any left out. `digest` is the
+    by the names in `thinwire._base.phases.PHASES`, those without any left out. `digest` is the
     parameters' digest, equal on all ranks or not as `agree` says.
     `interfaces` is, of a script's real run, the network interface used
     with the bytes that it sent and received meanwhile, of all programs, by the system's counters.

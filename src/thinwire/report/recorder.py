@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.observing import tell
 from thinwire.errors import InputError, ThinwireError
-from thinwire.observing import tell
 from thinwire.report.record import End, Eval, Line, Note, Step
 
 __all__ = ["Recorder", "TrainingRecorder", "part_name"]

@@ -10,8 +10,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
+from thinwire._base.printing import page
 from thinwire.errors import InputError
-from thinwire.printing import page
 from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html

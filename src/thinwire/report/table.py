@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.columns import WrappingTable
+from thinwire._base.columns import WrappingTable
 from thinwire.report.compare import Comparison, MethodSummary, Spread
 from thinwire.report.words import (
     energy_words,

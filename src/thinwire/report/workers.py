@@ -10,8 +10,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from thinwire._base.columns import WrappingTable
 from thinwire.cluster.balance import dominant, imbalance_warnings
-from thinwire.columns import WrappingTable
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import waits_of
 from thinwire.report.table import plain

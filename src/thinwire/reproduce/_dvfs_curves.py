@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
+from thinwire._base.tables import read_sheet
 from thinwire.energy.curve import Curve, Point
 from thinwire.energy.fit import Array
 from thinwire.errors import InputError
-from thinwire.tables import read_sheet
 
 __all__ = [
     "GRIDS",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from thinwire._base.flat import Layer
 from thinwire.cluster.gpus import GPUS
-from thinwire.flat import Layer
 from thinwire.methods import Method
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
+from thinwire._base.passes import packed_size
 from thinwire.methods import GTopK, Paper
-from thinwire.passes import packed_size
 from thinwire.reproduce._gtopk_own import DEVICE, HOST, Steps, own_share, own_steps
 from thinwire.reproduce._gtopk_published import (
     ALPHA_BETA,

@@ -19,17 +19,17 @@ import torch.nn.parallel.distributed as parallel
 from torch import nn
 
 from thinwire import collectives
+from thinwire._base.fibers import inside_backward
+from thinwire._base.flat import Layer
+from thinwire._base.operations import Inputs, layer_shares
+from thinwire._base.passes import step_bytes
 from thinwire.errors import InputError
-from thinwire.fibers import inside_backward
-from thinwire.flat import Layer
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._hook import open_hooks
 from thinwire.loop._journal import Journal, VirtualBook
 from thinwire.loop._running import running
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import SSGD
-from thinwire.operations import Inputs, layer_shares
-from thinwire.passes import step_bytes
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm, Session
 

@@ -11,8 +11,8 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
+from thinwire._base.observing import tell
 from thinwire.elastic import RollCall
-from thinwire.observing import tell
 
 __all__ = ["quit_on_signal", "start_independently"]
 

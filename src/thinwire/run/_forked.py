@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from thinwire.run.forks import die_with_starter, load_compiler
+from thinwire._base.forks import die_with_starter, load_compiler
 
 __all__ = []
 

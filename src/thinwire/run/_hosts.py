@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.files import parse_toml, read_text
 from thinwire.cluster._lines import toml_lines
 from thinwire.cluster._table import Source, Table, text_of, whole_of
 from thinwire.errors import InputError, nearest
-from thinwire.files import parse_toml, read_text
 
 __all__ = ["Hosts", "Machine", "load_hosts"]
 

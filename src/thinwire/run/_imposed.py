@@ -22,7 +22,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire.flat import digest
+from thinwire._base.flat import digest
 from thinwire.loop import ddp_hook, distribute, log
 from thinwire.loop._buckets import by_buckets
 from thinwire.loop._hook import open_hooks

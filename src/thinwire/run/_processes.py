@@ -22,7 +22,7 @@ from typing import BinaryIO, Protocol
 
 import torch
 
-from thinwire.run.forks import load_compiler
+from thinwire._base.forks import load_compiler
 from thinwire.run.guest import LINE, run_forked
 
 __all__ = ["Processes"]

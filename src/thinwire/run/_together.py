@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from thinwire import collectives
+from thinwire._base.rounding import rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.rounding import rounding, rounding_warning
 from thinwire.runtime.control import share
 from thinwire.runtime.frozen import frozen_digests, listed, note_origin, replaceable
 from thinwire.wire.base import Comm

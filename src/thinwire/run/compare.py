@@ -11,12 +11,12 @@ from typing import Any
 
 from rich.console import Console
 
+from thinwire._base.cores import num_processors
+from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_from_toml, cluster_to_toml, load_cluster
-from thinwire.cores import num_processors
 from thinwire.errors import InputError
 from thinwire.planner import plan
 from thinwire.planner.of_task import workload_of_task
-from thinwire.printing import progress
 from thinwire.report import (
     Follower,
     LiveView,

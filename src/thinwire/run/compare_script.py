@@ -11,10 +11,10 @@ from pathlib import Path
 
 from rich.console import Console
 
+from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.methods import build_method, load_method
-from thinwire.printing import progress
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning

@@ -7,24 +7,24 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from thinwire.batches import SampleStream, split_batch
 from thinwire.cluster import Cluster, Node
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.methods import Method
 from thinwire.optim import scale_lr
-from thinwire.parts import OwnSamples, Samples, parts_of
-from thinwire.plan import sites_of
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
 from thinwire.run.settings import TrainSettings, WireSettings
 from thinwire.runtime import Runner
-from thinwire.server import Taken
 from thinwire.wire.base import Comm
 from thinwire.wire.faults import FaultPlan
 from thinwire.wire.meter import Meter
 from thinwire.wire.virtual import World
 from thinwire.worker import Group, Learner, Optimizer, Plan, Replica, Server, Worker
+from thinwire.worker.batches import SampleStream, split_batch
+from thinwire.worker.parts import OwnSamples, Samples, parts_of
+from thinwire.worker.plan import sites_of
+from thinwire.worker.server import Taken
 
 if TYPE_CHECKING:
     import torch

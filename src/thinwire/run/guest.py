@@ -17,10 +17,10 @@ import numpy as np
 import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
+from thinwire._base.forks import die_with_starter
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._guards import install
 from thinwire.run._imposed import impose
-from thinwire.run.forks import die_with_starter
 from thinwire.wire.virtual.remote import attach, session
 
 __all__ = ["LINE", "main", "run_forked"]

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.cores import num_processors
 from thinwire.cluster import Cluster, cluster_to_toml
-from thinwire.cores import num_processors
 from thinwire.errors import InputError
 from thinwire.planner.candidates import Candidate
 from thinwire.planner.pilot import BASELINE, Curve, curve_of_points, pilot_steps

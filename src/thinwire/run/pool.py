@@ -21,11 +21,11 @@ from pathlib import Path
 
 import torch
 
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.forks import end_with_parent, fork_context, without_interrupts, without_main
 from thinwire.errors import ThinwireError
 from thinwire.report import End, Line, Recorder
 from thinwire.run.experiment import Job, run_virtual
-from thinwire.run.forks import end_with_parent, fork_context, without_interrupts, without_main
 from thinwire.run.weights import KeptWeights, weights_file
 from thinwire.tasks import Task
 

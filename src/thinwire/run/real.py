@@ -18,16 +18,16 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire._base.cores import num_processors, threads_per_process
+from thinwire._base.observing import LastingStream, Observer, tell
 from thinwire._version import __version__
 from thinwire.checkpoints import save_model
 from thinwire.cluster import Cluster, cluster_to_toml, load_cluster
 from thinwire.cluster.emulation import SleepingStopwatch, check_emulation
 from thinwire.collectives.native import NativeGroup, join_native
-from thinwire.cores import num_processors, threads_per_process
 from thinwire.elastic import RollCall
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
-from thinwire.observing import LastingStream, Observer, tell
 from thinwire.planner.measured import cautions, measured_beside
 from thinwire.planner.of_task import model_of
 from thinwire.report import RunView, render

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
+from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
-from thinwire.printing import progress
 from thinwire.report import Recorder
 from thinwire.report.record import Run
 from thinwire.report.writer import MAX_SPANS, RunWriter, Totals

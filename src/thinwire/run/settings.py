@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from thinwire._base.files import parse_toml, read_text
 from thinwire.errors import InputError, nearest
-from thinwire.files import parse_toml, read_text
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
 from thinwire.methods.table import convert_settings

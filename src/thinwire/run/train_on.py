@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from thinwire.printing import progress
+from thinwire._base.printing import progress
 from thinwire.report import Eval, Line, RunRecord, Sample
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.pool import threads_of

@@ -22,12 +22,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.flat import Flat
+from thinwire._base.observing import tell
 from thinwire.checkpoints import Ranks
 from thinwire.checkpoints._files import as_state_dict, is_intact, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.flat import Flat
-from thinwire.observing import tell
 
 __all__ = ["FrozenWeights", "frozen_digests", "listed", "note_origin", "replaceable"]
 

@@ -10,14 +10,14 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from thinwire.fibers import Fiber
-from thinwire.flat import Flat
+from thinwire._base.fibers import Fiber
+from thinwire._base.flat import Flat
 from thinwire.methods import Method
-from thinwire.parts import Samples
 from thinwire.runtime.frozen import FrozenWeights
 from thinwire.runtime.snapshot import MethodState, Snapshot
 from thinwire.wire.base import Comm
 from thinwire.worker import Body, Group, Worker
+from thinwire.worker.parts import Samples
 
 __all__ = ["Runner", "StatefulBody"]
 

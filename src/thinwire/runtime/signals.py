@@ -17,8 +17,8 @@ import time
 from types import FrameType
 from typing import Any
 
+from thinwire._base.observing import tell
 from thinwire.errors import ThinwireError
-from thinwire.observing import tell
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 

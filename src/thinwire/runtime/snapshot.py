@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from thinwire.trainee import OverRanks
+from thinwire.worker.trainee import OverRanks
 
 __all__ = ["MethodState", "Snapshot"]
 

@@ -13,7 +13,6 @@ from typing import TypeVar
 
 import torch
 
-from thinwire.batches import SampleStream
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message
 from thinwire.runtime import Runner
@@ -23,6 +22,7 @@ from thinwire.serve.job import Setup, trusted
 from thinwire.serve.keys import Keys
 from thinwire.serve.link import Dialer, Link, RunOver
 from thinwire.serve.protocol import DIVERGED, MAX_NAME, Commit, Join, pack_numbers, unpack_numbers
+from thinwire.worker.batches import SampleStream
 
 __all__ = ["Client", "ClientSettings"]
 

@@ -12,19 +12,19 @@ from typing import Any, NoReturn
 import msgspec
 import torch
 
+from thinwire._base.flat import digest, is_finite
 from thinwire.errors import InputError
-from thinwire.flat import digest, is_finite
 from thinwire.methods import METHODS, build_method
 from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
-from thinwire.plan import Optimizer, Plan
-from thinwire.replica import Replica
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
 from thinwire.runtime.frozen import frozen_digests
 from thinwire.serve.protocol import Fingerprint, Job, printable
 from thinwire.tasks.table import TASKS, load_task
 from thinwire.wire.base import Comm, Work
+from thinwire.worker.plan import Optimizer, Plan
+from thinwire.worker.replica import Replica
 
 __all__ = ["Setup", "describe", "trusted"]
 

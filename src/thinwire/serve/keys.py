@@ -15,8 +15,8 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 
 __all__ = ["Keys", "new_keys", "new_token", "read_keys"]
 

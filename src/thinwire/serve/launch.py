@@ -17,14 +17,14 @@ from typing import Any
 import torch
 from rich.console import Console
 
-from thinwire.allocator import keep_freed_memory
-from thinwire.cores import threads_per_process
+from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.cores import threads_per_process
+from thinwire._base.interrupts import interrupted_once
+from thinwire._base.observing import LastingStream
 from thinwire.errors import InputError
-from thinwire.observing import LastingStream
 from thinwire.report.screen import redrawn
 from thinwire.run.devices import choose_device
 from thinwire.run.folders import claim_folder
-from thinwire.run.interrupts import interrupted_once
 from thinwire.serve.address import DEFAULT_PORT, Address
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import Setup, trusted

@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.checkpoints._files import is_intact, read_file, save_model, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
-from thinwire.flat import is_finite
 from thinwire.run.experiment import MAX_STEP_LINES
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter

@@ -20,9 +20,9 @@ from typing import Any, TypeAlias
 
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.checkpoints._copy import copied
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.flat import is_finite
 from thinwire.methods.serving import Message, Replies
 from thinwire.serve.center import ShardCenter
 from thinwire.serve.job import Setup

@@ -13,8 +13,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save
 from torch import Tensor
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 from thinwire.report.whole import write_whole
 from thinwire.skin import heads
 from thinwire.skin.encoders import Batch, Encoders, open_image

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from thinwire import printing
+from thinwire._base import printing
 
 __all__ = ["Progress", "shown", "silent"]
 

@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from thinwire.batches import split_batch
 from thinwire.seeds import generator_for
 from thinwire.tasks.base import Split
 from thinwire.tasks.classification import AbstractClassification
 from thinwire.tasks.data import check_limit, first
 from thinwire.tasks.models import digits_cnn
+from thinwire.worker.batches import split_batch
 
 __all__ = ["Digits", "load_digits"]
 

@@ -19,8 +19,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 from thinwire.seeds import generator_for
 from thinwire.tasks.base import Split, Task
 from thinwire.tasks.classification import evaluating

@@ -19,10 +19,9 @@ from unittest import mock
 import numpy as np
 import torch
 
-from thinwire.batches import SampleStream, split_batch
+from thinwire._base.flat import digest
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import PeerDiedError, WorkerFailedError
-from thinwire.flat import digest
 from thinwire.methods import Method, build_method
 from thinwire.tasks import Task
 from thinwire.testing.findings import Finding, finding
@@ -33,6 +32,7 @@ from thinwire.wire.faults import Crash, FaultPlan
 from thinwire.wire.sockets import connect
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Server, Worker
+from thinwire.worker.batches import SampleStream, split_batch
 
 __all__ = ["CHECKS", "Finding", "check_method"]
 

@@ -30,8 +30,8 @@ from typing import Any
 
 from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
+from thinwire._base.forks import fork_context
 from thinwire.errors import InputError
-from thinwire.run.forks import fork_context
 
 __all__ = ["Ended", "run_processes"]
 

@@ -13,9 +13,9 @@ import torch
 from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
-from thinwire.files import read_text
 from thinwire.tasks.table import import_named
 from thinwire.vision import networks
 from thinwire.vision.networks import Backbone, Network, Spec, library_model, stored_name

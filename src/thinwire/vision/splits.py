@@ -40,7 +40,7 @@ def split_clients(
     Raises:
         InputError: an unknown rule, or one that these images can't meet.
     """
-    from thinwire.parts import divide, read_parts
+    from thinwire.worker.parts import divide, read_parts
 
     if rule == "auto":
         named = len(in_order(r.client for r in images))

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from thinwire.fibers import Fiber, pause
+from thinwire._base.fibers import Fiber, pause
 from thinwire.wire._poller import Poller, Waker
 from thinwire.wire.base import Arrival, Tag
 

@@ -10,9 +10,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
+from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError
-from thinwire.fibers import inside_backward, refuse_in_backward
-from thinwire.phases import Stopwatch
 from thinwire.wire._channel import Channel, encode_packet, head_of
 from thinwire.wire._endpoint import Endpoint
 from thinwire.wire._loop import Waiter

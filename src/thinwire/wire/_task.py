@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import torch
 
+from thinwire._base.fibers import FiberExit, refuse_in_backward
+from thinwire._base.phases import Phases
 from thinwire.errors import DeadlineError, PeerDiedError
-from thinwire.fibers import FiberExit, refuse_in_backward
-from thinwire.phases import Phases
 from thinwire.wire._loop import Waiter
 from thinwire.wire._station import Station
 from thinwire.wire._stop import GRACE, StopHandler

@@ -22,7 +22,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from thinwire.phases import Phases, within
+from thinwire._base.phases import Phases, within
 from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
 
@@ -246,7 +246,7 @@ class Comm(ABC):
         inner block as its own phase.
 
         Args:
-            name: a key of `thinwire.phases.PHASES`.
+            name: a key of `thinwire._base.phases.PHASES`.
 
         Raises:
             InputError: no such phase.

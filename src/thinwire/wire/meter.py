@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from thinwire.phases import Phases
+from thinwire._base.phases import Phases
 
 __all__ = ["Meter", "PeerMeter"]
 

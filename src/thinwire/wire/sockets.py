@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 from thinwire.errors import InputError
 from thinwire.wire._socket_comm import SocketComm
 from thinwire.wire._station import Station

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.extras import needs
-from thinwire.files import read_text
 
 with needs("cryptography", "a deployed run"):
     from cryptography import x509

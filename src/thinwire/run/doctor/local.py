@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
+from thinwire._base.cores import has_own_cores, num_cores, num_processors
 from thinwire._version import __version__
-from thinwire.cgroups import ROOT, limiting_folders, numbers_in
-from thinwire.cores import has_own_cores, num_cores, num_processors
 from thinwire.errors import RendezvousError
 from thinwire.run.doctor.report import Facts, Interface, Lookup, MeterState
 from thinwire.wire._address import (

@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from thinwire._base.printing import page
 from thinwire.errors import InputError
-from thinwire.printing import page
 from thinwire.run.doctor.report import SCHEMA, Examination, Facts, Pair
 from thinwire.units import format_rate, format_size, format_time
 

@@ -10,9 +10,9 @@ import sys
 import time
 from collections.abc import Sequence
 
-from thinwire.cores import threads_per_process
-from thinwire.run.forks import without_interrupts
-from thinwire.run.interrupts import interrupted_once
+from thinwire._base.cores import threads_per_process
+from thinwire._base.forks import without_interrupts
+from thinwire._base.interrupts import interrupted_once
 
 __all__ = ["start_processes"]
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.utils import _pytree
 
+from thinwire._base.flat import Flat
 from thinwire.errors import InputError
-from thinwire.flat import Flat
 from thinwire.models import describe
 from thinwire.models._subject import Sizes, runnable
 from thinwire.planner.of_task import model_of

@@ -7,10 +7,10 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from thinwire._base.passes import KERNELS
 from thinwire.cluster import Cluster, Link, Node, Site
 from thinwire.errors import ThinwireError
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
-from thinwire.passes import KERNELS
 from thinwire.planner.quick import ASSUMED_LATENCY
 from thinwire.run.probe.card import card_notes
 from thinwire.run.probe.report import Computing, Flow, Survey, Wire

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import torch
 
-from thinwire.cores import num_processors, threads_per_process
+from thinwire._base.cores import num_processors, threads_per_process
 from thinwire.errors import ThinwireError
 from thinwire.run.doctor.local import in_time
 from thinwire.run.probe.compute import StepTimer, Subject

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from thinwire.operations import FlopCount
-from thinwire.passes import OPERATIONS
+from thinwire._base.operations import FlopCount
+from thinwire._base.passes import OPERATIONS
 from thinwire.run.probe.cores import clock_of
 
 __all__ = ["fit_prices", "measure_operations"]

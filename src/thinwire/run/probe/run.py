@@ -6,8 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from thinwire._base.interrupts import interrupted_once
 from thinwire.errors import ThinwireError
-from thinwire.run.interrupts import interrupted_once
 from thinwire.run.probe.fit import fit
 from thinwire.run.probe.report import Survey
 from thinwire.run.probe.show import Gauge, show

@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
-from thinwire.printing import page
+from thinwire._base.printing import page
 from thinwire.run.doctor.render import table
 from thinwire.run.probe.fit import Fitted, busy_remarks
 from thinwire.run.probe.report import Survey, Wire

@@ -11,7 +11,6 @@ import statistics
 from collections.abc import Callable
 from typing import Any
 
-from thinwire.batches import SampleStream
 from thinwire.methods import build_method
 from thinwire.run.probe.cores import Clock
 from thinwire.tasks import Task
@@ -19,6 +18,7 @@ from thinwire.wire.base import Arrival, Comm, Posted, Work
 from thinwire.wire.base import Task as Started
 from thinwire.wire.meter import Meter
 from thinwire.worker import Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 __all__ = ["whole_step"]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from thinwire.files import read_text
+from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Mask, Record
 from thinwire.vision.readers.folder import MAX_LABEL_FILE, Entry, Folder
 

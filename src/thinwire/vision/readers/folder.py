@@ -15,8 +15,8 @@ from operator import eq
 from pathlib import Path
 from typing import NamedTuple
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 from thinwire.vision.images import Flaw, Record
 
 __all__ = [

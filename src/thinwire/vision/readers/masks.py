@@ -6,8 +6,8 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
-from thinwire.files import read_text
 from thinwire.vision.decode import COLOUR
 from thinwire.vision.images import IGNORE, Mask, Record
 from thinwire.vision.readers.folder import Entry, Folder, mask_stem

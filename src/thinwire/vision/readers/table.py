@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from thinwire._base.tables import Row, Sheet, read_sheet
 from thinwire.errors import InputError
-from thinwire.tables import Row, Sheet, read_sheet
 from thinwire.vision.images import Box, Mask, Record
 from thinwire.vision.readers.folder import (
     MAX_LABEL_FILE,

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from xml.etree import ElementTree
 
-from thinwire.files import read_text
+from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.folder import Entry, Folder
 

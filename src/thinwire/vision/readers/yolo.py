@@ -8,9 +8,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.extras import needs
-from thinwire.files import read_text
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.folder import Entry, Folder
 

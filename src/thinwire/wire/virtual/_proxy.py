@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
+from thinwire._base.fibers import pause
 from thinwire.errors import InputError, RendezvousError, ThinwireError
-from thinwire.fibers import pause
 from thinwire.wire.base import Posted, Task, Work
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual._council import Shared

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from thinwire.fibers import Fiber, FiberExit, refuse_in_backward
+from thinwire._base.fibers import Fiber, FiberExit, refuse_in_backward
 from thinwire.wire.base import Comm, Task
 
 if TYPE_CHECKING:

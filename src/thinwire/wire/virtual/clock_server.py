@@ -18,9 +18,9 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from thinwire._base.fibers import pause
 from thinwire.cluster import Cluster
 from thinwire.errors import DeadlineError, InputError, ThinwireError, WorkerFailedError
-from thinwire.fibers import pause
 from thinwire.wire.base import ANY, Comm, Posted, Task
 from thinwire.wire.meter import Meter
 from thinwire.wire.virtual._council import Council

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from thinwire._base.fibers import inside_backward, pause, refuse_in_backward
+from thinwire._base.phases import Phases
 from thinwire.errors import (
     DeadlineError,
     InputError,
     PeerFinishedError,
     ThinwireError,
 )
-from thinwire.fibers import inside_backward, pause, refuse_in_backward
-from thinwire.phases import Phases
 from thinwire.wire.base import ANY, Arrival, Comm, Move, Posted, Tag, Task, Work
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual.clock import NS, to_ns

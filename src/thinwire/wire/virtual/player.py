@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from thinwire._base.fibers import pause
 from thinwire.errors import ThinwireError
-from thinwire.fibers import pause
 from thinwire.wire.base import Arrival, Move
 from thinwire.wire.virtual.clock import NS
 from thinwire.wire.virtual.endpoint import Waiter

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
+from thinwire._base.fibers import pause, refuse_in_backward
 from thinwire.errors import InputError, PeerDiedError, ThinwireError
-from thinwire.fibers import pause, refuse_in_backward
 from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Work
 from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
+from thinwire._base.fibers import Fiber, FiberExit
 from thinwire.cluster import Cluster
 from thinwire.cluster.jitter import Jitter
 from thinwire.errors import (
@@ -23,7 +24,6 @@ from thinwire.errors import (
     ThinwireError,
     WorkerFailedError,
 )
-from thinwire.fibers import Fiber, FiberExit
 from thinwire.seeds import seed_for
 from thinwire.wire.base import ANY, Arrival, Comm, Losses
 from thinwire.wire.faults import FaultPlan, InjectedCrash

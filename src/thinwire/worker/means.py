@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 
-from thinwire.replica import Replica
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
+from thinwire.worker.replica import Replica
 
 __all__ = ["Means"]
 

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.flat import Flat
+from thinwire._base.flat import Flat
+from thinwire._base.operations import FlopCount, Inputs, backward_shares, layer_shares
 from thinwire.models import describe
-from thinwire.operations import FlopCount, Inputs, backward_shares, layer_shares
 
 
 def names(model: nn.Module) -> list[str]:

@@ -16,8 +16,8 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from thinwire.flat import Layer
-from thinwire.passes import PRODUCTS
+from thinwire._base.flat import Layer
+from thinwire._base.passes import PRODUCTS
 
 __all__ = ["FlopCount", "Inputs", "backward_shares", "layer_shares", "without_data"]
 

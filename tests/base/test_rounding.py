@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.rounding import REMEDY, round_alike, rounding, rounding_warning
+from thinwire._base.rounding import REMEDY, round_alike, rounding, rounding_warning
 from thinwire.testing.processes import run_processes
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from thinwire import files
+from thinwire._base import files
+from thinwire._base.files import parse_toml, read_text
 from thinwire.cluster import Trace, cluster_from_toml, load_cluster
 from thinwire.errors import InputError
-from thinwire.files import parse_toml, read_text
 from thinwire.run._hosts import load_hosts
 from thinwire.run.settings import read_settings
 

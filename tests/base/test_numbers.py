@@ -6,8 +6,8 @@ import random
 
 import pytest
 
+from thinwire._base.numbers import decimal_mark, read_number
 from thinwire.errors import InputError
-from thinwire.numbers import decimal_mark, read_number
 
 GAP = "\u202f"  # what French spreadsheets put between thousands
 

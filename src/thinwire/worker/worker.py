@@ -12,20 +12,20 @@ from typing import Literal, Protocol, runtime_checkable
 import torch
 
 from thinwire import collectives
+from thinwire._base.flat import Flat, Layer, pieces
 from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.errors import InputError
-from thinwire.flat import Flat, Layer, pieces
-from thinwire.means import Means
-from thinwire.messages import Received
-from thinwire.parts import OwnSamples, Samples
-from thinwire.plan import Batch, Optimizer, Plan
-from thinwire.replica import Learner, Replica
 from thinwire.seeds import generator_for
-from thinwire.server import Server
-from thinwire.stepping import step_work
-from thinwire.trainee import OverRanks, Trainee, Training
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import on_accelerator, to_host
+from thinwire.worker.means import Means
+from thinwire.worker.messages import Received
+from thinwire.worker.parts import OwnSamples, Samples
+from thinwire.worker.plan import Batch, Optimizer, Plan
+from thinwire.worker.replica import Learner, Replica
+from thinwire.worker.server import Server
+from thinwire.worker.stepping import step_work
+from thinwire.worker.trainee import OverRanks, Trainee, Training
 
 __all__ = [
     "Batch",

@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 import torch
 
+from thinwire._base.passes import step_bytes
 from thinwire.compress.differences import outer_kernels
-from thinwire.passes import step_bytes
 from thinwire.wire.base import Comm, Work
 
 __all__ = ["OwnOptimizer", "step_work"]

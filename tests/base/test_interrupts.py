@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from thinwire.run.interrupts import interrupted_once
+from thinwire._base.interrupts import interrupted_once
 
 
 @pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM], ids=lambda n: n.name)

@@ -12,9 +12,9 @@ from typing import Literal, Protocol, TypeAlias
 import torch
 
 from thinwire.errors import InputError
-from thinwire.messages import Talking
-from thinwire.plan import Optimizer, Plan
-from thinwire.stepping import OwnOptimizer
+from thinwire.worker.messages import Talking
+from thinwire.worker.plan import Optimizer, Plan
+from thinwire.worker.stepping import OwnOptimizer
 
 __all__ = ["OverRanks", "Trainee", "Training"]
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from thinwire.observing import LastingStream, Observer, tell
+from thinwire._base.observing import LastingStream, Observer, tell
 
 
 def test_a_failure_is_told_once_and_later_calls_do_nothing(capsys: pytest.CaptureFixture[str]):
@@ -58,7 +58,7 @@ def test_without_an_error_stream_nothing_is_told_and_nothing_raised(
 SCRIPT = """
 import sys
 from rich.console import Console
-from thinwire.observing import LastingStream, tell
+from thinwire._base.observing import LastingStream, tell
 sys.stdin.read()  # until nobody reads what is written
 tell("gone — 1")
 Console(file=LastingStream(sys.stdout)).print("gone — 2")

@@ -15,7 +15,6 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from thinwire.batches import SampleStream
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import (
     InputError,
@@ -30,6 +29,7 @@ from thinwire.wire import Comm, Packet, Work
 from thinwire.wire.sockets import connect
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker
+from thinwire.worker.batches import SampleStream
 
 FLOPS = 1e6
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from thinwire.flat import Flat
+from thinwire._base.flat import Flat
 
 
 def used(model: nn.Module, *inputs: Any) -> list[Any]:

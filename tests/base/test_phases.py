@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire import phases
+from thinwire._base import phases
+from thinwire._base.phases import PHASES, Phases, Stopwatch, within
 from thinwire.errors import InputError
-from thinwire.phases import PHASES, Phases, Stopwatch, within
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.flat import Flat, digest
 
 
 def model() -> nn.Module:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
+from thinwire._base.fibers import Fiber, ThreadFiber, pause
 from thinwire.errors import WaitInBackwardError
-from thinwire.fibers import Fiber, ThreadFiber, pause
 
 BOTH = pytest.mark.parametrize("kind", [Fiber, ThreadFiber])
 

@@ -17,16 +17,16 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from thinwire.batch_norm import estimate_statistics
+from thinwire._base.flat import Flat, Layer, digest, is_finite
+from thinwire._base.operations import Inputs, layer_shares
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.flat import Flat, Layer, digest, is_finite
-from thinwire.operations import Inputs, layer_shares
 from thinwire.optim import FlatMuon
-from thinwire.parts import Samples
-from thinwire.plan import Batch, Plan
 from thinwire.seeds import seed_for
-from thinwire.stepping import step_work
 from thinwire.wire.base import Comm, Work
+from thinwire.worker.batch_norm import estimate_statistics
+from thinwire.worker.parts import Samples
+from thinwire.worker.plan import Batch, Plan
+from thinwire.worker.stepping import step_work
 
 __all__ = ["Learner", "Replica"]
 
@@ -529,7 +529,7 @@ class Replica:
 
     @property
     def digest(self) -> str:
-        """See `thinwire.flat.digest`."""
+        """See `thinwire._base.flat.digest`."""
         return digest(self.params)
 
     def state_dict(self) -> dict[str, Any]:

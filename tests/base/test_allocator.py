@@ -11,7 +11,7 @@ import pytest
 STEPS, PAGES = 50, 1024
 SCRIPT = f"""
 import resource, torch
-from thinwire.allocator import keep_freed_memory
+from thinwire._base.allocator import keep_freed_memory
 kept = keep_freed_memory()
 torch.ones({PAGES} * 1024)
 before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import torch
 
-from thinwire.messages import Received
-from thinwire.trainee import Trainee, Training
 from thinwire.wire.base import Comm, Tag, Work
+from thinwire.worker.messages import Received
+from thinwire.worker.trainee import Trainee, Training
 
 __all__ = ["Server", "Taken"]
 

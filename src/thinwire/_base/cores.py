@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from thinwire.cgroups import ROOT, limiting_folders, numbers_in
+from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
 
 __all__ = ["has_own_cores", "num_cores", "num_processors", "threads_per_process"]
 

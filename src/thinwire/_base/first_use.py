@@ -17,7 +17,7 @@ __all__ = ["before_first_use"]
 def before_first_use(
     model: nn.Module, params: Sequence[nn.Parameter], before: Callable[[int], None]
 ) -> Iterator[None]:
-    """See `thinwire.flat.Flat.before_use`; `before` is given indices into `params`."""
+    """See `thinwire._base.flat.Flat.before_use`; `before` is given indices into `params`."""
     left = {id(param): index for index, param in enumerate(params)}
     if not _is_eager(model):
         _call_rest(left, before)

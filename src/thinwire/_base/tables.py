@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 
+from thinwire._base.files import read_text
+from thinwire._base.numbers import decimal_mark, read_number
 from thinwire.errors import InputError
-from thinwire.files import read_text
-from thinwire.numbers import decimal_mark, read_number
 
 __all__ = ["Row", "Sheet", "is_number", "read_sheet"]
 

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.batches import SampleStream, batch_slice, split_batch
 from thinwire.errors import InputError
+from thinwire.worker.batches import SampleStream, batch_slice, split_batch
 
 
 def test_each_epoch_holds_every_sample_once():

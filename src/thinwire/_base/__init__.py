@@ -1,0 +1,1 @@
+"""Foundations: files, the terminal, processes and tensors."""

@@ -1,0 +1,412 @@
+"""A model's parameters and gradients as two flat vectors, with a table of the layers.
+
+Shape suffixes: P all parameters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from thinwire._base.first_use import before_first_use
+from thinwire.errors import InputError
+
+__all__ = ["PIECE", "Flat", "Layer", "digest", "is_finite", "pieces"]
+
+PIECE = 1 << 20
+"""Elements of a large vector that are worked on at a time. Smaller pieces cost more in calls."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layer:
+    """One parameter tensor's place in the flat vectors: elements start..stop-1.
+
+    `shape` is the tensor's own; () where only its place is known.
+    """
+
+    name: str
+    start: int
+    stop: int
+    shape: tuple[int, ...] = ()
+
+    @property
+    def numel(self) -> int:
+        """Number of elements."""
+        return self.stop - self.start
+
+
+def pieces(x: torch.Tensor) -> list[slice]:
+    """Slices of at most `PIECE` elements that cover a vector; one for a vector without data."""
+    if x.is_meta:
+        return [slice(0, len(x))]
+    return [slice(start, min(start + PIECE, len(x))) for start in range(0, len(x), PIECE)]
+
+
+def digest(params_P: torch.Tensor) -> str:
+    """16 hex digits that differ when any bit of the parameters differs ("meta" without data)."""
+    if params_P.is_meta:
+        return "meta"
+    found = hashlib.blake2b(digest_size=8)
+    for piece in params_P.detach().reshape(-1).split(PIECE):
+        found.update(piece.cpu().contiguous().view(torch.uint8).numpy().data)
+    return found.hexdigest()
+
+
+def is_finite(x: torch.Tensor) -> bool:
+    """Whether no element is NaN or infinite; looks at each once unless the sum is not finite."""
+    return math.isfinite(float(x.sum())) or bool(torch.isfinite(x).all())
+
+
+class Flat:
+    """The trainable parameters of a model, rebound as parts of one vector.
+
+    The module itself goes on working: its parameters share memory with `params_P`, and backward
+    accumulates into parts of `grad_P`. To torch each part is a tensor with a storage of its own, so
+    that saving or sharing one parameter saves or shares no other.
+
+    Args:
+        model: its parameters that require gradients must share one dtype and device, and be dense.
+        only: take none but these of the model's parameters.
+        apart: take parameters of other dtypes and devices, too: they keep their memory, and whoever
+            uses the vectors calls `pull` and `push`.
+
+    Attributes:
+        model: as given.
+        params_P: all parameters, in the order of `model.parameters()`; a leaf that an optimizer
+            can step.
+        grad_P: all gradients.
+        layers: one entry per parameter tensor.
+        sparse: identities of parameters whose gradients are known to be sparse.
+        unused: indices of the layers that no backward pass had reached when `collect_grad` was
+            called, since the last `clear_grad`.
+
+    Raises:
+        InputError: nothing to train, mixed dtypes or devices, or a distributed tensor, naming the
+            parameter.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        only: Iterable[nn.Parameter] | None = None,
+        *,
+        apart: bool = False,
+    ):
+        self.model = model
+        self._takes_apart = apart
+        self.sparse: set[int] = set()
+        self._lay_out(model, only)
+
+    def _lay_out(self, model: nn.Module, only: Iterable[nn.Parameter] | None) -> None:
+        named = [(n, p) for n, p in model.named_parameters() if p.requires_grad]
+        if only is not None:
+            wanted = {id(p) for p in only}
+            named = [(n, p) for n, p in named if id(p) in wanted]
+        _check(named, self._takes_apart)
+        sizes = [p.numel() for _, p in named]
+        dtype = functools.reduce(torch.promote_types, (p.dtype for _, p in named))
+        self.params_P = nn.Parameter(named[0][1].new_empty(sum(sizes), dtype=dtype))
+        self.grad_P = torch.zeros_like(self.params_P, requires_grad=False)
+        self._params = [p for _, p in named]
+        self._pairs: list[tuple[nn.Parameter, torch.Tensor]] = []
+        self._places = [0] * len(named)
+        self._apart: dict[int, None] = {}
+        self._marks: list[int] = []
+        self._found: dict[int, torch.Tensor] = {}
+        self._known: dict[int, tuple[torch.Tensor, int]] = {}
+        self.unused: list[int] = []
+        layers, start = [], 0
+        for (name, param), numel in zip(named, sizes, strict=True):
+            stop = start + numel
+            layers.append(Layer(name, start, stop, tuple(param.shape)))
+            self._pairs.append((param, self._grad_part(layers[-1])))
+            start = stop
+        self.layers: tuple[Layer, ...] = tuple(layers)
+        for index in range(len(layers)):
+            self._bind(index)
+        self._known_version = self._version()
+
+    def take_in(
+        self,
+        model: nn.Module,
+        only: Iterable[nn.Parameter],
+        state: Mapping[str, torch.Tensor],
+        models: Sequence[str] = (),
+    ) -> dict[str, torch.Tensor]:
+        """Lay the vectors out anew, with parameters that require gradients since; gradients stay.
+
+        Args:
+            model: as at the beginning.
+            only: likewise.
+            state: tensors, of which those that are as long as the vector follow it.
+            models: names of those that are copies of the parameters.
+
+        Returns:
+            The state for the new vector, with zeros or, in models, the parameters that are new.
+        """
+        before, numel = self.layers, self.grad_P.numel()
+        grads = [(param, param.grad) for param in self._params]
+        self._lay_out(model, only)
+        for param, grad in grads:
+            param.grad = grad
+        places = {layer.name: layer for layer in self.layers}
+
+        def moved(name: str, old: torch.Tensor) -> torch.Tensor:
+            new = old.new_zeros(self.grad_P.numel())
+            if name in models:
+                new.copy_(self.params_P.data)
+            for layer in before:
+                place = places.get(layer.name)
+                if place is not None:
+                    new[place.start : place.stop] = old[layer.start : layer.stop]
+            return new
+
+        return {k: moved(k, v) if v.shape == (numel,) else v for k, v in state.items()}
+
+    def _bind(self, index: int) -> None:
+        """Bring a parameter's values into the vector and, if it can be, the parameter too."""
+        param, place = self._params[index], self._place(index)
+        if self._places[index]:  # moving a model moves what its gradients refer to, too
+            self._pairs[index] = param, self._grad_part(self.layers[index])
+        place.copy_(param.data.reshape(-1))
+        alike = param.dtype == place.dtype and param.device == place.device
+        if alike and not (param.data.is_shared() and param.is_cpu):
+            param.data = _with_own_storage(place).view(param.shape)
+            self._apart.pop(index, None)
+        else:
+            self._apart[index] = None
+        self._places[index] = param.data_ptr()
+
+    def _grad_part(self, layer: Layer) -> torch.Tensor:
+        """With a count of changes of its own, which tells whether a backward pass has come."""
+        return self.grad_P[layer.start : layer.stop].view(layer.shape).data
+
+    def _place(self, index: int) -> torch.Tensor:
+        layer = self.layers[index]
+        return self.params_P.data[layer.start : layer.stop]
+
+    @property
+    def params(self) -> Sequence[nn.Parameter]:
+        """The model's own parameters, in the order of `layers`."""
+        return self._params
+
+    @property
+    def attached(self) -> bool:
+        """Whether the first and the last parameter lie where they did: moving a model to another
+        device or dtype, or sharing it with other processes, gives it other memory."""
+        first, last = self._params[0], self._params[-1]
+        return first.data_ptr() == self._places[0] and last.data_ptr() == self._places[-1]
+
+    def attach(self) -> list[str]:
+        """Follow parameters that have been given other memory: they are taken back into the vector,
+        or kept apart where their device or dtype is another or other processes see them.
+
+        Returns:
+            Names of those that are apart since now.
+        """
+        places = [param.data_ptr() for param in self._params]
+        if places == self._places:  # nearly always
+            return []
+        moved = [i for i, place in enumerate(places) if place != self._places[i]]
+        before = dict(self._apart)
+        for index in moved:
+            self._bind(index)
+        return [self.layers[i].name for i in moved if i in self._apart and i not in before]
+
+    def pull(self) -> None:
+        """Copy the parameters that are apart into the vector."""
+        for index in self._apart:
+            self._place(index).copy_(self._params[index].data.reshape(-1))
+
+    def push(self) -> None:
+        """Copy the vector into the parameters that are apart."""
+        for index in self._apart:
+            param = self._params[index]
+            param.data.copy_(self._place(index).view(param.shape))
+
+    def clear_grad(self) -> None:
+        """Zero the gradients and make the next backward accumulate into `grad_P`."""
+        self.grad_P.zero_()
+        self.bind_grad()
+
+    def bind_grad(self) -> None:
+        """Make each parameter's `grad` its part of `grad_P`; None for one that was frozen since,
+        is apart, or has sparse gradients, which would become dense in there."""
+        for index, (param, view) in enumerate(self._pairs):
+            if not param.requires_grad or index in self._apart or id(param) in self.sparse:
+                param.grad = None
+            elif param.grad is not view:
+                param.grad = view
+
+    def mark_unused(self) -> None:
+        """From now on `collect_grad` tells which layers no backward pass has reached since."""
+        self._marks = [view._version for _, view in self._pairs]
+
+    def collect_grad(self) -> None:
+        """Bring the gradients into `grad_P` from wherever they are; a missing one is zero."""
+        marks, unused = self._marks, []
+        self._found = {}
+        for index, (param, view) in enumerate(self._pairs):
+            grad = param.grad
+            if grad is not view:
+                self.collect_layer(index)
+                if grad is None:
+                    unused.append(index)
+                elif index in self._apart or grad.layout is not torch.strided:
+                    self._found[index] = grad
+            elif marks and view._version == marks[index]:
+                unused.append(index)
+        self.unused = unused
+
+    def settle(self) -> None:
+        """What the gradients hold now is known: `has_news` tells whether a backward pass has added
+        something since."""
+        self._known = {}
+        for index, (param, view) in enumerate(self._pairs):
+            grad = param.grad
+            if grad is None or grad is view:
+                continue
+            if index in self._apart or grad.layout is not torch.strided:
+                self._known[index] = grad, grad._version
+            else:
+                self.collect_layer(index)
+        self._known_version = self._version()
+
+    def has_news(self) -> bool:
+        """Whether a gradient was written since `settle`; zeroing counts where it was by hand."""
+        for index, (param, view) in enumerate(self._pairs):
+            grad = param.grad
+            if grad is not None and grad is not view:
+                known, version = self._known.get(index, (None, 0))
+                if grad is not known or grad._version != version:
+                    return True
+        return self._version() != self._known_version
+
+    def _version(self) -> int:
+        """Changes with each writing into `grad_P`, through a parameter's `grad` too."""
+        return self.grad_P._version + sum(view._version for _, view in self._pairs)
+
+    def collect_layer(self, index: int) -> torch.Tensor:
+        """As `collect_grad`, of one layer; returns its part of `grad_P`, in the tensor's shape."""
+        param, view = self._pairs[index]
+        grad = param.grad
+        if grad is view:
+            return view
+        if grad is None:
+            view.zero_()
+        elif grad.layout is torch.strided:
+            view.copy_(grad)
+        else:
+            view.zero_().add_(grad.to(view))
+            self.sparse.add(id(param))
+        if index not in self._apart:
+            param.grad = view if param.requires_grad else None
+        return view
+
+    def offer_grad(self) -> None:
+        """Give the parameters what `grad_P` holds as the gradients that an optimizer expects: none
+        where `unused` says so and nothing has come, sparse where it was, apart as the parameter."""
+        for index in self._found.keys() | self._apart.keys():
+            param, view = self._pairs[index]
+            grad = self._found.get(index)
+            sparse = grad is not None and grad.layout is not torch.strided
+            param.grad = (_sparse(view) if sparse else view).to(param)
+        for index in self.unused:
+            param, view = self._pairs[index]
+            if not bool(view.any()):
+                param.grad = None
+
+    def return_grad(self, before: Sequence[torch.Tensor | None]) -> None:
+        """Put the parameters' gradients into the tensors that held them before.
+
+        Args:
+            before: those of `params`; a sparse or missing one is left.
+        """
+        for param, old in zip(self._params, before, strict=True):
+            new = param.grad
+            if old is None or new is None or new is old or old.layout is not torch.strided:
+                continue
+            param.grad = old.copy_(new)
+
+    def view(self, index: int) -> torch.Tensor:
+        """A layer's part of `grad_P`, in the tensor's shape: what `bind_grad` binds."""
+        return self._pairs[index][1]
+
+    def non_finite_layer(self) -> str | None:
+        """The first layer whose gradient is NaN or infinite somewhere; None if all are finite."""
+        if math.isfinite(float(self.grad_P.sum())):
+            return None
+        for layer in self.layers:
+            if not bool(torch.isfinite(self.grad_P[layer.start : layer.stop]).all()):
+                return layer.name
+        return None  # the sum alone has overflowed
+
+    def before_use(
+        self, model: nn.Module, before: Callable[[int], None]
+    ) -> contextlib.AbstractContextManager[None]:
+        """Within: call `before(index)` when a layer is first given to one of torch's functions.
+
+        For those that were not, and for all of a model with compiled or scripted parts, into which
+        nobody can look: in the order of `layers`, at the end and at the beginning.
+
+        Args:
+            model: whose forward pass is to come.
+            before: may block, and may write the layer's parameters; called once for each.
+        """
+        return before_first_use(model, self._params, before)
+
+    def watch(self, on_layer: Callable[[int], None]) -> Callable[[], None]:
+        """Call `on_layer(index)` as each layer's gradient is complete; returns how to stop.
+
+        A parameter that the loss doesn't depend on never fires.
+        """
+        handles = [
+            p.register_post_accumulate_grad_hook(lambda _, index=i: on_layer(index))
+            for i, p in enumerate(self._params)
+        ]
+
+        def stop() -> None:
+            for handle in handles:
+                handle.remove()
+
+        return stop
+
+
+def _with_own_storage(part: torch.Tensor) -> torch.Tensor:
+    """The same memory as a tensor whose storage ends where the tensor does: a slice's storage is
+    the whole vector, and that is what torch saves and shares."""
+    if part.is_meta or not part.numel():
+        return part
+    try:
+        return torch.from_dlpack(part)
+    except (RuntimeError, ValueError, BufferError):  # a device that has no DLPack
+        return part
+
+
+def _sparse(grad: torch.Tensor) -> torch.Tensor:
+    """The rows that aren't zero, as an embedding gives its gradient."""
+    row = grad.reshape(grad.shape[0], -1).any(dim=1).nonzero().view(1, -1)
+    return torch.sparse_coo_tensor(
+        row, grad[row[0]], grad.shape, is_coalesced=True, check_invariants=False
+    )
+
+
+def _check(named: Sequence[tuple[str, nn.Parameter]], apart: bool) -> None:
+    if not named:
+        raise InputError("the model has no parameter that requires a gradient")
+    first_name, first = named[0]
+    for name, param in named:
+        if type(param.data).__name__ == "DTensor":
+            raise InputError(f"parameter {name!r} is a DTensor: sharded models are not supported")
+        if not apart and (param.dtype != first.dtype or param.device != first.device):
+            raise InputError(
+                f"parameter {name!r} is {param.dtype} on {param.device}, {first_name!r} is "
+                f"{first.dtype} on {first.device}: all trainable parameters must be alike"
+            )
