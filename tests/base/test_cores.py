@@ -108,7 +108,7 @@ def test_cores_that_a_launcher_gave_to_one_process_are_not_divided_again(
 def test_a_bound_process_counts_its_own_core_only():
     ask = "import os; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); "
     ask += "from thinwire._base.cores import *; "
-        "print(num_processors(), num_cores(), threads_per_process(1))"
+    ask += "print(num_processors(), num_cores(), threads_per_process(1))"
     environment = {k: v for k, v in os.environ.items() if k != "OMP_NUM_THREADS"}
     found = subprocess.run(
         [sys.executable, "-c", ask], env=environment, capture_output=True, text=True, timeout=60
