@@ -1,7 +1,7 @@
 """A small GPT learns to predict the next character, or byte, of a text.
 
-The text that ships is Tiny Shakespeare: excerpts of the plays, in the public domain, as Andrej
-Karpathy collected them for char-rnn.
+The text that ships has the speeches of plays by Shakespeare, in the public domain.
+`tools/shakespeare.py` builds it from the edition of Open Shakespeare.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ class Text(AbstractText):
 
     >>> task = Text()
     >>> task.vocabulary, task.decode(task.train_data()[0][0, :13])
-    (65, 'First Citizen')
+    (65, 'FIRST CITIZEN')
     """
 
     name: ClassVar[str] = "text"
