@@ -269,6 +269,8 @@ class FlatMuon(_ByLayer):
     scaled to the size of an AdamW step (Liu et al. 2025), so that one rate serves both. Embeddings
     and output layers are known by their names. `torch.optim.Muon` takes separate matrices only.
 
+    Departure: the source's momentum is 0.95. Here it is AdamW's first moment, to share its memory.
+
     Args:
         params: one flat vector.
         lr: the rate, above 0.

@@ -23,7 +23,8 @@ class AdaComm(Method):
     """Local SGD that starts with long rounds for speed and ends with short ones for accuracy.
 
     Every round waits for the slowest worker. Checks are counted in steps, not in seconds as in the
-    paper, so that runs repeat. In your own loop it needs `tw.log(loss=...)`.
+    paper, so that runs repeat. τ follows the loss alone, not the paper's variant that lengthens
+    rounds as the learning rate falls. In your own loop it needs `tw.log(loss=...)`.
 
     Update rule: that of `localsgd` with rounds of τ steps. At each check `τ ← ⌈τ0 · √(F / F0)⌉`
     if that is smaller than τ, else `τ ← ⌈τ / 2⌉`. F is the mean training loss since the last check

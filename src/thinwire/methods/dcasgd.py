@@ -38,6 +38,8 @@ class DCASGD(Served):
     Update rule at the server: `x ← x − lr · (g + λ · g ⊙ g ⊙ (x − x_i))`, x_i being the model last
     sent to worker i. A worker's first gradient is applied as it is.
 
+    Departure: one mean square serves all workers; the authors' Multiverso keeps one for each.
+
     Args:
         strength: λ, at least 0. The paper takes 2 with "adaptive" and 0.04 with "constant".
         scale: "adaptive" divides λ by the root of a moving mean of g ⊙ g, with decay 0.95.

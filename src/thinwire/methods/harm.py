@@ -1,0 +1,97 @@
+"""Warnings about settings that will make a training worse, each with settings that work."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+from torch import nn
+
+from thinwire.methods.base import Method
+
+__all__ = ["Cautions", "SettingsWarning"]
+
+_MOMENTUM_SPANS = 2
+"""Outer momentum μ remembers 1 / (1 − μ) rounds. It overshoots in fewer than so many such spans."""
+
+_TURNS_NEEDED, _TURNS_ADVISED = 1, 10
+"""Times that a sparse method sends the average entry in the whole training."""
+
+
+class SettingsWarning(UserWarning):
+    """A method's settings don't suit the training."""
+
+
+class Cautions:
+    """Warns on rank 0, once of each kind of harm.
+
+    Args:
+        method: the training method.
+        rank: of this process.
+        size: number of workers.
+    """
+
+    def __init__(self, method: Method, rank: int, size: int):
+        self._method, self._rank, self._size = method, rank, size
+        self._has_length = False
+
+    def begin(self, model: nn.Module) -> None:
+        """Check what is known before the first step."""
+        if self._size == 1 and self._method.acts_alone:
+            self._warn(
+                "changes the updates even in one process, where nothing is exchanged, and the "
+                'model may learn worse. For the plain loop, take method="auto" or "alone"'
+            )
+        if self._size > 1 and not self._method.traits.lockstep and _has_statistics(model):
+            self._warn(
+                "changes the weights after BatchNorm has gathered its running statistics, which "
+                "can cost accuracy. Recompute them after training, with "
+                "torch.optim.swa_utils.update_bn(loader, model, device), or use GroupNorm"
+            )
+
+    def length(self, steps: float) -> None:
+        """Check the number of steps of the whole training: as soon as it is known, or at the end."""
+        if self._has_length or self._size == 1 or not 0 < steps < math.inf:
+            return
+        self._has_length = True
+        if text := _too_short(self._method, int(steps)):
+            self._warn(f'{text}, or method="auto"')
+
+    def _warn(self, text: str) -> None:
+        if self._rank == 0:
+            name = type(self._method).__name__
+            warnings.warn_explicit(f"{name} {text}", SettingsWarning, "thinwire", 0)
+
+
+def _has_statistics(model: nn.Module) -> bool:
+    norms = (each for each in model.modules() if getattr(each, "track_running_stats", False))
+    # A model may still be in evaluation mode as a whole; single layers in that mode are frozen.
+    return any(each.training or not model.training for each in norms)
+
+
+def _too_short(method: Method, steps: int) -> str:
+    every = getattr(method, "every", 1)
+    momentum, density = getattr(method, "outer_momentum", 0), getattr(method, "density", 1)
+    if not all(isinstance(each, int | float) for each in (every, momentum, density)) or every < 1:
+        return ""  # a user's method that means something else by these names
+    rounds = math.ceil(steps / every)
+    length = f"{rounds} rounds of {every} steps" if every > 1 else f"{steps} steps"
+    if every > steps:
+        return (
+            f"has rounds of {every} steps in a training of {steps}, so the workers train apart. "
+            f'Take method="localsgd" with every={max(1, steps // 5)}'
+        )
+    if momentum and round(rounds * (1 - momentum), 6) < _MOMENTUM_SPANS:
+        return (
+            f"has only {length}: too few for outer_momentum={momentum:g}, which overshoots. "
+            f"Take outer_lr=1 and outer_momentum={0.5 if rounds >= 10 else 0}"
+        )
+    if rounds * density < _TURNS_NEEDED and getattr(method, "warmup", 0) < steps:
+        enough = _TURNS_ADVISED / rounds
+        dense = f'method="localsgd" with every={every if every > 1 else max(1, min(8, steps // 5))}'
+        return (
+            f"has only {length}: at density={density:.3g} a worker sends at most "
+            f"{100 * rounds * density:.2g} % of the entries even once. "
+            f"Take {f'density={enough:.2g}' if enough <= 0.25 else dense}"
+        )
+    return ""
