@@ -5,8 +5,8 @@ from __future__ import annotations
 import csv
 
 from thinwire.report import compare, remarks, report_html
+from thinwire.report.columns import COLUMNS, best_rows
 from thinwire.report.summary import summary_csv
-from thinwire.report.table import COLUMNS, best_rows
 
 ENERGY = next(column for column in COLUMNS if column.key == "energy")
 

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from thinwire.report import compare, comparison_table, read_record
-from thinwire.report.table import COLUMNS, best_rows, columns_of
+from thinwire.report.columns import COLUMNS, best_rows, columns_of
 
 
 def _shown(comparison, width, encoding="utf-8", **options):

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from thinwire.report import Note, compare, remarks, report_html, verdict
-from thinwire.report.table import COLUMNS, best_rows
+from thinwire.report.columns import COLUMNS, best_rows
 
 
 @pytest.fixture

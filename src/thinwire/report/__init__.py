@@ -1,5 +1,6 @@
 """The run record and what is made of it: comparison, verdict, table, page, trace, live display."""
 
+from thinwire.report.columns import comparison_table
 from thinwire.report.compare import Comparison, MethodSummary, Spread, Target, compare, parse_target
 from thinwire.report.html import report_html
 from thinwire.report.live import LiveView
@@ -8,7 +9,6 @@ from thinwire.report.reader import Follower, Record, RunRecord, read_record
 from thinwire.report.record import SCHEMA, End, Eval, Header, Line, Note, Run, Sample, Span, Step
 from thinwire.report.recorder import Recorder
 from thinwire.report.render import Rendered, render
-from thinwire.report.table import comparison_table
 from thinwire.report.timeline import write_trace
 from thinwire.report.verdict import remarks, verdict
 

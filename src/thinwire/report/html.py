@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire.report.columns import best_rows, columns_of, recommended
 from thinwire.report.compare import Comparison
 from thinwire.report.logged import logged_section
 from thinwire.report.phases import phases_section
@@ -31,7 +32,6 @@ from thinwire.report.pictures import (
 from thinwire.report.reader import Record
 from thinwire.report.replay import replay_section
 from thinwire.report.sample import samples_section
-from thinwire.report.table import best_rows, columns_of, recommended
 from thinwire.report.topology import cluster_of
 from thinwire.report.verdict import cautions, remarks, verdict
 from thinwire.report.workers import workers_section

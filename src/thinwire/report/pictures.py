@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 
 from thinwire.report.charts import Axis, colour, dashes, line_chart, marker
+from thinwire.report.columns import recommended
 from thinwire.report.compare import Comparison, MethodSummary
 from thinwire.report.curves import AXES, METRICS, Curve, curve_of
 from thinwire.report.gantt import MAX_ROWS, gantt
 from thinwire.report.reader import Record, RunRecord
-from thinwire.report.table import recommended
 from thinwire.report.topology import cluster_of, slowness, topology
 from thinwire.report.words import METRIC_NAMES, join_words, time_words
 from thinwire.units import format_count, format_size, format_time

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from thinwire._base.printing import page
 from thinwire.errors import InputError
+from thinwire.report.columns import columns_left_out, comparison_table, recommended
 from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
@@ -20,7 +21,7 @@ from thinwire.report.predicted import predicted_table
 from thinwire.report.reader import Record, read_record
 from thinwire.report.sample import print_samples
 from thinwire.report.summary import curves_csv, summary_csv, summary_json
-from thinwire.report.table import columns_left_out, comparison_table, plain, recommended
+from thinwire.report.table import plain
 from thinwire.report.timeline import write_trace
 from thinwire.report.verdict import remarks, verdict
 from thinwire.report.whole import write_whole

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
+from thinwire.report.columns import COLUMNS, FINAL_LOSS
 from thinwire.report.compare import Comparison, MethodSummary, Spread
 from thinwire.report.predicted import predicted_rows
 from thinwire.report.reader import Record
-from thinwire.report.table import COLUMNS, FINAL_LOSS
 from thinwire.report.verdict import remarks, verdict
 from thinwire.report.workers import workers_json
 

@@ -1,0 +1,33 @@
+"""All HTML comes from the Jinja2 templates beside this file, which escape every value."""
+
+from __future__ import annotations
+
+import base64
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from thinwire.report import words
+
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
+
+def fill(template: str, /, **values: Any) -> str:
+    """Render a template. Only tables and the elements of `report.svg` are inserted as markup."""
+    return _environment().get_template(template).render(values)
+
+
+@cache
+def _environment() -> Environment:
+    from jinja2 import Environment, PackageLoader
+
+    loader = PackageLoader("thinwire.report")
+    pages = Environment(loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True)
+    pages.policies["json.dumps_kwargs"] = {"separators": (",", ":"), "ensure_ascii": False}
+    pages.filters |= {
+        "base64": lambda data: base64.b64encode(data).decode(),
+        "percent": words.percent_words,
+        "size": words.size_words,
+        "time": words.time_words,
+    }
+    return pages
