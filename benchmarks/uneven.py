@@ -1,6 +1,7 @@
 """Tune and run the comparisons of `thinwire reproduce odsgd | adsp | ashl | astw`.
 
     python benchmarks/uneven.py ashl
+    python benchmarks/uneven.py ashl-cnn
     python benchmarks/uneven.py odsgd --cifar10 PATH
 
 All methods of a study get the same number of trials, on a seed that isn't reported.
@@ -11,7 +12,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from typing import Any
 from thinwire.reproduce import adsp, ashl, astw, odsgd
 from thinwire.reproduce._uneven_bed import Small, Trained, fashion
 from thinwire.reproduce.line import Line
-from thinwire.tasks.images import Cifar10
+from thinwire.tasks.images import Cifar10, FashionMnist
 
 TUNING_SEED = 100
 
@@ -44,14 +45,39 @@ def study_ashl(args: argparse.Namespace) -> None:
     task = fashion(args.data, "mlp", ashl.SAMPLES)
     rates = dict.fromkeys(("ASHL", "ASHL as released", "ADSP", "ADSP, no search"), (0.3, 0.2, 0.45))
     rates["ADSP, accumulating"] = (0.05, 0.1, 0.025)  # it steps along sums of gradients
-    for title, mix in ashl.MIXES.items():
+    tune_ashl(task, ashl.MIXES, rates, seeds=3)
+
+
+def tune_ashl(
+    task: Small, mixes: Mapping[str, ashl.Mix], rates: Mapping[str, Sequence[float]], seeds: int
+) -> None:
+    for title, mix in mixes.items():
         tuned = {
             name: fastest(
                 partial(ashl.trial, task, mix, name), itertools.product(lrs, (1, 2, 3)), ashl.LOSS
             )
             for name, lrs in rates.items()
         }
-        show(title, tuned, ashl.compare(task, mix, tuned))
+        show(title, tuned, ashl.compare(task, mix, tuned, seeds))
+
+
+def study_ashl_cnn(args: argparse.Namespace) -> None:
+    """A CNN with momentum, on the authors' three workers with speeds that drift.
+
+    The authors' times are not in their code, so two are tried: a transfer takes 0.6 steps, or 4.
+    VGG-16's 59 MB at 1 GB/s, with their slow-downs, give these for steps of 200 and of 30 ms.
+    """
+    whole = FashionMnist(data=args.data, train_limit=ashl.SAMPLES, test_limit=1000)
+    task = Small(whole=whole, net="cnn", training_loss=True)
+    mixes = {
+        "a transfer of 0.6 steps": ashl.Mix((2, 3, 4), (1.2, 1.8, 2.4), momentum=0.9, drift=200),
+        "a transfer of 4 steps": ashl.Mix((2, 3, 4), (8, 12, 16), 0.9, drift=400, stretch=4),
+    }
+    rates = dict.fromkeys(
+        ("ASHL", "ASHL as released", "ADSP", "ADSP, no search"), (0.04, 0.02, 0.08)
+    )
+    rates["ADSP, accumulating"] = (0.003, 0.01, 0.001)
+    tune_ashl(task, mixes, rates, seeds=5)
 
 
 def study_adsp(args: argparse.Namespace) -> None:
@@ -95,6 +121,7 @@ def study_astw(args: argparse.Namespace) -> None:
 
 def main() -> None:
     studies = {"odsgd": study_odsgd, "adsp": study_adsp, "ashl": study_ashl, "astw": study_astw}
+    studies["ashl-cnn"] = study_ashl_cnn
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("study", choices=studies)
     parser.add_argument("--data", type=Path, help="Fashion-MNIST's folder")

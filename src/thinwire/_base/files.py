@@ -36,7 +36,9 @@ _OTHER_KINDS = (
 _FENCE = re.compile(r"\s*```[^`\n]*\n(.*?)\n?```\s*", re.DOTALL)
 
 
-def read_text(path: str | os.PathLike[str], *, table: bool = False, limit: int = 0) -> str:
+def read_text(
+    path: str | os.PathLike[str], *, table: bool = False, limit: int = 0, remedy: str = ""
+) -> str:
     r"""The text of a user's file, whatever system and editor it was saved with.
 
     UTF-8 and UTF-16, with or without a byte order mark and whatever the locale says; line ends
@@ -47,6 +49,7 @@ def read_text(path: str | os.PathLike[str], *, table: bool = False, limit: int =
         table: of numbers. What is not UTF-8 is taken for Windows' Western code page, as Excel saves
             CSV files, and no-break spaces stay, for they group digits.
         limit: the largest size in bytes, if not `MAX_SIZE`.
+        remedy: what to do about a larger file.
 
     Raises:
         InputError: it can't be read, is larger than `limit`, or is no text.
@@ -58,7 +61,8 @@ def read_text(path: str | os.PathLike[str], *, table: bool = False, limit: int =
     except OSError as error:
         raise InputError(f"{path}: cannot be read: {error.strerror}") from None
     if len(data) > limit:
-        raise InputError(f"{path}: larger than {limit >> 20} MiB, the most that is read")
+        remedy = remedy or "Check that this is the file you meant"
+        raise InputError(f"{path}: larger than {limit >> 20} MiB, the most that is read. {remedy}")
     for start, kind in _OTHER_KINDS:
         if data.startswith(start):
             raise InputError(f"{path}: cannot be read: it is {kind}")

@@ -173,11 +173,6 @@ class Method(ABC):
         return False
 
     @property
-    def acts_alone(self) -> bool:
-        """Whether a single worker trains differently from the plain loop."""
-        return not self.exact
-
-    @property
     def equal_steps(self) -> bool:
         """Whether all workers have taken as many steps whenever they exchange."""
         return not self.num_servers

@@ -8,6 +8,11 @@ import warnings
 from torch import nn
 
 from thinwire.methods.base import Method
+from thinwire.methods.choco import ChocoSGD
+from thinwire.methods.easgd import EASGD
+from thinwire.methods.powersgd import PowerSGD
+from thinwire.methods.qsgd import QSGD
+from thinwire.methods.saps import SAPS
 
 __all__ = ["Cautions", "SettingsWarning"]
 
@@ -37,7 +42,7 @@ class Cautions:
 
     def begin(self, model: nn.Module) -> None:
         """Check what is known before the first step."""
-        if self._size == 1 and self._method.acts_alone:
+        if self._size == 1 and _acts_alone(self._method):
             self._warn(
                 "changes the updates even in one process, where nothing is exchanged, and the "
                 'model may learn worse. For the plain loop, take method="auto" or "alone"'
@@ -50,7 +55,7 @@ class Cautions:
             )
 
     def length(self, steps: float) -> None:
-        """Check the number of steps of the whole training: as soon as it is known, or at the end."""
+        """Check the steps of the whole training: as soon as they are known, or at the end."""
         if self._has_length or self._size == 1 or not 0 < steps < math.inf:
             return
         self._has_length = True
@@ -61,6 +66,15 @@ class Cautions:
         if self._rank == 0:
             name = type(self._method).__name__
             warnings.warn_explicit(f"{name} {text}", SettingsWarning, "thinwire", 0)
+
+
+def _acts_alone(method: Method) -> bool:
+    """Whether it compresses a single worker's own updates, or takes outer steps along them."""
+    if isinstance(method, ChocoSGD | SAPS):  # they compress only what neighbours get
+        return False
+    plain = {"density": 1, "outer_lr": 1, "outer_momentum": 0}
+    changed = any(getattr(method, key, value) != value for key, value in plain.items())
+    return changed or isinstance(method, EASGD | PowerSGD | QSGD)
 
 
 def _has_statistics(model: nn.Module) -> bool:

@@ -36,13 +36,15 @@ class Small(AbstractClassification):
     Args:
         whole: the task.
         net: "cnn" has two convolutions and two dense layers, which hold 91 % of its parameters, as
-            in the ASTW paper. "mlp" has one hidden layer; its evaluations give the training loss.
+            in the ASTW paper. "mlp" has one hidden layer.
+        training_loss: whether evaluations give it instead of the test loss; "mlp" always does.
     """
 
     name: ClassVar[str] = "small"
     uses_rngs: ClassVar[tuple[str, ...]] = ()
     whole: Task
     net: Literal["cnn", "mlp"]
+    training_loss: bool = False
 
     @cached_property
     def _splits(self) -> list[Split]:
@@ -75,7 +77,9 @@ class Small(AbstractClassification):
     def evaluate(self, model: nn.Module) -> tuple[float, float]:
         """See `Task`."""
         accuracy, loss = super().evaluate(model)
-        return accuracy, float(self.loss(model, *self.train_data())) if self.net == "mlp" else loss
+        if self.training_loss or self.net == "mlp":
+            loss = float(self.loss(model, *self.train_data()))
+        return accuracy, loss
 
 
 def fashion(data: Path | None, net: Literal["cnn", "mlp"], samples: int) -> Small:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import random
 import statistics
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, NamedTuple, cast
 
+from thinwire.cluster import Cluster, Trace
 from thinwire.methods import (
     ADSP,
     ASHL,
@@ -27,16 +29,42 @@ SAMPLES, LOSS = 2048, 0.3
 
 
 class Mix(NamedTuple):
-    """Seconds of a step, and of the model over the link, by worker."""
+    """A cluster, and how it trains.
+
+    Args:
+        steps: seconds of a step, by worker.
+        transfers: seconds of the model over each worker's link.
+        momentum: of SGD.
+        drift: seconds after which each worker draws a new speed, from half to double; 0: never.
+        stretch: lengthens the cycles of all methods, for slow links.
+    """
 
     steps: tuple[float, ...]
     transfers: tuple[float, ...]
+    momentum: float = 0.0
+    drift: float = 0.0
+    stretch: int = 1
 
     @property
     def check(self) -> float:
         """ADSP's check period: ten steps and a commit of the slowest worker, but at most 45 s, so
-        that a run has 20 checks."""
-        return min(45, max(10 * step + 2 * link for step, link in zip(*self, strict=True)))
+        that a run has 20 checks; times `stretch`."""
+        workers = zip(self.steps, self.transfers, strict=True)
+        return self.stretch * min(45, max(10 * step + 2 * link for step, link in workers))
+
+    def cluster(self, task: Task, seed: int) -> Cluster:
+        """The workers and a server. All methods meet the same drift for a seed."""
+        cluster = cluster_of(task, self.steps, self.transfers, server=0.3)
+        if not self.drift:
+            return cluster
+        rng, (*workers, server) = random.Random(seed), cluster.nodes
+        times = tuple(self.drift * index for index in range(64))
+        speeds = [tuple(2 ** rng.uniform(-1, 1) for _ in times) for _ in workers]
+        drifting = (
+            replace(node, speed=Trace(times=times, values=values))
+            for node, values in zip(workers, speeds, strict=True)
+        )
+        return replace(cluster, nodes=(*drifting, server))
 
 
 MIXES = {
@@ -93,7 +121,7 @@ def trial(
     task: Task, mix: Mix, name: str, lr: float, length: int, seed: int, seconds: float = math.inf
 ) -> Trained:
     """One training until the loss or a time is reached; cycles have a `length` of 1, 2 or 3."""
-    ashl = partial(ASHL, coarse=4 * length, fine=length)
+    ashl = partial(ASHL, coarse=4 * length * mix.stretch, fine=length * mix.stretch)
     adsp = partial(ADSP, check=mix.check, floor=mix.check / 6, commits=2 ** (3 - length))
     method = {
         "ASHL": ashl(),
@@ -102,8 +130,10 @@ def trial(
         "ADSP, no search": adsp(rate="fixed"),
         "ADSP, accumulating": adsp(target=LOSS, local="accumulate"),
     }[name]
-    settings = TrainSettings(batch=BATCH, epochs=48 * len(mix.steps), evals=380, lr=lr, momentum=0)
-    return train(method, task, cluster_of(task, *mix, server=0.3), settings, seed, LOSS, seconds)
+    settings = TrainSettings(
+        batch=BATCH, epochs=48 * len(mix.steps), evals=380, lr=lr, momentum=mix.momentum
+    )
+    return train(method, task, mix.cluster(task, seed), settings, seed, LOSS, seconds)
 
 
 def compare(

@@ -32,6 +32,10 @@ __all__ = ["AbstractText", "Shakespeare", "Text", "TextBytes"]
 _HEAD_WIDTH = 16
 _MIN_SAMPLES = 40
 _TESTED_AT_ONCE = 64
+_TOO_LONG = (
+    "This task keeps its text in memory: take a part (split -C 32M FILE part-), or train on all of "
+    "it in a script of your own, with tw.distribute"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +154,7 @@ class AbstractText(Task):
     @cached_property
     def _text(self) -> str:
         if self.data is not None:
-            return read_text(self.data)
+            return read_text(self.data, remedy=_TOO_LONG)
         packed = resources.files("thinwire.tasks").joinpath("shakespeare.txt.xz").read_bytes()
         return lzma.decompress(packed).decode()
 
