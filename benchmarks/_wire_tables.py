@@ -25,6 +25,8 @@ LATENCY = 0.1e-3
 RATES = {"100mbit": 12.5e6, "1gbit": 125e6}
 TIE = 0.1
 HEADS = ["hosts", "rate", *EXCHANGES, "ahead"]
+PLACE = ("hosts", "rate", "latency", "model", "compute")
+"""What a row shares with the row of plain DDP that it is compared with."""
 PHASES = ("select", "encode", "send", "wait", "merge")
 
 
@@ -54,8 +56,8 @@ def _markdown(heads: list[str], lines: list[list[str]]) -> str:
 
 def table(results: list[dict[str, Any]]) -> str:
     """The rows of a group that trains."""
-    heads = ["hosts", "model", "compute", "what", "time per batch", "beyond", "to plain DDP",
-             "sent", "on the wire", "phases", "gradients"]  # fmt: skip
+    heads = ["hosts", "rate", "model", "compute", "what", "time per batch", "beyond",
+             "to plain DDP", "sent", "on the wire", "phases", "gradients"]  # fmt: skip
     return _markdown(heads, [_line(figures, results) for figures in results])
 
 
@@ -64,16 +66,16 @@ def _per_batch(figures: dict[str, Any]) -> float:
 
 
 def _line(figures: dict[str, Any], results: list[dict[str, Any]]) -> list[str]:
-    place = [str(figures["hosts"]), figures["model"], f"{figures['compute']:g} s"]
+    place = [str(figures["hosts"]), figures["rate"], figures["model"], f"{figures['compute']:g} s"]
     if figures["real"]:
-        place[2] = "real"
+        place[-1] = "real"
     if "failed" in figures:
         return [*place, figures["label"], f"did not run: {figures['failed']}", *["–"] * 6]
     alike = [
         other
         for other in results
         if other["label"] == "plain DDP" and "failed" not in other
-        and (other["hosts"], other["compute"]) == (figures["hosts"], figures["compute"])
+        and all(other.get(key) == figures.get(key) for key in PLACE)
     ]  # fmt: skip
     ratio = f"{_per_batch(alike[0]) / _per_batch(figures):.3g}×" if alike else "–"
     batch = {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ LAYERS = (
     "cluster",
     "energy",
     "wire",
+    "report",
     "collectives",
     "checkpoints",
     "compress",
@@ -40,7 +42,6 @@ LAYERS = (
     "bench",
     "placement",
     "planner",
-    "report",
     "measure",
     "runtime",
     "elastic",
@@ -137,6 +138,23 @@ def test_every_module_has_a_layer():
 
 def test_imports_point_downwards():
     assert [found for path in FILES for found in upward(path, path.read_text())] == []
+
+
+def test_no_modules_import_each_other():
+    """Imports inside functions and for types count. A failure names the circle."""
+    files = {".".join(path.relative_to(SRC).with_suffix("").parts): path for path in FILES}
+    files = {name.removesuffix(".__init__"): path for name, path in files.items()}
+    graph = {}
+    for module, path in files.items():
+        names = [name for _, name in imports(parsed(path.read_text()), path)]
+        found = {name if name in files else name.rpartition(".")[0] for name in names}
+        graph[module] = (found & files.keys()) - {module}
+    assert set(TopologicalSorter(graph).static_order()) == set(files)
+
+
+def test_modules_lie_in_packages():
+    loose = {path.stem for path in ROOT.glob("[!_]*.py")}
+    assert loose == {"errors", "extras", "optim", "seeds", "units", *FORWARDING}
 
 
 def test_distributed_engine_and_fibres_have_one_home():

@@ -144,16 +144,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return [] if _in_help() else sorted(set(globals()) | set(__all__))
-
-
-def _in_help() -> bool:
-    """Whether pydoc is the caller's caller. It has no hook for a module's page, and would import
-    torch and add 1,300 lines of members and submodules to the docstring."""
-    frame = sys._getframe(1).f_back
-    while frame is not None and frame.f_globals.get("__name__") == "inspect":
-        frame = frame.f_back
-    return frame is not None and frame.f_code.co_name == "docmodule"
+    return sorted(set(globals()) | set(__all__))
 
 
 class _Package(ModuleType):
@@ -161,11 +152,6 @@ class _Package(ModuleType):
         # Importing the module thinwire.plan must not replace the function of that name.
         if not (name in _HOMES and isinstance(value, ModuleType)):
             super().__setattr__(name, value)
-
-    def __getattribute__(self, name: str) -> Any:
-        if name == "__path__" and _in_help():
-            raise AttributeError(name)
-        return super().__getattribute__(name)
 
 
 sys.modules[__name__].__class__ = _Package
