@@ -13,6 +13,7 @@ from types import ModuleType
 import pytest
 
 HERE = Path(__file__).parent
+sys.path.append(str(HERE / "helpers"))
 
 
 def module_at(file: Path) -> ModuleType:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from watched_comm import PacketLog, WatchedComm
 
 from thinwire.cluster import Cluster, Node
-from thinwire.testing.packets import PacketLog, WatchedComm
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World
 

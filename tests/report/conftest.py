@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from example_records import write_example_record
 
 from thinwire.report import End, Eval, Header, Record, Run, RunRecord
-from thinwire.testing.records import write_example_record
 
 
 def _header(**changes: Any) -> Header:

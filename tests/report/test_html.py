@@ -5,10 +5,10 @@ import re
 from html.parser import HTMLParser
 
 import pytest
+from example_records import EXAMPLE_METHODS, MadeUpMethod, write_example_record
 
 from thinwire.cluster import PRESETS, cluster_to_toml, load_cluster
 from thinwire.report import Span, compare, read_record, report_html
-from thinwire.testing.records import EXAMPLE_METHODS, MadeUpMethod, write_example_record
 
 _VOID = {"meta", "link", "img", "input", "br", "hr"}
 

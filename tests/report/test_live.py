@@ -3,10 +3,10 @@ from __future__ import annotations
 import io
 
 import pytest
+from example_records import EXAMPLE_METHODS, example_lines
 from rich.console import Console
 
 from thinwire.report import End, Eval, LiveView, Step
-from thinwire.testing.records import EXAMPLE_METHODS, example_lines
 
 
 class Clock:

@@ -4,12 +4,12 @@ import io
 import re
 
 import pytest
+from example_records import write_example_record
 from rich.console import Console
 
 from thinwire._base.phases import PHASES
 from thinwire.report import Recorder, compare, read_record, render, report_html
 from thinwire.report.phases import phases_section, phases_table
-from thinwire.testing.records import write_example_record
 
 SLOW = {"compute": 1.0, "wait": 3.0}
 FAST = {"compute": 2.0, "select": 1.0, "wait": 1.0}

@@ -6,11 +6,11 @@ import json
 import os
 
 import pytest
+from example_records import EXAMPLE_METHODS, write_example_record
 from rich.console import Console
 
 from thinwire.errors import InputError
 from thinwire.report import Recorder, read_record, render
-from thinwire.testing.records import EXAMPLE_METHODS, write_example_record
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
-"""Every file that users bring is read here: settings, clusters, hosts, traces, matrices.
+"""Reading users' files (settings, clusters, hosts, traces, matrices), and writing results.
 
-They come from editors on three systems, from spreadsheets and out of chats. What has one meaning
+Files come from editors on three systems, from spreadsheets and out of chats. What has one meaning
 is taken as if written like the examples in the docs; the rest is refused with line, value and fix.
 """
 
@@ -10,14 +10,14 @@ import codecs
 import json
 import os
 import re
+import tempfile
 import tomllib
 import unicodedata
+from pathlib import Path
 from typing import Any
 
 from thinwire.errors import InputError
 from thinwire.units import format_rate
-
-__all__ = ["MAX_SIZE", "parse_toml", "read_text"]
 
 MAX_SIZE = 32 << 20
 """Bytes: a matrix of 2,000 machines. What is larger is no description of a cluster."""
@@ -156,3 +156,34 @@ def _iperf3(found: Any) -> str:
     except (KeyError, TypeError):
         return ""
     return f"what iperf3 prints, and says {rate}"
+
+
+def check_file(option: str, path: Path | None, *endings: str) -> None:
+    """Refuse an output path, named by `option`, before the work begins. None passes."""
+    if path is None:
+        return
+    if endings and path.suffix not in endings:
+        raise InputError(f"{option} {path}: the name must end in {' or '.join(endings)}")
+    if path.is_dir() or not path.parent.is_dir():
+        raise InputError(f"{option} {path}: must be a file in a folder that exists")
+
+
+def write_file(option: str, path: Path, text: str) -> None:
+    """Replace a file atomically. A failure is an InputError that names `option`."""
+    try:
+        write_whole(path, text.encode())
+    except OSError as error:
+        raise InputError(f"{option} {path}: cannot be written: {error.strerror}") from None
+
+
+def write_whole(path: Path, data: bytes) -> None:
+    """Replace a file atomically: neither a reader nor a crash leaves half of it."""
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with os.fdopen(descriptor, "wb") as stream:
+            stream.write(data)
+        os.chmod(temporary, 0o644)  # a temporary file is private, a report is to be shared
+        os.replace(temporary, path)
+    except BaseException:
+        os.unlink(temporary)
+        raise

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console, RenderableType
 
+from thinwire._base.files import check_file, write_file
 from thinwire.api._charts import curves_svg
-from thinwire.cli._output import check_file, write_file
 from thinwire.extras import needs
 from thinwire.report import render
 from thinwire.report.summary import curves_csv, summary_csv

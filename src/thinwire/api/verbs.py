@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import json
 import os
 import shlex
-import tempfile
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from thinwire._base import forks
+from thinwire.api._arguments import File, class_name, cluster_name, method_specs, setting_text
 from thinwire.api._command import run_command
+from thinwire.api._jobs import compare_task
 from thinwire.api.results import PlanResult, RunResult
 from thinwire.cli import planning
-from thinwire.cli.comparing import parse_methods, parse_seeds
 from thinwire.cli.plan_picture import timelines_svg
-from thinwire.cluster import Cluster, cluster_to_toml
+from thinwire.cluster import Cluster
 from thinwire.errors import InputError, ThinwireError, nearest
 from thinwire.planner import Plan, plan_report
 from thinwire.run.folders import refuse_used
@@ -31,8 +28,6 @@ if TYPE_CHECKING:
     from thinwire.tasks import Task
 
 __all__ = ["compare", "plan", "simulate"]
-
-File: TypeAlias = str | os.PathLike[str]
 
 
 def compare(
@@ -79,8 +74,8 @@ def compare(
         ThinwireError: every run failed.
     """
     cluster, script = _in_order(cluster, script)
-    names = _methods(methods)
-    task = _class_name(task) if isinstance(task, type) else task
+    names = method_specs(methods)
+    task = class_name(task) if isinstance(task, type) else task
     if not isinstance(task, str):
         raise InputError(f"task = {task!r}: give its class, with the settings as defaults")
     given, folder = dict(settings or {}), None if out is None else Path(out)
@@ -88,7 +83,7 @@ def compare(
     words = _options(task=task or None, data=data, methods=",".join(names) or None, seeds=listed,
                      target=target, prompt=prompt, workers=workers or None,
                      processes=processes or None)  # fmt: skip
-    words += [f"--set={key}={_setting(value)}" for key, value in given.items()]
+    words += [f"--set={key}={setting_text(value)}" for key, value in given.items()]
     if script:
         if any(name.startswith("__main__:") for name in names):
             raise InputError(
@@ -98,26 +93,21 @@ def compare(
     if args or workers:
         raise InputError(f"{'args' if args else 'workers'} has no effect without a script")
     refuse_used(folder)
-    if not any(name.startswith("__main__:") for name in (task, *names)):
-        forks.start_server()  # imports torch for the runs' processes while this one does
-    from thinwire.run import compare as comparing
-
-    if isinstance(seeds, int | str):
-        seeds = parse_seeds(str(seeds))
-    with _named(cluster) as name:
-        request = comparing.with_defaults(
+    with cluster_name(cluster) as name:
+        outcome = compare_task(
+            folder,
+            Console(quiet=True, force_jupyter=False),
             cluster=name,
             task=task,
             data=None if data is None else os.fspath(data),
             methods=names,
-            seeds=None if seeds is None else tuple(map(int, seeds)),
+            seeds=seeds,
             target=None if target is None else str(target),
             given=given,
             prompt=prompt,
             processes=processes,
             command=("thinwire", "compare", *filter(None, [name]), *words),
         )
-        outcome = comparing.compare(request, folder, Console(quiet=True, force_jupyter=False))
     return _checked(RunResult(outcome.folder), {f.run: f.reason for f in outcome.failures})
 
 
@@ -190,9 +180,9 @@ def plan(
         "model": model,
         "nodes": nodes,
         "link": link,
-        "methods": ",".join(_methods(methods)),
+        "methods": ",".join(method_specs(methods)),
     }
-    with _named(cluster) as name:
+    with cluster_name(cluster) as name:
         question = _question(name, batch, options)
         needing = [k for k in ("methods", "samples", "deadline", "layer_times") if options.get(k)]
         needing += ["target"] * (question.target != "time")
@@ -259,7 +249,7 @@ def _run_script(
     if not str(script).endswith(".py"):
         raise InputError(f"script = {script!r}: the path of a .py file is needed")
     own = shlex.split(args) if isinstance(args, str) else map(str, args)
-    with _named(cluster) as name:
+    with cluster_name(cluster) as name:
         command = [*words, *filter(None, [name]), os.fspath(script), "--", *own]
         return RunResult(run_command(verb, command, out))
 
@@ -280,48 +270,5 @@ def _in_order(cluster: Any, script: Any) -> tuple[File | Cluster, File]:
     return (script, cluster) if str(cluster).endswith(".py") else (cluster, script)
 
 
-@contextlib.contextmanager
-def _named(cluster: File | Cluster) -> Iterator[str]:
-    """A preset's name or a path, valid within."""
-    if isinstance(cluster, str | os.PathLike):
-        yield os.fspath(cluster)
-        return
-    if not isinstance(cluster, Cluster):
-        raise InputError(f"cluster = {cluster!r}: give a preset's name, a TOML file or a Cluster")
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "cluster.toml"
-        file.write_text(cluster_to_toml(cluster), "utf-8")
-        yield str(file)
-
-
 def _options(**values: object) -> list[str]:
     return [f"--{k.replace('_', '-')}={value}" for k, value in values.items() if value is not None]
-
-
-def _methods(methods: str | Sequence[str | Method | type[Method]]) -> tuple[str, ...]:
-    if isinstance(methods, str):
-        return parse_methods(methods)
-    return tuple(each if isinstance(each, str) else _spec(each) for each in methods)
-
-
-def _spec(method: Method | type[Method]) -> str:
-    """A class or an instance as the command line writes it: the settings that differ."""
-    from thinwire.methods import METHODS, Method
-
-    cls = method if isinstance(method, type) else type(method)
-    if not issubclass(cls, Method):
-        raise InputError(f"method {method!r}: a name, a Method class or an instance is needed")
-    name = next((key for key, known in METHODS.items() if known is cls), "") or _class_name(cls)
-    fields = () if method is cls else dataclasses.fields(cls)
-    changed = [f.name for f in fields if getattr(method, f.name) != f.default]
-    return ":".join([name, *(f"{key}={_setting(getattr(method, key))}" for key in changed)])
-
-
-def _class_name(cls: type) -> str:
-    if "." in cls.__qualname__:
-        raise InputError(f"{cls.__qualname__}: define the class at the top level of a file or cell")
-    return f"{cls.__module__}:{cls.__name__}"
-
-
-def _setting(value: object) -> str:
-    return value if isinstance(value, str) else json.dumps(value, default=str)

@@ -38,7 +38,6 @@ from thinwire.run.folders import Stopped, refuse_used
 if TYPE_CHECKING:
     from thinwire.run.compare import Outcome
 
-__all__ = ["CompareCommand", "compare", "parse_methods", "parse_seeds"]
 
 _SCRIPT_OPTIONS = ("what", "cluster", "methods", "target", "workers", "out")
 _NEXT = f"""
@@ -131,70 +130,46 @@ def compare(
     defaults are the task digits and the cluster office.
     """
     cluster, command = cluster_and_script(what, cluster)
+    if command or resume is not None:
+        one_thread_a_rank()
+    elif not workers:
+        forks.start_server()  # it imports torch beside the imports below
+    from thinwire.api._arguments import parse_methods
+    from thinwire.api._jobs import compare_script, compare_task, resume_comparison
+
     if resume is not None:
         why = "a comparison is finished as it was begun; start a new one for other settings"
         refuse_others(context, ("resume", "processes"), f"with --resume: {why}")
-        return _finish(lambda: _resume(resume, processes))
+        return _finish(lambda: resume_comparison(resume, processes, page(NARROW)))
     refuse_used(out, f", or --resume {out}")
+    names = parse_methods(methods)
     if command:
         why = "it runs once with each method, with its own data, seeds and training settings"
         same = ("seeds",) if seeds == "1" else ()
         refuse_others(context, _SCRIPT_OPTIONS + same, f"with a script: {why}")
-        return _finish(lambda: _script(command, cluster, workers, methods, target, out))
+        script = {"command": command, "cluster": cluster, "workers": workers, "out": out}
+        return _finish(lambda: compare_script(names, target or None, page(NARROW), **script))
     if workers:
         raise InputError("--workers has no effect without a script: a task uses the whole cluster")
-    forks.start_server()  # imports torch for its processes while this one does
-    from thinwire.run import compare as comparing
-
-    request = comparing.with_defaults(
-        cluster=cluster,
-        task=task,
-        data=data,
-        methods=parse_methods(methods),
-        seeds=parse_seeds(seeds) if seeds else None,
-        target=target or None,
-        given=given_settings(set_, config),
-        prompt=prompt,
-        processes=processes,
+    given = given_settings(set_, config)
+    code = _finish(
+        lambda: compare_task(
+            out,
+            page(NARROW),
+            cluster=cluster,
+            task=task,
+            data=data,
+            methods=names,
+            seeds=seeds or None,
+            target=target or None,
+            given=given,
+            prompt=prompt,
+            processes=processes,
+        )
     )
-    code = _finish(lambda: comparing.compare(request, out, page(NARROW)))
-    if not (code or cluster or task) and request.task == example.TASK:
+    if not (code or cluster or task or names or given or target or data):
         progress().print(_NEXT)
     return code
-
-
-def _script(
-    command: list[str], cluster: str, workers: int, methods: str, target: str, out: Path | None
-) -> Outcome:
-    one_thread_a_rank()
-    from thinwire.run.compare_script import compare_script
-    from thinwire.run.script import Scripting
-
-    request = Scripting(
-        cluster=cluster or example.CLUSTER,
-        script=Path(command[0]),
-        arguments=tuple(command[1:]),
-        workers=workers,
-        out=out,
-    )
-    return compare_script(request, parse_methods(methods), target or None, page(NARROW))
-
-
-def _resume(folder: Path, processes: int) -> Outcome:
-    one_thread_a_rank()
-    from thinwire.report import read_record
-
-    record = read_record(folder)
-    if record.header.settings.keys() >= {"script", "specs"}:
-        if processes:
-            raise InputError("--processes has no effect with a script: each worker is a process")
-        from thinwire.run.compare_script import resume_script
-
-        return resume_script(record, page(NARROW))
-    forks.start_server()
-    from thinwire.run.compare import resume
-
-    return resume(folder, page(NARROW), processes)
 
 
 def _finish(action: Callable[[], Outcome]) -> int:
@@ -204,7 +179,7 @@ def _finish(action: Callable[[], Outcome]) -> int:
     except Stopped as stopped:
         folder = shlex.quote(str(stopped.folder))
         print(
-            f"\nstopped; what is finished is kept. Go on with:  thinwire compare --resume {folder}"
+            f"\nstopped; what is finished is kept. Resume with:  thinwire compare --resume {folder}"
             f"\nSee what there is with:  thinwire report {folder}",
             file=sys.stderr,
         )
@@ -212,24 +187,3 @@ def _finish(action: Callable[[], Outcome]) -> int:
     for failure in outcome.failures:
         print(f"failed: {failure.run}: {failure.reason}", file=sys.stderr)
     return 1 if outcome.failures else 0
-
-
-def parse_methods(text: str) -> tuple[str, ...]:
-    """The value of --methods."""
-    methods = tuple(m.strip() for m in text.split(",") if m.strip())
-    if text and not methods:
-        raise InputError(f"--methods {text!r}: no method is named; as in ssgd,gtopk")
-    return methods
-
-
-def parse_seeds(text: str) -> tuple[int, ...]:
-    """The value of --seeds."""
-    try:
-        numbers = [int(part) for part in text.split(",")]
-    except ValueError:
-        raise InputError(f"--seeds {text!r}: a count, as 3, or seeds, as 7,8,9") from None
-    if len(numbers) == 1 and "," not in text:
-        if numbers[0] < 1:
-            raise InputError(f"--seeds {text}: at least 1 is needed")
-        return tuple(range(numbers[0]))
-    return tuple(numbers)

@@ -12,18 +12,6 @@ from rich.text import Text
 
 from thinwire._base.printing import NARROW, page, progress
 
-__all__ = [
-    "ClusterOption",
-    "ConfigOption",
-    "DataOption",
-    "SetOption",
-    "TargetOption",
-    "TaskOption",
-    "WorkersOption",
-    "add_to",
-    "given_settings",
-]
-
 PANEL = "Everyday"
 
 ClusterOption = Annotated[str, typer.Option("--cluster", "-c", help="The same as CLUSTER.")]
@@ -65,22 +53,6 @@ TaskOption = Annotated[
 DataOption = Annotated[
     str | None, typer.Option(help="Where the task's data are (or THINWIRE_DATA).")
 ]
-
-
-def add_to(app: typer.Typer) -> None:
-    """Add the verbs to the command line."""
-    # They import the options above.
-    from thinwire.cli.comparing import CompareCommand, compare
-    from thinwire.cli.plan import plan
-    from thinwire.cli.running import RunCommand, run
-    from thinwire.cli.simulating import SimulateCommand, simulate
-
-    app.command(cls=CompareCommand, rich_help_panel=PANEL)(compare)
-    app.command(rich_help_panel=PANEL)(plan)
-    app.command(cls=SimulateCommand, rich_help_panel=PANEL)(simulate)
-    app.command(cls=RunCommand, rich_help_panel=PANEL)(run)
-    for verb in (report, methods):
-        app.command(rich_help_panel=PANEL)(verb)
 
 
 def given_settings(set_: list[str], config: Path | None) -> dict[str, Any]:

@@ -32,6 +32,10 @@ from thinwire.cli import (
 )
 from thinwire.cli._help import Verbs
 from thinwire.cli._streams import close_streams, prepare_streams
+from thinwire.cli.comparing import CompareCommand, compare
+from thinwire.cli.plan import plan
+from thinwire.cli.running import RunCommand, run
+from thinwire.cli.simulating import SimulateCommand, simulate
 from thinwire.errors import ThinwireError
 
 __all__ = ["app", "main"]
@@ -73,7 +77,12 @@ fed_data.add_to(_fed)
 fed_train.add_to(_fed)
 fed_deploy.add_to(_fed)
 
-everyday.add_to(app)
+app.command(cls=CompareCommand, rich_help_panel=everyday.PANEL)(compare)
+app.command(rich_help_panel=everyday.PANEL)(plan)
+app.command(cls=SimulateCommand, rich_help_panel=everyday.PANEL)(simulate)
+app.command(cls=RunCommand, rich_help_panel=everyday.PANEL)(run)
+app.command(rich_help_panel=everyday.PANEL)(everyday.report)
+app.command(rich_help_panel=everyday.PANEL)(everyday.methods)
 serving.add_to(app)
 app.add_typer(_fed, name="fed", rich_help_panel="Images")
 skin.add_to(app)

@@ -88,19 +88,9 @@ def simulate_script(
     if not what:
         raise click.UsageError("Missing argument 'SCRIPT': as in thinwire simulate office train.py")
     one_thread_a_rank()
-    from thinwire.run.script import Scripting, run_script
+    from thinwire.api import _jobs
 
-    script, *arguments = what
-    run_script(
-        Scripting(
-            cluster=cluster,
-            script=Path(script),
-            arguments=tuple(arguments),
-            workers=workers,
-            link_model=link_model,
-            seed=seed,
-            deadline=deadline,
-            out=out,
-        )
+    _jobs.simulate_script(
+        what, cluster, workers=workers, link_model=link_model, seed=seed, deadline=deadline, out=out
     )
     return 0
