@@ -77,7 +77,7 @@ class TaskCheckpoints:
         if "about" not in found.own:
             raise InputError(f"{found.path} was not written by thinwire run: give another folder")
         for key, value in self._about.items():
-            if (theirs := found.own["about"].get(key)) != value:
+            if (theirs := found.own["about"].get(key, value)) != value:
                 raise InputError(
                     f"{found.path} is of another run: its {key} is {theirs}, this one's is {value}"
                 )
