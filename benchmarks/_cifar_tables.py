@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from _picture import standalone
 from thinwire.report.charts import Axis, line_chart
 from thinwire.report.curves import Curve
 
@@ -68,7 +67,7 @@ def draw(rows: Sequence[dict[str, Any]], file: Path) -> None:
             name=f"CIFAR-10, {some[0]['model']}, {link}",
             target=some[0]["target"],
         )
-        file.with_stem(f"{file.stem}-{link}").write_text(standalone(chart))
+        file.with_stem(f"{file.stem}-{link}").write_text(chart.document())
 
 
 def _curve(row: dict[str, Any]) -> Curve:

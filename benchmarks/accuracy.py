@@ -26,7 +26,6 @@ from rich.console import Console
 from rich.progress import Progress
 from rich.table import Table
 
-from _picture import standalone
 from thinwire.cluster import load_cluster
 from thinwire.report import read_record
 from thinwire.report.charts import Axis, line_chart
@@ -125,7 +124,7 @@ def draw(record: Record, chosen: dict[str, float], options: argparse.Namespace, 
     upwards = Axis(title="test accuracy", low=top - 0.2, high=top + 0.01, words=percent)
     name = f"{options.task}, {options.workers} workers, density {options.density:g}"
     chart = line_chart(curves, styles, across, upwards, width=720, height=400, name=name)
-    file.write_text(standalone(chart))
+    file.write_text(chart.document())
 
 
 def percent(value: float) -> str:

@@ -24,11 +24,10 @@ from thinwire.bench import (
 )
 from thinwire.bench.networks import networks
 from thinwire.bench.operations import attention, convolution, matmul, operations, recurrent
-from thinwire.bench.render import card_remarks, columns
+from thinwire.bench.render import bench_html, card_remarks, columns
 from thinwire.bench.work import Ready, counted_flops, operation
 from thinwire.energy import Recording, ReplayedMeter
 from thinwire.errors import InputError
-from thinwire.report.bench_page import bench_html
 
 CPU = torch.device("cpu")
 NO_METER = ReplayedMeter([])

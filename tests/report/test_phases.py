@@ -9,7 +9,7 @@ from rich.console import Console
 
 from thinwire._base.phases import PHASES
 from thinwire.report import Recorder, compare, read_record, render, report_html
-from thinwire.report.phases import phases_section, phases_table
+from thinwire.report.phases import phases_table
 
 SLOW = {"compute": 1.0, "wait": 3.0}
 FAST = {"compute": 2.0, "select": 1.0, "wait": 1.0}
@@ -41,15 +41,14 @@ def test_a_row_has_the_mean_of_a_step_over_workers_and_seeds(comparison):
 
 
 def test_the_table_has_the_step_and_each_share_of_it(comparison):
-    console = Console(file=io.StringIO(), width=100)
-    lines = _shown(phases_table(comparison, console)).splitlines()
+    lines = _shown(phases_table(comparison)).splitlines()
     assert lines[0].split() == ["method", "a", "step", "compute", "select", "wait", "apply"]
     assert " ".join(lines[1].split()) == "ddp 200 ms 31 % 6.2 % 62 % 0 %"
     assert len(lines) == 3  # a record of another time has none
 
 
-def test_the_page_holds_a_bar_for_each_method_all_to_one_scale(comparison):
-    text = phases_section(comparison)
+def test_the_page_holds_a_bar_for_each_method_all_to_one_scale(comparison, make_record, make_run):
+    text = report_html(make_record(make_run("ddp")), comparison)
     widths = re.findall(r'class="p-(\w+)" style="width:([0-9.]+)%', text)
     assert widths[:3] == [("compute", "31.25"), ("select", "6.25"), ("wait", "62.50")]
     assert widths[3] == ("compute", "25.00")
@@ -70,7 +69,7 @@ def test_every_phase_has_a_colour_on_screen_and_paper(example_folder):
 
 def test_a_record_without_phases_has_no_section_and_says_so(make_record, make_run, tmp_path):
     record = make_record(make_run("ddp"))
-    assert phases_section(compare(record)) == ""
+    assert "Where a step’s" not in report_html(record, compare(record))
     with Recorder(tmp_path) as recorder:
         recorder.write_many([record.header, record.runs[0].start, record.runs[0].end])
     out = io.StringIO()

@@ -74,7 +74,7 @@ def test_a_run_that_did_not_end_well_is_compared_with_nothing(last: End | None):
 
 
 def test_nothing_is_shown_where_nothing_was_predicted():
-    assert predicted_table(record_of(start({}), end()), Console()) is None
+    assert predicted_table(record_of(start({}), end())) is None
 
 
 def test_a_line_of_an_older_record_reads_as_one_without_a_prediction():

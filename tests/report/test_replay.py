@@ -3,9 +3,8 @@ from __future__ import annotations
 import json
 import re
 
-from thinwire.report import Span, compare
+from thinwire.report import Span, compare, report_html
 from thinwire.report.activity import activity_lines
-from thinwire.report.replay import replay_section
 
 SPANS = [
     (0, what, int(start * 1e9), int(end * 1e9), -1, 0)
@@ -19,7 +18,7 @@ SPANS = [
 
 
 def _replay(record):
-    text = replay_section(record, compare(record, "0.5"), {"ddp": 0})
+    text = report_html(record, compare(record, "0.5"))
     return text, [json.loads(each) for each in re.findall(r"data-texts='([^']*)'", text)]
 
 
@@ -42,6 +41,6 @@ def test_the_replay_says_what_a_machine_does_in_each_frame(make_run, make_record
 
 def test_nothing_is_shown_for_a_time_that_was_not_recorded(make_run, make_record):
     run = make_run("ddp", workers=1)
-    assert _replay(make_record(run))[0] == ""
+    assert _replay(make_record(run))[1] == []
     run.spans = [Span(run="r", rank=0, what="compute", start=0.0, end=0.5)]
-    assert 'left:25.0%;width:75.0%">not recorded' in _replay(make_record(run))[0]
+    assert 'left:25.00%;width:75.00%">not recorded' in _replay(make_record(run))[0]

@@ -1,24 +1,26 @@
-"""Cards on the terminal."""
+"""Cards on the terminal and as a page."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
-from thinwire.bench.card import Card, Change
+from thinwire.bench.card import Card, Change, attainable
 from thinwire.bench.measure import Row
-from thinwire.energy.render import plain_table
+from thinwire.report import svg
+from thinwire.report.charts import Axis, Chart, frame
+from thinwire.report.pages import fill
+from thinwire.report.table import Table
 from thinwire.units import format_compute, format_count, format_energy, format_power, format_time
-
-__all__ = ["CAPTION", "card_remarks", "card_report", "change_table", "columns"]
 
 CAPTION = "Samples are images, tokens or frames, else whole steps. *: limited by the memory."
 
 _SPEED = ("step", "±", "samples/s", "reaches", "roofline")
 _ENERGY = ("power", "J/sample", "above idle")
+_STYLES = {"matmul": 4, "conv": 1, "attention": 5, "recurrent": 3}
 
 
 def card_report(card: Card) -> RenderableType:
@@ -28,9 +30,9 @@ def card_report(card: Card) -> RenderableType:
         found = columns(card, rows)
         for group in (_SPEED, _ENERGY):
             if titles := [title for title in group if title in found]:
-                table = plain_table(mode, *titles)
+                table = Table(mode, *titles)
                 for index, row in enumerate(rows):
-                    table.add_row(Text(row.name), *(found[title][index] for title in titles))
+                    table.add_row(row.name, *(found[title][index] for title in titles))
                 parts += [table, Text()]
     return Group(*parts, Text(CAPTION, "dim"), *(Text(f"- {text}") for text in card_remarks(card)))
 
@@ -78,9 +80,60 @@ def card_remarks(card: Card) -> Iterator[str]:
 def change_table(changes: Sequence[Change]) -> Table:
     """One line a row that both cards have."""
     measured = any(change.energy for change in changes)
-    table = plain_table("row", "speed of the second", "", "J/sample" if measured else "")
+    table = Table("row", "speed of the second", "", "J/sample" if measured else "")
     for change in changes:
         verdict = ("faster" if change.ratio > 1 else "slower") if change.told else ""
         energy = f"{change.energy:.2f}×" if change.energy else ""
-        table.add_row(Text(change.name), f"{change.ratio:.2f}×", verdict, energy)
+        table.add_row(change.name, f"{change.ratio:.2f}×", verdict, energy)
     return table
+
+
+def bench_html(card: Card) -> str:
+    """One self-contained page: bars, rooflines and all rows."""
+    networks = [row for row in card.rows if row.kind == "model" and row.times]
+    bars = {"rate reached": _bars([(row, row.rate) for row in networks], format_compute)}
+    for unit in dict.fromkeys(row.unit for row in networks):
+        joules = [(row, row.joules) for row in networks if row.unit == unit and row.joules]
+        bars[f"energy per {unit}"] = _bars(joules, format_energy)
+    modes = []
+    for mode, rows in card.by_mode().items():
+        shown = {"workload": [row.name for row in rows], **columns(card, rows)}
+        table = Table(*shown, rows=zip(*shown.values(), strict=True))
+        modes.append((mode, _roofline(card, rows), table))
+    facts = card.about | ({"idle": format_power(card.idle_watts)} if card.idle_watts else {})
+    values = dict(card=card, facts=facts, remarks=list(card_remarks(card)), caption=CAPTION)
+    return fill("bench.html", bars=bars, modes=modes, **values)
+
+
+def _bars(values: list[tuple[Row, float]], words: Callable[[float], str]) -> list[tuple[Any, ...]]:
+    """The modes of a network stand together, each in its colour."""
+    most = max((value for _, value in values), default=0.0)
+    names, modes = [r.name for r, _ in values], list(dict.fromkeys(r.mode for r, _ in values))
+    return [
+        (row.label, svg.colour(4 + modes.index(row.mode)), value / most, words(value))
+        for row, value in sorted(values, key=lambda pair: names.index(pair[0].name))
+        if most
+    ]
+
+
+def _roofline(card: Card, rows: Sequence[Row]) -> dict[str, Any] | None:
+    points = [(row.intensity, row) for row in rows if row.times and row.intensity]
+    peak, bandwidth = card.peak(rows[0].mode.precision), card.bandwidth
+    if not (points and peak and bandwidth):
+        return None
+    intensities = [ridge := peak / bandwidth, *(intensity for intensity, _ in points)]
+    left, right = min(intensities) / 1.5, max(intensities) * 1.5
+    low = min(left * bandwidth, *(row.rate for _, row in points)) / 1.5
+    across = Axis(title="FLOP per byte", low=left, high=right, log=True, words="{:g}".format)
+    up, charts = Axis(low=low, high=1.5 * peak, log=True, words=format_compute), []
+    for width, height in ((1000, 380), (380, 280)):
+        x, y = across.scale(92, width - 16), up.scale(height - 46, 12)
+        roof = [(x(at), y(attainable(at, peak, bandwidth))) for at in (left, ridge, right)]
+        body = frame(across, up, x, y, width, height) + svg.line(0, roof)
+        for intensity, row in points:
+            mark = svg.marker(_STYLES.get(row.kind, 0), x(intensity), y(row.rate), 5.5)
+            body += svg.hinted(f"{row.name}: {format_compute(row.rate)}", mark)
+        charts.append(Chart("roofline", width, height, body))
+    legend = {row.kind: svg.marker(_STYLES.get(row.kind, 0), 26, 7, 5.5) for _, row in points}
+    limits = f"{bandwidth / 1e9:.3g} GB/s and {format_compute(peak)}"
+    return {"charts": charts, "legend": legend, "limits": limits}

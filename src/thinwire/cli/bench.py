@@ -86,9 +86,8 @@ def bench(
     from thinwire._base.allocator import keep_freed_memory
     from thinwire._base.printing import page
     from thinwire.bench import modes_of, run_list, works
-    from thinwire.bench.render import card_report
+    from thinwire.bench.render import bench_html, card_report
     from thinwire.energy.device import DeviceMeter
-    from thinwire.report.bench_page import bench_html
 
     check_file("--json", json_)
     check_file("--html", html)

@@ -18,11 +18,11 @@ from thinwire._base.numbers import read_number
 from thinwire.cli._output import check_file, write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
+from thinwire.units import format_energy, format_power, format_time, parse_power
 
 if TYPE_CHECKING:
     from thinwire.energy.curve import Curve, Point
 
-__all__ = ["add_to"]
 
 _COMMAND_LAST = {"allow_interspersed_args": False}  # what follows the command is the command's
 
@@ -147,7 +147,6 @@ def sweep(
     from thinwire.energy.control import PRIVILEGE, controls_of
     from thinwire.energy.restore import state_file
     from thinwire.energy.search import spread
-    from thinwire.units import parse_power
 
     check_file("--csv", csv)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
@@ -241,10 +240,9 @@ def slack(
     from thinwire._base.printing import page
     from thinwire.cluster import cluster_to_toml, load_cluster
     from thinwire.energy.curve import read_curves
-    from thinwire.energy.render import percent, plain_table
     from thinwire.energy.slack import measured_curves
     from thinwire.planner.slack import use_slack
-    from thinwire.units import parse_power
+    from thinwire.report.table import Table
 
     check_file("--out", out)
     found = measured_curves() if curves is None else read_curves(curves)
@@ -255,7 +253,7 @@ def slack(
         names = "; ".join(curve.name for curve in chosen)
         raise InputError(f"--out: one measurement must be left, --work leaves {names}")
     machines, watts, bound = load_cluster(cluster), parse_power(idle), _part(max_slowdown)
-    table = plain_table("measured", "down to", "saved", "longer")
+    table = Table("measured", "down to", "saved", "longer")
     print(f"simulating {len(chosen)} clusters ...", file=sys.stderr, flush=True)
     for curve in chosen:
         if watts > (least := min(point.power for point in curve.points)):
@@ -264,7 +262,7 @@ def slack(
         used = use_slack(machines, curve, watts, bound, model=model, batch=batch, method=method)
         lowest = min(point.setting for point in used.pacing.points)
         table.add_row(
-            curve.name, f"{lowest:g} {curve.unit}", percent(used.saving), percent(used.slowdown)
+            curve.name, f"{lowest:g} {curve.unit}", _percent(used.saving), _percent(used.slowdown)
         )
         if out is not None:
             write_file("--out", out, cluster_to_toml(used.cluster))
@@ -286,12 +284,33 @@ def restore() -> int:
 
 def _show(curve: Curve, best: Point, notes: Sequence[str]) -> None:
     from thinwire._base.printing import page
-    from thinwire.energy.render import choice, curve_table
+    from thinwire.report.table import Table
 
-    page().print(curve_table(curve, best))
-    print(choice(curve, best))
-    for note in notes:
-        print(f"- {note}")
+    what = "clock" if curve.unit == "MHz" else "power limit"
+    table = Table(what, "time", "energy", "power", "saved", "longer", "")
+    for point in reversed(curve.points):
+        costs = format_time(point.time), format_energy(point.energy), format_power(point.power)
+        changes = _percent(curve.saving(point)), _percent(curve.slowdown(point))
+        mark, style = ("best", "bold") if point == best else ("", "")
+        table.add_row(f"{point.setting:g} {curve.unit}", *costs, *changes, mark, style=style)
+    page().print(table)
+    print(_choice(curve, best), *(f"- {note}" for note in notes), sep="\n")
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.1f} %"
+
+
+def _choice(curve: Curve, best: Point) -> str:
+    """The best setting in a sentence, and what isn't known about it."""
+    text = f"{best.setting:g} {curve.unit}"
+    if best == curve.top:
+        return f"Best: {text}, the highest measured: no lower one does better here."
+    edge = " It is the lowest measured: a lower one may save more." if curve.at_edge(best) else ""
+    return (
+        f"Best: {text} saves {_percent(curve.saving(best))} of the energy and takes "
+        f"{_percent(curve.slowdown(best))} longer than {curve.top.setting:g} {curve.unit}.{edge}"
+    )
 
 
 def _objective(text: str) -> str:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from rich.console import RenderableType
 from rich.text import Text
 
-from thinwire._base.columns import WrappingTable
 from thinwire._base.printing import page, progress
 from thinwire.cli._output import check_file
 from thinwire.errors import InputError
@@ -131,8 +131,10 @@ def _print(images: ImageSet, summary: dict[str, Any]) -> None:
         console.print(Text("\n".join(["", *lines])), soft_wrap=True)
 
 
-def _table(header: list[str], rows: list[list[Any]]) -> WrappingTable:
-    table = WrappingTable()
+def _table(header: list[str], rows: list[list[Any]]) -> RenderableType:
+    from thinwire.report.table import Table
+
+    table = Table()
     for i, name in enumerate(header):
         table.add_column(name, justify="right" if rows and isinstance(rows[0][i], int) else "left")
     for row in rows[:_MAX_ROWS]:

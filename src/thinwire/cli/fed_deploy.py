@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from thinwire._base.columns import WrappingTable
 from thinwire._base.printing import page, progress
 from thinwire.cli.fed_data import read_with_progress
 from thinwire.cli.fed_train import with_training_options
@@ -221,9 +220,10 @@ def _write_keys(folder: Path | None, sites: str, *, alone: bool) -> None:
 
 
 def _print_scores(scores: dict[str, Scores]) -> None:
-    table, metrics = WrappingTable(), list(scores["all sites"].overall)
-    for name in ("site", "test images", *metrics):
-        table.add_column(name, justify="left" if name == "site" else "right")
+    from thinwire.report.table import Table
+
+    metrics = list(scores["all sites"].overall)
+    table = Table("site", "test images", *metrics)
     for name, own in scores.items():
         values = (f"{own.overall[m]:.1%}" if m in own.overall else "-" for m in metrics)
         table.add_row(name, f"{own.images:,}", *values)

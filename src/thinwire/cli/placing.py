@@ -16,11 +16,9 @@ from thinwire.units import format_energy, format_rate, format_time
 
 if TYPE_CHECKING:
     import numpy as np
-    from rich.table import Table
 
     from thinwire.placement import Scenario, Score
-
-__all__ = ["add_to"]
+    from thinwire.report.table import Table
 
 
 def add_to(app: typer.Typer) -> None:
@@ -99,22 +97,30 @@ def place(
     console.print()
     console.print(_comparison(scores, decisions))
     if plot is not None:
-        from thinwire.cli.placement_picture import costs_svg
+        write_file("--plot", plot, _plot(found.name, scores))
 
-        write_file("--plot", plot, costs_svg(found.name, scores))
+
+def _plot(name: str, scores: list[Score]) -> str:
+    """Means of five decisions each, since a single one is cheap or dear by chance."""
+    from thinwire.report.curves import Curve
+    from thinwire.report.figures import costs_svg
+
+    curves = []
+    for score in scores:
+        size = 5 if len(score.ratios) > 5 else 1
+        groups = [slice(i, i + size) for i in range(0, len(score.ratios), size)]
+        points = [(float(score.decisions[g].mean()), float(score.ratios[g].mean())) for g in groups]
+        curves.append(Curve.through(score.solver, points))
+    return costs_svg(name, curves)
 
 
 def _placement(scenario: Scenario, places: np.ndarray) -> Table:
-    from rich.table import Table
-
     from thinwire.placement import PLACES, evaluate
+    from thinwire.report.table import Table
 
     outcome = evaluate(scenario.problem, places)
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for name in ("", "on itself", "at the edge", "in a cloud"):
-        table.add_column(name, overflow="fold")
-    for name in ("radio", "delay", "energy"):
-        table.add_column(name, justify="right", no_wrap=True)
+    titles = "", "on itself", "at the edge", "in a cloud", "radio", "delay", "energy"
+    table = Table(*titles, left=4, wrap=True)
     for i, device in enumerate(scenario.devices):
         tasks = [
             "\n".join(
@@ -126,7 +132,7 @@ def _placement(scenario: Scenario, places: np.ndarray) -> Table:
         ]
         rate = float(outcome.rate_BN[0, i])
         table.add_row(
-            *map(Text, (device, *tasks)), format_rate(rate) if rate else "–",
+            device, *tasks, format_rate(rate) if rate else "–",
             format_time(float(outcome.delay_BN[0, i])),
             format_energy(float(outcome.energy_BN[0, i])),
         )  # fmt: skip
@@ -134,15 +140,11 @@ def _placement(scenario: Scenario, places: np.ndarray) -> Table:
 
 
 def _comparison(scores: list[Score], decisions: int) -> Table:
-    from rich.table import Table
+    from thinwire.report.table import Table
 
-    table = Table(
-        box=None, pad_edge=False, header_style="bold", title_justify="left", title_style="bold",
-        title=f"{decisions:,} decisions, the second half judged: mean ± standard deviation",
-    )  # fmt: skip
-    table.add_column("solver")
-    for name in ("judged", "cost", "above the least", "time a decision"):
-        table.add_column(name, justify="right", no_wrap=True)
+    title = f"{decisions:,} decisions, the second half judged: mean ± standard deviation"
+    table = Table("solver", "judged", "cost", "above the least", "time a decision")
+    table.title = Text(title, "bold")
     for score in scores:
         costs, over = score.late(score.costs), 100 * (score.late(score.ratios) - 1)
         spread = 100 * costs.std() / costs.mean()

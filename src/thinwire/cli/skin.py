@@ -118,23 +118,20 @@ def train(
 
 
 def _summarize(results: dict[str, Any], out: Path) -> None:
-    from rich import box
-    from rich.table import Column, Table
-    from rich.text import Text
 
-    from thinwire.skin.report import headline, number
+    from thinwire.report.table import Table
+    from thinwire.report.words import score_words
+    from thinwire.skin.report import headline
 
     rows = {name: row for name, row in results["models"].items() if name not in ("whole", "crop")}
     if "clinics" in results:
         rows["ensemble, federated"] = rows.pop("ensemble")
         rows["ensemble, central"] = {"test": results["central"]}
         rows |= {f"{k} alone": {"test": v["alone"] or {}} for k, v in results["clinics"].items()}
-    titles = ("validation AUC", "test AUC", "test balanced accuracy")
-    columns = [Column("model", overflow="fold"), *(Column(t, justify="right") for t in titles)]
-    table = Table(*columns, box=box.SIMPLE_HEAD)
+    table = Table("model", "validation AUC", "test AUC", "test balanced accuracy")
     for name, row in rows.items():
-        areas = [number(row.get(split, {}).get("auc")) for split in ("validation", "test")]
-        table.add_row(Text(name), *areas, number(row["test"].get("balanced_accuracy"), ".1%"))
+        areas = [score_words(row.get(split, {}).get("auc")) for split in ("validation", "test")]
+        table.add_row(name, *areas, score_words(row["test"].get("balanced_accuracy"), ".1%"))
     print(*results["notes"], sep="\n")
     printing.page().print(table)
     print(f"{headline(results)}\nReport: {out / 'report.html'}")

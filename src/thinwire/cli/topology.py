@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.table import Table
+from rich.console import RenderableType
 from rich.text import Text
 
 from thinwire._base.printing import page
@@ -97,11 +97,11 @@ def _row(name: str, size: int, cluster: Cluster | None) -> dict[str, Any]:
     }
 
 
-def _table(rows: list[dict[str, Any]]) -> Table:
-    table = Table("topology", box=None, pad_edge=False, header_style="bold")
+def _table(rows: list[dict[str, Any]]) -> RenderableType:
+    from thinwire.report.table import Table
+
     links = ["slowest link"] if rows[0]["slowest_bytes_per_second"] else []
-    for title in ("peers", "spectral gap", "steps to 1 %", *links):
-        table.add_column(title, justify="right")
+    table = Table("topology", "peers", "spectral gap", "steps to 1 %", *links)
     for row in rows:
         cells = [str(row["peers"]), f"{row['spectral_gap']:.3g}", str(row["steps_to_1_percent"])]
         if links:

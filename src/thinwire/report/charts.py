@@ -1,4 +1,4 @@
-"""Line charts as inline SVG; colours are CSS variables: one picture for light, dark and print.
+"""Line charts as inline SVG; colours come from CSS: one picture for light, dark and print.
 
 A chart is drawn once for wide and once for narrow screens, since text in a scaled picture would be
 too small to read on a phone. Lines differ by colour, dash and end marker.
@@ -7,17 +7,20 @@ too small to read on a phone. Lines differ by colour, dash and end marker.
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from html import escape
+from dataclasses import dataclass, field
+from typing import Any
 
+from markupsafe import Markup
+
+from thinwire.report import svg
 from thinwire.report.curves import Curve
-from thinwire.units import format_count
+from thinwire.units import format_count, format_size, format_time
 
-__all__ = ["Axis", "Chart", "Scale", "colour", "dashes", "frame", "line_chart", "marker", "ticks"]
+AXIS_WORDS = {"time": format_time, "steps": format_count, "bytes": format_size}
+WIDE, NARROW = 1000, 360
 
-_DASHES = ("", "9 4", "2 3", "10 3 2 3", "5 3", "14 4", "1 3 6 3", "7 2 2 2 2 2")
-_COLOURS = 8
 _LABEL_HEIGHT = 15
 _COLUMN_GAP = 80
 _LONGEST_NAME = 20
@@ -52,20 +55,51 @@ class Axis:
     """What an axis shows: its title, its range, how its numbers are written, and which; empty:
     round ones."""
 
-    title: str
-    low: float
+    title: str = ""
+    low: float = 0.0
     high: float
     log: bool = False
     words: Callable[[float], str] = format_count
     numbers: Sequence[float] = ()
 
+    @staticmethod
+    def along(
+        curves: Sequence[Curve], title: str, words: Callable[[float], str] = format_count
+    ) -> Axis:
+        """From zero to the end of the longest curve."""
+        return Axis(title=title, high=max(curve.x[-1] for curve in curves) or 1.0, words=words)
 
-@dataclass(frozen=True, kw_only=True)
+    @staticmethod
+    def around(values: Sequence[float]) -> Axis:
+        """The range of the values, with a margin."""
+        low, high = min(values), max(values)
+        room = 0.05 * (high - low) or abs(high) or 1.0
+        return Axis(low=low - room, high=high + room, words="{:g}".format)
+
+    def scale(self, start: float, end: float) -> Scale:
+        """This axis between two pixels."""
+        return Scale(low=self.low, high=self.high, start=start, end=end, log=self.log)
+
+
+@dataclass(frozen=True)
 class Chart:
-    """A drawn chart and what a hover needs: the plot's box and the axes' ranges."""
+    """A drawn chart. `geometry` lets the page's script find the values under the mouse."""
 
-    svg: str
-    geometry: dict[str, float | bool]
+    name: str
+    width: int
+    height: int
+    body: Markup
+    geometry: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def svg(self) -> Markup:
+        """For a page."""
+        cursor = svg.tag("line", css="cursor", y1=14, y2=self.height - 44, hidden="hidden")
+        return svg.picture(self.name, self.width, self.height, self.body, cursor)
+
+    def document(self) -> str:
+        """For a file."""
+        return svg.document(self.name, self.width, self.height, self.body)
 
 
 def ticks(low: float, high: float, count: int, log: bool = False) -> list[float]:
@@ -95,49 +129,27 @@ def ticks(low: float, high: float, count: int, log: bool = False) -> list[float]
     return [round(i * step, 12) for i in range(begin, math.floor(high / step + 1e-9) + 1)]
 
 
-def colour(style: int) -> str:
-    """The CSS class of a line's colour; after the eighth line colours come again."""
-    return f"s{style % _COLOURS}"
+def percent(share: float) -> str:
+    """A share as an axis shows it."""
+    return f"{100 * share:g} %"
 
 
-def dashes(style: int) -> str:
-    """The attribute that dashes a line, shifted when colours come again; empty for solid."""
-    dash = _DASHES[(style + style // _COLOURS) % len(_DASHES)]
-    return f' stroke-dasharray="{dash}"' if dash else ""
-
-
-def marker(shape: int, x: float, y: float, size: float, css: str) -> str:
-    """A small mark that tells lines apart without colour: one of eight shapes."""
-    # Shifted when colours come again, so that no two of the first 64 lines are alike.
-    points = _SHAPES[(shape + 3 * (shape // _COLOURS)) % len(_SHAPES)]
-    path = "L".join(f"{x + a * size:.1f} {y + b * size:.1f}" for a, b in points)
-    return f'<path class="{css}" d="M{path}z"/>'
-
-
-def _ring(corners: int, radius: float, turn: float = 0.0) -> list[tuple[float, float]]:
-    angles = [2 * math.pi * (i / corners + turn) for i in range(corners)]
-    return [(radius * math.sin(angle), -radius * math.cos(angle)) for angle in angles]
-
-
-_PLUS = [(1.2, 0.4), (0.4, 0.4), (0.4, 1.2)]
-_PLUS = [
-    (a * p - b * q, a * q + b * p) for p, q in ((1, 0), (0, 1), (-1, 0), (0, -1)) for a, b in _PLUS
-]
-_SHAPES = (
-    _ring(16, 1.05),
-    _ring(4, 1.35, 1 / 8),
-    _ring(3, 1.4),
-    _ring(4, 1.35),
-    _ring(3, 1.4, 1 / 2),
-    _PLUS,
-    _ring(5, 1.25),
-    [(0.71 * (a - b), 0.71 * (a + b)) for a, b in _PLUS],
-)
+def chart_pair(
+    curves: Sequence[Curve],
+    styles: Mapping[str, int] | None,
+    x: Axis,
+    y: Axis,
+    heights: tuple[int, int],
+    **options: Any,
+) -> list[Chart]:
+    """`line_chart` for a wide and for a narrow screen."""
+    sizes = zip((WIDE, NARROW), heights, strict=True)
+    return [line_chart(curves, styles, x, y, width=w, height=h, **options) for w, h in sizes]
 
 
 def line_chart(
     curves: Sequence[Curve],
-    styles: Mapping[str, int],
+    styles: Mapping[str, int] | None,
     x_axis: Axis,
     y_axis: Axis,
     *,
@@ -151,12 +163,12 @@ def line_chart(
 
     Args:
         curves: what to draw.
-        styles: label to number, for colour, dash and marker.
+        styles: label to number, for colour, dash and marker; None counts from 0.
         x_axis: what runs to the right.
         y_axis: what runs upwards.
         width: of the picture, in its own pixels; at most 500 leaves out the labels at the ends.
         height: of the picture, in its own pixels.
-        name: said to screen readers, and unique on the page.
+        name: said to screen readers.
         target: a horizontal line, for the legend to explain.
         crossings: label to the x at which the target is reached.
     """
@@ -164,70 +176,39 @@ def line_chart(
     if width > 500:
         longest = max((len(_shortened(curve.label)) for curve in curves), default=0)
         right = max(right, round(16 + longest * _LETTER_WIDTH))
-    x = Scale(low=x_axis.low, high=x_axis.high, start=left, end=width - right, log=x_axis.log)
-    y = Scale(low=y_axis.low, high=y_axis.high, start=height - bottom, end=top, log=y_axis.log)
-    clip = f"clip-{name.replace(' ', '-')}-{width}"
-    body = [
-        f'<clipPath id="{clip}"><rect x="{left}" y="{top - 4}" width="{width - left - right + 4}" '
-        f'height="{height - top - bottom + 4}"/></clipPath>',
-        frame(x_axis, y_axis, x, y, width, height),
-    ]
+    styles = styles or {curve.label: style for style, curve in enumerate(curves)}
+    x, y = x_axis.scale(left, width - right), y_axis.scale(height - bottom, top)
+    lines = [_band(c, x, y, styles[c.label]) for c in curves if c.num_seeds > 1 and not _still(c)]
+    lines += [svg.line(styles[c.label], _points(c, c.mean, x, y), c.partial) for c in curves]
+    box = svg.tag("rect", x=left, y=top - 4, width=x.end - left + 4, height=y.start - top + 4)
+    clip = f"clip-{zlib.crc32(ascii([name, box, lines]).encode())}"
+    body = [svg.tag("clipPath", box, id=clip), frame(x_axis, y_axis, x, y, width, height)]
     if target is not None and y_axis.low < target < y_axis.high:
-        level = f'y1="{y(target):.1f}" y2="{y(target):.1f}"'
-        body.append(f'<line class="target" x1="{x.start}" x2="{x.end}" {level}/>')
-    body.append(f'<g clip-path="url(#{clip})">')
-    body += [_band(curve, x, y, styles[curve.label]) for curve in curves]
-    body += [_line(curve, x, y, styles[curve.label]) for curve in curves]
-    body.append("</g>")
-    for label, at in (crossings or {}).items():
-        if target is not None:
-            style = styles[label]
-            body.append(marker(style, x(at), y(target), 4.5, f"mark {colour(style)}"))
+        body.append(svg.rule("target", x.start, y(target), x.end, y(target)))
+    body.append(svg.tag("g", *lines, clip_path=f"url(#{clip})"))
+    if target is not None and crossings:
+        body += [svg.marker(styles[label], x(at), y(target)) for label, at in crossings.items()]
+    body += [svg.marker(styles[label], a, b, 4.0) for a, b, label in _ends(curves, x, y)]
     if width > 500:
-        body.append(_end_labels(curves, styles, x, y))
-    else:
-        body += _end_markers(curves, styles, x, y)
-    body.append(f'<line class="cursor" y1="{top}" y2="{height - bottom}" hidden="hidden"/>')
-    svg = (
-        f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{escape(name)}">'
-        f"{''.join(body)}</svg>"
-    )
-    geometry: dict[str, float | bool] = {
-        "left": left,
-        "right": width - right,
-        "low": x_axis.low,
-        "high": x_axis.high,
-        "log": x_axis.log,
-        "width": width,
-    }
-    return Chart(svg=svg, geometry=geometry)
+        body += _end_labels(curves, x, y)
+    geometry = dict(left=left, right=x.end, low=x.low, high=x.high, log=x.log, width=width)
+    return Chart(name, width, height, Markup().join(body), geometry)
 
 
-def frame(x_axis: Axis, y_axis: Axis, x: Scale, y: Scale, width: int, height: int) -> str:
+def frame(x_axis: Axis, y_axis: Axis, x: Scale, y: Scale, width: int, height: int) -> Markup:
     """Grid lines, numbers and the title of the x axis, for a picture of that size."""
     parts = []
-    small = width <= 500
-    for value in y_axis.numbers or ticks(y_axis.low, y_axis.high, 5, y_axis.log):
-        at = y(value)
-        parts.append(
-            f'<line class="grid" x1="{x.start}" x2="{x.end}" y1="{at:.1f}" y2="{at:.1f}"/>'
-            f'<text class="tick" x="{x.start - 7}" y="{at + 4:.1f}" text-anchor="end">'
-            f"{escape(y_axis.words(value))}</text>"
-        )
-    many = 4 if small else 8
-    for value in x_axis.numbers or ticks(x_axis.low, x_axis.high, many, x_axis.log):
-        at = x(value)
-        parts.append(
-            f'<line class="grid" x1="{at:.1f}" x2="{at:.1f}" y1="{y.start}" y2="{y.start + 5}"/>'
-            f'<text class="tick" x="{at:.1f}" y="{y.start + 18}" text-anchor="middle">'
-            f"{escape(x_axis.words(value))}</text>"
-        )
+    for value in y_axis.numbers or ticks(y.low, y.high, 5, y.log):
+        parts.append(svg.rule("grid", x.start, y(value), x.end, y(value)))
+        parts.append(svg.text("tick", x.start - 7, y(value) + 4, y_axis.words(value), anchor="end"))
+    for value in x_axis.numbers or ticks(x.low, x.high, 4 if width <= 500 else 8, x.log):
+        parts.append(svg.rule("grid", x(value), y.start, x(value), y.start + 5))
+        parts.append(svg.text("tick", x(value), y.start + 18, x_axis.words(value), anchor="middle"))
+    parts.append(svg.rule("base", x.start, y.start, x.end, y.start))
     parts.append(
-        f'<line class="base" x1="{x.start}" x2="{x.end}" y1="{y.start}" y2="{y.start}"/>'
-        f'<text class="axis" x="{(x.start + x.end) / 2:.0f}" y="{height - 6}" '
-        f'text-anchor="middle">{escape(x_axis.title)}</text>'
+        svg.text("axis", (x.start + x.end) // 2, height - 6, x_axis.title, anchor="middle")
     )
-    return "".join(parts)
+    return Markup().join(parts)
 
 
 @dataclass(frozen=True)
@@ -249,48 +230,28 @@ def _still(curve: Curve) -> bool:
     return curve.x[0] == curve.x[-1] == 0.0
 
 
-def _band(curve: Curve, x: Scale, y: Scale, style: int) -> str:
-    if curve.num_seeds < 2 or _still(curve):
-        return ""
-    upper, lower = _points(curve.x, curve.high, x, y), _points(curve.x, curve.low, x, y)
-    return f'<path class="band {colour(style)}" d="M{"L".join(upper + lower[::-1])}z"/>'
+def _band(curve: Curve, x: Scale, y: Scale, style: int) -> Markup:
+    upper, lower = _points(curve, curve.high, x, y), _points(curve, curve.low, x, y)
+    return svg.polygon(f"band {svg.colour(style)}", upper + lower[::-1])
 
 
-def _points(xs: Sequence[float], ys: Sequence[float], x: Scale, y: Scale) -> list[str]:
-    """Pixel pairs; on a logarithmic axis from where it begins, for zero has no place there."""
-    shown = [(a, b) for a, b in zip(xs, ys, strict=True) if not x.log or a >= x.low * 0.999]
-    return [f"{x(a):.1f} {y(b):.1f}" for a, b in shown or [(xs[-1], ys[-1])]]
-
-
-def _line(curve: Curve, x: Scale, y: Scale, style: int) -> str:
+def _points(curve: Curve, ys: Sequence[float], x: Scale, y: Scale) -> list[tuple[float, float]]:
+    """Pixel pairs. A logarithmic axis has no place for those before its start."""
     if _still(curve):
-        at = y(curve.mean[-1])
-        path = f"M{x.start} {at:.1f}H{x.end}"
-    else:
-        path = f"M{'L'.join(_points(curve.x, curve.mean, x, y))}"
-    faint = " partial" if curve.partial else ""
-    return f'<path class="line{faint} {colour(style)}"{dashes(style)} d="{path}"/>'
+        return [(x.start, y(ys[-1])), (x.end, y(ys[-1]))]
+    shown = [(a, b) for a, b in zip(curve.x, ys, strict=True) if not x.log or a >= x.low * 0.999]
+    return [(x(a), y(b)) for a, b in shown or [(curve.x[-1], ys[-1])]]
 
 
 def _ends(curves: Sequence[Curve], x: Scale, y: Scale) -> list[tuple[float, float, str]]:
     return [(_end(curve, x), _clamped(y(curve.mean[-1]), y), curve.label) for curve in curves]
 
 
-def _end_markers(
-    curves: Sequence[Curve], styles: Mapping[str, int], x: Scale, y: Scale
-) -> list[str]:
-    return [
-        marker(styles[label], a, b, 4.0, f"mark {colour(styles[label])}")
-        for a, b, label in _ends(curves, x, y)
-    ]
-
-
-def _end_labels(curves: Sequence[Curve], styles: Mapping[str, int], x: Scale, y: Scale) -> str:
-    """A marker at each end, and the names beside it: in a column where ends are close together,
-    and elsewhere where a name would hit another or a curve."""
+def _end_labels(curves: Sequence[Curve], x: Scale, y: Scale) -> list[Markup]:
+    """The names beside the lines' ends, moved where they would hit each other or a curve."""
     taken: list[_Words] = []
     points = [_Words(y(b), x(a), x(a)) for c in curves for a, b in zip(c.x, c.mean, strict=True)]
-    ends, parts = _ends(curves, x, y), _end_markers(curves, styles, x, y)
+    ends, parts = _ends(curves, x, y), []
     columns: list[list[tuple[float, float, str]]] = []
     for end in sorted(ends):
         if columns and end[0] - columns[-1][0][0] < _COLUMN_GAP:
@@ -314,14 +275,9 @@ def _end_labels(curves: Sequence[Curve], styles: Mapping[str, int], x: Scale, y:
             taken.append(words)
             place = words.middle
             if abs(place - b) > 2 or place_x - a > 16:
-                parts.append(
-                    f'<path class="leader" d="M{a + 5:.1f} {b:.1f}L{place_x - 2:.1f} {place:.1f}"/>'
-                )
-            parts.append(
-                f'<text class="name halo" x="{place_x:.1f}" y="{place + 4:.1f}">'
-                f"{escape(name)}</text>"
-            )
-    return "".join(parts)
+                parts.append(svg.rule("leader", a + 5, b, place_x - 2, place))
+            parts.append(svg.text("name halo", place_x, place + 4, name))
+    return parts
 
 
 def _shortened(label: str) -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rich.console import Console
 from rich.text import Text
 
 from thinwire.report.compare import Comparison, MethodSummary, Spread
-from thinwire.report.table import Table
+from thinwire.report.table import Cell, Table
 from thinwire.report.words import (
     energy_words,
     loss_words,
@@ -18,15 +18,6 @@ from thinwire.report.words import (
     size_words,
     time_words,
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cell:
-    """What a table shows for one method and column: the value, and its spread if there is one."""
-
-    text: str
-    spread: str = ""
-    missed: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,9 +47,9 @@ class Column:
 
 def _accuracy_cell(spread: Spread | None) -> Cell:
     if spread is None:
-        return Cell(text="–")
+        return Cell("–")
     text = f"{spread.mean * 100:.1f}"
-    return Cell(text=text, spread=f"± {spread.deviation * 100:.1f}" if spread.count > 1 else "")
+    return Cell(text, note=f"± {spread.deviation * 100:.1f}" if spread.count > 1 else "")
 
 
 def _range(low: str, high: str) -> str:
@@ -71,24 +62,24 @@ def _range(low: str, high: str) -> str:
 
 def _time_cell(row: MethodSummary) -> Cell:
     if row.time is not None and not row.kept:
-        return Cell(text="not kept", spread=time_words(row.time.median), missed=True)
+        return Cell("not kept", note=time_words(row.time.median), mark="miss")
     if row.time is not None:
         spread = _range(time_words(row.time.low), time_words(row.time.high))
-        return Cell(text=time_words(row.time.median), spread=spread)
+        return Cell(time_words(row.time.median), note=spread)
     if not row.times:
-        return Cell(text="–")
+        return Cell("–")
     if row.failed == row.seeds:
-        return Cell(text="failed", missed=True)
-    return Cell(text=f"{row.hits} of {len(row.times)} seeds" if row.hits else "missed", missed=True)
+        return Cell("failed", mark="miss")
+    return Cell(f"{row.hits} of {len(row.times)} seeds" if row.hits else "missed", mark="miss")
 
 
 def _speedup_cell(base: str) -> Callable[[MethodSummary], Cell]:
     def cell(row: MethodSummary) -> Cell:
         spread = row.speedup.get(base)
         if spread is None or not row.kept:
-            return Cell(text="–", missed=row.time is None and bool(row.times))
+            return Cell("–")
         told = _range(ratio_words(spread.low), ratio_words(spread.high))
-        return Cell(text=ratio_words(spread.median), spread=told)
+        return Cell(ratio_words(spread.median), note=told)
 
     return cell
 
@@ -98,14 +89,14 @@ def _plain_cell(
 ) -> Callable[[MethodSummary], Cell]:
     def cell(row: MethodSummary) -> Cell:
         spread = spread_of(row)
-        return Cell(text=words(spread.mean if spread else None))
+        return Cell(words(spread.mean if spread else None))
 
     return cell
 
 
 def _energy_cell(row: MethodSummary) -> Cell:
     mark = "~" if row.energy_source == "estimated" else ""
-    return Cell(text=mark + energy_words(_mean(row.energy)))
+    return Cell(mark + energy_words(_mean(row.energy)))
 
 
 def _mean(spread: Spread | None) -> float | None:
@@ -282,6 +273,21 @@ def comparison_table(comparison: Comparison, console: Console) -> Table:
     return Table(*map(str, titles), rows=rows)
 
 
+def page_table(comparison: Comparison) -> Table:
+    """The table with all its columns, for the page."""
+    columns = columns_of(comparison)
+    best = [(column, best_rows(column, comparison)) for column in columns]
+    table = Table("method", *(Cell(column.heading, hint=column.meaning) for column in columns))
+    for row in comparison.rows:
+        marks = ("recommended", "chosen") if row is recommended(comparison) else ("", "")
+        cells = (
+            replace(column.cell(row), mark="best") if row.label in labels else column.cell(row)
+            for column, labels in best
+        )
+        table.add_row(Cell(row.label, *marks), *cells)
+    return table
+
+
 def columns_left_out(comparison: Comparison, console: Console) -> list[str]:
     """Titles of the columns for which the terminal is too narrow."""
     return _fitting(comparison, console)[1]
@@ -339,10 +345,10 @@ def _width(grid: list[list[Text]]) -> int:
 def _text(column: Column, row: MethodSummary, best: bool, ranges: bool) -> Text:
     cell = column.cell(row)
     text = cell.text
-    if cell.spread and column.key.endswith("accuracy"):
-        text = f"{text} {cell.spread}"
-    elif cell.spread and ranges:
-        text = f"{text} ({cell.spread})"
+    if cell.note and column.key.endswith("accuracy"):
+        text = f"{text} {cell.note}"
+    elif cell.note and ranges:
+        text = f"{text} ({cell.note})"
     if best:
         return Text(f"{text}*", style="bold green")
-    return Text(f"{text} ", style="yellow" if cell.missed and cell.text != "–" else "")
+    return Text(f"{text} ", style="yellow" if cell.mark else "")

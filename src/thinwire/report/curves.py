@@ -8,6 +8,7 @@ workers and over up to 40 stretches holding the same number of steps.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -38,6 +39,23 @@ class Curve:
     high: tuple[float, ...]
     num_seeds: int
     partial: bool = False
+
+    @staticmethod
+    def line(label: str, x: Iterable[float], y: Iterable[float], partial: bool = False) -> Curve:
+        """A single line, without a band."""
+        y = tuple(y)
+        return Curve(label=label, x=tuple(x), mean=y, low=y, high=y, num_seeds=1, partial=partial)
+
+    @staticmethod
+    def through(label: str, points: Iterable[tuple[float, float]]) -> Curve:
+        """A single line through (x, y) pairs."""
+        x, y = zip(*points, strict=True)
+        return Curve.line(label, x, y)
+
+    def until(self, end: float) -> Curve:
+        """The mean line up to x = `end`, with at least two points."""
+        count = max(2, bisect_right(self.x, end))
+        return Curve.line(self.label, self.x[:count], self.mean[:count], self.partial)
 
 
 def curve_of(label: str, runs: list[RunRecord], metric: str, axis: str) -> Curve | None:

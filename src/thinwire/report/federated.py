@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import statistics
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from rich import box
 from rich.console import Console
-from rich.table import Column, Table
 from rich.text import Text
 
-from thinwire.report.charts import Axis, line_chart
+from thinwire.report import svg
+from thinwire.report.charts import Axis, Chart, chart_pair, percent
 from thinwire.report.curves import Curve
-from thinwire.report.html import settings_section, static_page
-from thinwire.report.pictures import chosen_css, cluster_section, swatch, timelines_section
+from thinwire.report.html import record_page
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Clients
-from thinwire.report.table import plain
+from thinwire.report.table import Cell, Table, plain
 from thinwire.units import format_count, format_size, format_time
-
-__all__ = ["FederatedReport"]
 
 _PRINTED_ROWS, _PAGE_ROWS, _PAGE_CLASSES = 10, 100, 24
 
@@ -90,84 +85,74 @@ class FederatedReport:
                 row[kind] = scores.by_class.get(name)
         return {"runs": runs, "clients": list(clients.values()), "classes": list(classes.values())}
 
-    def _tables(self) -> dict[str, list[dict[str, str]]]:
+    def _tables(self, most: int) -> dict[str, Table]:
         formats: dict[str, Any] = {"time": format_time, "up": format_size, "down": format_size}
         formats |= dict.fromkeys(("run", "client", "class", "images", "tested", "rounds"), str)
-        return {
-            name: [{key: formats.get(key, _percent)(x) for key, x in row.items()} for row in rows]
-            for name, rows in self.summary().items()
-        }
+        tables = {}
+        for name, rows in self.summary().items():
+            shown = rows if name == "runs" else rows[:most]
+            cells = [[formats.get(key, _percent)(x) for key, x in row.items()] for row in shown]
+            more = len(rows) - len(shown)
+            caption = f"summary.json has the other {more} {name}." if more else None
+            if rows:
+                tables[name] = Table(*rows[0], rows=cells, caption=caption)
+        return tables
 
     def _notes(self) -> list[str]:
         return [f"{r.start.label}: {note.text}" for r in self.record.runs for note in r.notes]
 
     def print(self, console: Console) -> None:
         """The verdict, the runs and the first clients."""
-        tables = self._tables()
+        tables = self._tables(_PRINTED_ROWS)
         console.print(Text(plain(f"\n{self.verdict()}\n", console), style="bold"))
-        shown = tables["clients"][:_PRINTED_ROWS]
-        for title, rows in (
-            ("all test images", tables["runs"]),
-            ("each client's test images", shown),
-        ):
-            if rows:
-                first, *rest = rows[0]
-                columns = (Column(key, justify="right") for key in rest)
-                table = Table(first, *columns, box=box.SIMPLE_HEAD, pad_edge=False)
-                for row in rows:
-                    table.add_row(*(Text(plain(cell, console)) for cell in row.values()))
-                console.print(Text(f"Scores on {title}:"), table)
-        if more := len(tables["clients"]) - len(shown):
-            console.print(Text(f"summary.json has the other {more} clients."))
+        for name, images in (("runs", "all"), ("clients", "each client's")):
+            if name in tables:
+                console.print(Text(f"Scores on {images} test images:"), tables[name], Text())
         for note in self._notes():
             console.print(Text(plain(note, console), style="yellow"))
 
-    def _charts(self) -> Iterator[tuple[str, str, list[str]]]:
+    def _charts(self) -> Iterator[tuple[tuple[str, str], list[Chart]]]:
         runs = [run for run in self.record.runs if run.evals and run.start.method != "alone"]
         styles, alone = {self.clients.run: 4, "central": 0}, self._score("alone")
         for key, (title, field, words) in _AXES.items() if runs else ():
-            curves = []
-            for run in runs[: 1 if key == "bytes" else None]:
-                x, y = zip(*((getattr(e, field), e.accuracy) for e in run.evals), strict=True)
-                curves.append(Curve(label=run.start.label, x=x, mean=y, low=y, high=y, num_seeds=1))
-            top = min(1.0, 1.1 * max(alone or 0.01, *(max(curve.mean) for curve in curves)))
-            end = max(curve.x[-1] for curve in curves) or 1
-            whole = range(0, end + 1, max(1, end // 5)) if key == "steps" else ()
-            axes = (
-                Axis(title=title, low=0, high=end, words=words, numbers=whole),
-                Axis(title="", low=0, high=top, words=lambda value: f"{100 * value:g} %"),
-            )
-            options: dict[str, Any] = {
-                "name": f"score by {title}",
-                "target": alone,
-                "crossings": {},
-            }
-            charts = [
-                line_chart(curves, styles, *axes, width=width, height=height, **options).svg
-                for width, height in ((1000, 380), (360, 320))
+            curves = [
+                Curve.through(run.start.label, ((getattr(e, field), e.accuracy) for e in run.evals))
+                for run in runs[: 1 if key == "bytes" else None]
             ]
-            yield key, title, charts
+            top = min(1.0, 1.1 * max(alone or 0.01, *(max(curve.mean) for curve in curves)))
+            x, y = Axis.along(curves, title, words), Axis(high=top, words=percent)
+            if key == "steps":
+                x = replace(x, numbers=range(0, int(x.high) + 1, max(1, int(x.high) // 5)))
+            options = dict(name=f"score by {title}", target=alone)
+            yield ("accuracy", key), chart_pair(curves, styles, x, y, (380, 320), **options)
+
+    def _split(self) -> Table:
+        clients = self.clients
+        most = max(map(max, clients.counts)) or 1
+        table = Table("", *clients.classes[:_PAGE_CLASSES], css="split")
+        for name, counts in zip(clients.sizes, clients.counts[:_PAGE_ROWS], strict=False):
+            cells = (Cell(str(n or ""), shade=n / most) for n in counts[:_PAGE_CLASSES])
+            table.add_row(name, *cells)
+        if len(clients.sizes) > _PAGE_ROWS or len(clients.classes) > _PAGE_CLASSES:
+            shown = f"{_PAGE_ROWS} clients and {_PAGE_CLASSES} classes"
+            table.caption = f"At most {shown} are shown; record.jsonl has all."
+        return table
 
     def html(self) -> str:
         """The page; it embeds the pictures in the run's folder `predictions`."""
-        import jinja2
-
-        record = self.record
-        pages = jinja2.Environment(loader=jinja2.PackageLoader("thinwire.report"), autoescape=True)
-        pictures = sorted((record.folder / "predictions").glob("[0-9][0-9].jpg"))
-        body = pages.get_template("federated.html").render(
+        pictures = sorted((self.record.folder / "predictions").glob("[0-9][0-9].jpg"))
+        central = {run.start.label: svg.swatch(0) for run in self._finished("central")}
+        return record_page(
+            "federated.html",
+            self.record,
             verdict=self.verdict(),
-            settings=record.header.settings,
             clients=self.clients,
-            tables=self._tables(),
+            tables=self._tables(_PAGE_ROWS),
+            split=self._split(),
             notes=self._notes(),
-            charts=list(self._charts()),
-            legend={self.clients.run: swatch(4)}
-            | {run.start.label: swatch(0) for run in self._finished("central")},
+            axes={key: title for key, (title, _, _) in _AXES.items()},
+            panels=dict(self._charts()),
+            swatches={self.clients.run: svg.swatch(4)} | central,
             alone=len(self._finished("alone")),
-            pictures=[base64.b64encode(path.read_bytes()).decode() for path in pictures],
-            sections=[timelines_section(record), cluster_section(record), settings_section(record)],
-            max_rows=_PAGE_ROWS,
-            max_classes=_PAGE_CLASSES,
+            pictures=[path.read_bytes() for path in pictures],
         )
-        return static_page("federated training", body, chosen_css())

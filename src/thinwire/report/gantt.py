@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from html import escape
+from collections.abc import Iterator, Sequence
 
+from markupsafe import Markup
+
+from thinwire.report import svg
 from thinwire.report.charts import Scale, ticks
 from thinwire.report.reader import RunRecord
 from thinwire.report.record import Span, waits_of
 from thinwire.report.words import percent_words
 from thinwire.units import format_time
-
-__all__ = ["MAX_ROWS", "first_steps", "gantt", "rows_of_steps", "shown_ranks"]
 
 MAX_ROWS = 16
 _MAX_SPANS = 4000
@@ -64,44 +64,45 @@ def gantt(run: RunRecord, names: Sequence[str], slower: Sequence[float], *, widt
     end = first_steps(run)
     if end <= 0:
         return ""
-    body, height = rows_of_steps(run, names, slower, width=width, end=end)
-    label = f"timeline of {run.start.label}"
-    return (
-        f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{escape(label)}">{body}</svg>'
-    )
+    body, height = rows_of_steps(run.spans, names, slower, waiting_shares(run), width, end)
+    return svg.picture(f"timeline of {run.start.label}", width, height, body)
+
+
+def waiting_shares(run: RunRecord) -> list[float | None]:
+    """The share of its time that each worker waited."""
+    waits = [] if run.end is None else waits_of(run.end)
+    return [waited / whole if whole > 0 else None for waited, whole in waits]
 
 
 def rows_of_steps(
-    run: RunRecord, names: Sequence[str], slower: Sequence[float], *, width: int, end: float
-) -> tuple[str, int]:
-    """What is inside `gantt`'s picture, and how many pixels high it is.
-
-    Args:
-        run: with spans.
-        names: a node name per worker.
-        slower: per worker, how many times longer it computes than the fastest node.
-        width: pixels.
-        end: seconds that the width stands for, above 0.
-    """
-    rows = shown_ranks([*slower, *[1.0] * len(names)][: len(names)], MAX_ROWS)
+    spans: Sequence[Span],
+    names: Sequence[str],
+    slower: Sequence[float],
+    waiting: Sequence[float | None],
+    width: int,
+    end: float,
+) -> tuple[Markup, int]:
+    """The content of `gantt`'s picture up to `end` seconds, and its height in pixels."""
+    slower = [*slower, *[1.0] * len(names)][: len(names)]
+    rows = shown_ranks(slower, MAX_ROWS)
     small = width <= 500
     name_width = 8 * max((min(len(names[rank]), _LETTERS[small]) for rank in rows), default=0)
     left, right = (name_width + 22, 8) if small else (max(132, name_width + 84), 92)
     x = Scale(low=0.0, high=end, start=left, end=width - right)
     height = _TOP + _ROW * len(rows) + 26
-    parts = [_time_axis(x, height, 3 if small else 8)]
+    parts = [] if small else [svg.text("tick", width - 4, 11, "waiting", anchor="end")]
+    for value in ticks(0.0, end, 3 if small else 8):
+        anchor = "middle" if x(value) < x.end - 14 else "end"
+        parts.append(svg.rule("grid", x(value), _TOP - 4, x(value), height - 22))
+        parts.append(svg.text("tick", x(value), height - 5, format_time(value), anchor=anchor))
     for place, rank in enumerate(rows):
         top = _TOP + place * _ROW
-        slow = slower[rank] if rank < len(slower) else 1.0
-        name = names[rank] if rank < len(names) else f"server {rank - len(names)}"
-        parts.append(_row(run.spans, rank, x, top, end))
-        mark = "" if slow < 1.05 else f"{slow:.2g}× slower"
-        parts.append(_name(name, mark, left, top, small))
-        if not small:
-            parts.append(_waiting(run, rank, width, top))
-    if not small:
-        parts.append(f'<text class="tick" x="{width - 4}" y="11" text-anchor="end">waiting</text>')
-    return "".join(parts), height
+        parts += _row(spans, rank, x, top, end)
+        parts.append(_name(names[rank], slower[rank], left - 7, top + 14, small))
+        if not small and rank < len(waiting):
+            share = percent_words(waiting[rank])
+            parts.append(svg.text("tick", width - 4, top + 14, share, anchor="end"))
+    return Markup().join(parts), height
 
 
 def shown_ranks(slower: Sequence[float], most: int) -> list[int]:
@@ -112,59 +113,24 @@ def shown_ranks(slower: Sequence[float], most: int) -> list[int]:
     return sorted([*first[: most - len(slowest)], *slowest])
 
 
-def _time_axis(x: Scale, height: int, count: int) -> str:
-    parts = []
-    for value in ticks(0.0, x.high, count):
-        at = x(value)
-        anchor = "middle" if at < x.end - 14 else "end"
-        parts.append(
-            f'<line class="grid" x1="{at:.1f}" x2="{at:.1f}" y1="{_TOP - 4}" y2="{height - 22}"/>'
-            f'<text class="tick" x="{at:.1f}" y="{height - 5}" text-anchor="{anchor}">'
-            f"{format_time(value)}</text>"
-        )
-    return "".join(parts)
-
-
-def _name(name: str, mark: str, left: int, top: int, small: bool) -> str:
-    css = "name slow" if mark else "name"
+def _name(name: str, slower: float, x: int, y: int, small: bool) -> Markup:
     room = _LETTERS[small]
     short = name if len(name) <= room else f"{name[: room - 1]}…"
-    middle = top + _ROW / 2 + 3
-    if small or not mark:
-        shown = f"{short} ▾" if mark and small else short
-        return (
-            f'<text class="{css}" x="{left - 7}" y="{middle}" text-anchor="end">'
-            f"{escape(shown)}</text>"
-        )
-    return (
-        f'<text class="{css}" x="{left - 7}" y="{middle}" text-anchor="end">{escape(short)} '
-        f'<tspan class="tick">{mark}</tspan></text>'
-    )
+    if slower < 1.05:
+        return svg.text("name", x, y, short, anchor="end")
+    mark = "▾" if small else svg.tag("tspan", f"{slower:.2g}× slower", css="tick")
+    return svg.text("name slow", x, y, f"{short} ", mark, anchor="end")
 
 
-def _waiting(run: RunRecord, rank: int, width: int, top: int) -> str:
-    workers = [] if run.end is None else waits_of(run.end)
-    if rank >= len(workers) or workers[rank][1] <= 0:
-        return ""
-    waited, seconds = workers[rank]
-    middle = top + _ROW / 2 + 3
-    return (
-        f'<text class="tick" x="{width - 4}" y="{middle}" text-anchor="end">'
-        f"{percent_words(waited / seconds)}</text>"
-    )
-
-
-def _row(spans: Sequence[Span], rank: int, x: Scale, top: int, end: float) -> str:
+def _row(spans: Sequence[Span], rank: int, x: Scale, top: int, end: float) -> Iterator[Markup]:
     heights = {"wait": (top + 2, 14), "compute": (top + 2, 14), "send": (top + 17, 3.5)}
-    parts = []
     for what, (at, high) in heights.items():
         mine = [s for s in spans if s.rank == rank and s.what == what and s.start < end]
         path = "".join(
             f"M{a:.1f} {at}h{max(b - a, 0.4):.1f}v{high}H{a:.1f}z" for a, b in _pieces(mine, x, end)
         )
         if path:
-            parts.append(f'<path class="{what}" d="{path}"/>')
-    return "".join(parts)
+            yield svg.tag("path", css=what, d=path)
 
 
 def _pieces(spans: list[Span], x: Scale, end: float) -> list[tuple[float, float]]:

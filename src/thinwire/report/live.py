@@ -10,18 +10,16 @@ import time
 from collections.abc import Callable, Iterable
 from types import TracebackType
 
+from rich.columns import Columns
 from rich.console import Console, Group
 from rich.live import Live
 from rich.progress_bar import ProgressBar
-from rich.table import Table
 from rich.text import Text
 
 from thinwire.report.record import End, Eval, Line, Run, Step
 from thinwire.report.screen import redrawn
-from thinwire.report.table import plain
+from thinwire.report.table import Table, plain
 from thinwire.report.words import accuracy_words, time_words
-
-__all__ = ["LiveView"]
 
 _MARKS = {"waiting": "·", "running": "◌", "ok": "●", "failed": "✗", "interrupted": "–"}
 _ASCII_MARKS = {"waiting": ".", "running": "o", "ok": "#", "failed": "x", "interrupted": "-"}
@@ -179,20 +177,11 @@ class LiveView:
 
     def render(self) -> Group:
         """The display as it stands."""
-        bar = Table.grid(padding=(0, 1))
         width = max(10, min(40, self._console.width - 44))
-        bar.add_row(
-            ProgressBar(total=1.0, completed=self.share, width=width),
-            Text(plain(self._headline(), self._console)),
-        )
-        table = Table(box=None, padding=(0, 1), pad_edge=False, header_style="dim")
-        table.add_column("method", no_wrap=True)
-        table.add_column("seeds", no_wrap=True)
-        for title in ("step", "test accuracy", "clock"):
-            table.add_column(title, justify="right", no_wrap=True)
-        for label in self._labels:
-            table.add_row(*self._row(label))
-        return Group(bar, table)
+        bar = ProgressBar(total=1.0, completed=self.share, width=width)
+        rows = map(self._row, self._labels)
+        table = Table("method", "seeds", "step", "test accuracy", "clock", rows=rows, left=2)
+        return Group(Columns([bar, Text(plain(self._headline(), self._console))]), table)
 
     def _row(self, label: str) -> list[Text]:
         runs = [run for run in self._seen() if run.start.label == label]
@@ -213,8 +202,4 @@ class LiveView:
         step = f"{now.step}/{steps}" if steps and now.status == "running" else str(now.step)
         busy = "bold" if now.status == "running" else ""
         cells = [step, accuracy_words(now.accuracy), time_words(now.time)]
-        return [
-            Text(label, busy),
-            dots,
-            *(Text(plain(cell, self._console), busy) for cell in cells),
-        ]
+        return [Text(label, busy), dots, *(Text(cell, busy) for cell in cells)]

@@ -23,9 +23,12 @@ def _environment() -> Environment:
 
     loader = PackageLoader("thinwire.report")
     pages = Environment(loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True)
+    pages.add_extension("jinja2.ext.do")
     pages.policies["json.dumps_kwargs"] = {"separators": (",", ":"), "ensure_ascii": False}
     pages.filters |= {
         "base64": lambda data: base64.b64encode(data).decode(),
+        "css": "{:.2%}".format,
+        "number": words.score_words,
         "percent": words.percent_words,
         "size": words.size_words,
         "time": words.time_words,

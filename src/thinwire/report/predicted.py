@@ -5,18 +5,11 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
-from thinwire._base.columns import WrappingTable
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import End
-from thinwire.report.table import plain
+from thinwire.report.table import Table
 from thinwire.report.words import percent_words, time_words
 from thinwire.units import format_size
-
-__all__ = ["Held", "held", "predicted_rows", "predicted_table"]
-
 
 _BEGINNING = 0.1
 """Part of a run's steps."""
@@ -98,27 +91,13 @@ _NAMES = {
 }
 
 
-def predicted_table(record: Record, console: Console) -> Table | None:
-    """Predicted beside measured with the error, a line per figure.
-
-    Args:
-        record: with runs that were predicted.
-        console: on which it is to be shown.
-
-    Returns:
-        None if no run that ended well was predicted.
-    """
-    found = held(record)
-    if not found:
-        return None
-    table = WrappingTable()
-    for index, title in enumerate(["run", "", "predicted", "measured", "error"]):
-        table.add_column(title, justify="right" if index > 1 else "left")
-    for each in found:
-        cells = [each.run, _NAMES[each.what], _words(each, each.predicted),
-                 _words(each, each.measured), _error(each)]  # fmt: skip
-        table.add_row(*(plain(cell, console) for cell in cells))
-    return table
+def predicted_table(record: Record) -> Table | None:
+    """Predicted beside measured, with the error; None if no finished run was predicted."""
+    rows = [
+        (x.run, _NAMES[x.what], _words(x, x.predicted), _words(x, x.measured), _error(x))
+        for x in held(record)
+    ]
+    return Table("run", "", "predicted", "measured", "error", rows=rows, left=2) if rows else None
 
 
 def _words(each: Held, value: float) -> str:

@@ -105,11 +105,11 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
         console.print(Text(f"No room here for: {', '.join(hidden)}; the page has them."))
     for remark in remarks(comparison, record):
         console.print(Text(plain(remark, console)))
-    for title, table in workers_tables(record, console):
+    for title, table in workers_tables(record):
         console.print()
-        console.print(Text(title))
+        console.print(Text(plain(title, console)))
         console.print(table)
-    foreseen = predicted_table(record, console)
+    foreseen = predicted_table(record)
     if foreseen is not None:
         console.print()
         console.print(foreseen)
@@ -121,7 +121,7 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
 
 def _print_phases(comparison: Comparison, console: Console) -> None:
     console.print()
-    table = phases_table(comparison, console)
+    table = phases_table(comparison)
     if table is None:
         console.print(Text("This record does not say where a step's time went.", style="dim"))
     else:

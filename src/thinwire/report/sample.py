@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from html import escape
-
 from rich.console import Console
 from rich.padding import Padding
 from rich.text import Text
@@ -12,10 +10,8 @@ from thinwire.report.reader import Record
 from thinwire.report.table import plain
 from thinwire.report.words import loss_words, time_words
 
-__all__ = ["print_samples", "samples_section"]
 
-
-def _samples(record: Record) -> list[tuple[str, str, str]]:
+def samples_of(record: Record) -> list[tuple[str, str, str]]:
     """Caption, prompt and continuation of each."""
     found = []
     for run in record.runs:
@@ -35,17 +31,7 @@ def _printable(text: str) -> str:
 
 def print_samples(record: Record, console: Console) -> None:
     """Print each prompt, in bold, and its continuation."""
-    for caption, prompt, text in _samples(record):
+    for caption, prompt, text in samples_of(record):
         console.print(Text(f"\n{plain(caption, console)}"))
         written = Text.assemble((plain(prompt, console), "bold"), plain(text, console))
         console.print(Padding.indent(written, 2))
-
-
-def samples_section(record: Record) -> str:
-    """The same for the page; empty if the record has none."""
-    body = "".join(
-        f'<p class="soft">{escape(caption)}</p>'
-        f'<pre class="sample"><mark>{escape(prompt)}</mark>{escape(text)}</pre>'
-        for caption, prompt, text in _samples(record)
-    )
-    return body and f"<section><h2>What the model writes</h2>{body}</section>"

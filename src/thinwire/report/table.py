@@ -54,7 +54,7 @@ class Table(rich.table.Table):
         wrap: for prose: break the left-aligned cells into lines instead.
         gap: spaces between columns.
         title: above the table.
-        caption: below the table, on a terminal.
+        caption: below the table.
         css: its class on a page.
     """
 
@@ -82,7 +82,7 @@ class Table(rich.table.Table):
             [cell if isinstance(cell, Cell) else Cell(str(cell)) for cell in row]
             for row in zip(*((each.header, *each.cells) for each in self.columns), strict=True)
         )
-        return fill("table.html", head=head, rows=rows, title=self.title, css=self.css)
+        return fill("table.html", head=head, rows=rows, table=self)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         texts = [[_text(c, console) for c in (each.header, *each.cells)] for each in self.columns]

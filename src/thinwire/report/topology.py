@@ -1,17 +1,16 @@
-"""The cluster drawn: sites, machines, their speed and their links, as plain HTML that reflows."""
+"""What a page shows of a cluster: sites, machines, their speed and their links."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from html import escape
 from itertools import groupby
+from typing import Any
 
 from thinwire.cluster import Cluster, Node, cluster_from_toml
 from thinwire.errors import ThinwireError
+from thinwire.report.table import Cell, Table
 from thinwire.units import format_compute, format_rate, format_time
-
-__all__ = ["cluster_of", "slowness", "topology"]
 
 _SLOWER = 1.05
 _MANY = 24
@@ -36,8 +35,8 @@ def slowness(cluster: Cluster | None, nodes: Sequence[str]) -> list[float]:
     return [by_name.get(name, 1.0) for name in nodes]
 
 
-def topology(cluster: Cluster) -> str:
-    """Every site as a box with its machines hanging from its switch; like ones together if many."""
+def topology(cluster: Cluster) -> dict[str, Any]:
+    """The values of the cluster's section in `record.html`."""
     sites = {site.name: site for site in cluster.sites}
     names = list(dict.fromkeys(node.site for node in cluster.nodes))
     slower = slowness(cluster, [node.name for node in cluster.nodes])
@@ -55,36 +54,24 @@ def topology(cluster: Cluster) -> str:
             if site.downlink:
                 shared.append(f"shared downlink {format_rate(site.downlink)}")
         title = name or ("network" if len(names) == 1 else "at no site")
-        boxes.append(_site(title, shared, members))
-    joined = '<div class="site-grid">' + "".join(boxes) + "</div>"
-    return joined + f'<p class="soft">{escape(_network(cluster))}</p>' + _matrix(cluster)
+        boxes.append((title, ", ".join(shared), _cards(members)))
+    return {"sites": boxes, "network": _network(cluster), "matrix": _matrix(cluster)}
 
 
-def _site(title: str, shared: list[str], members: list[tuple[Node, float]]) -> str:
+def _cards(members: list[tuple[Node, float]]) -> list[tuple[Any, ...]]:
+    """One for each machine; in a large site, one for each run of equal machines."""
     if len(members) > _MANY:
         groups = [
             list(group) for _, group in groupby(members, key=lambda m: (_facts(*m), _traits(*m)))
         ]
     else:
         groups = [[member] for member in members]
-    cards = "".join(_card(group) for group in groups)
-    said = f' <span class="soft">{escape(", ".join(shared))}</span>' if shared else ""
-    return (
-        f'<div class="site"><div class="switch"><b>{escape(title)}</b>{said}</div>'
-        f'<div class="nodes">{cards}</div></div>'
-    )
-
-
-def _card(group: list[tuple[Node, float]]) -> str:
-    node, slow = group[0]
-    name = node.name if len(group) == 1 else f"{len(group)} × {node.name} …"
-    css = "node slow" if slow >= _SLOWER or node.speed is not None else "node"
-    traits = "".join(f'<span class="badge">{escape(each)}</span>' for each in _traits(node, slow))
-    facts = "".join(f"<span>{escape(each)}</span>" for each in _facts(node, slow))
-    return (
-        f'<div class="{css}"><b>{escape(name)}</b>'
-        f'<span class="speed"><i style="width:{100 / slow:.0f}%"></i></span>{facts}{traits}</div>'
-    )
+    cards = []
+    for (node, slow), *others in groups:
+        name = f"{len(others) + 1} × {node.name} …" if others else node.name
+        marked = slow >= _SLOWER or node.speed is not None
+        cards.append((name, marked, 1 / slow, _facts(node, slow), _traits(node, slow)))
+    return cards
 
 
 def _facts(node: Node, slow: float) -> list[str]:
@@ -132,31 +119,16 @@ def _between(low: str, high: str) -> str:
     return low if low == high else f"{low} to {high}"
 
 
-def _matrix(cluster: Cluster) -> str:
+def _matrix(cluster: Cluster) -> Table | None:
     """Pair rates as a table of shades, where pairs have rates of their own."""
     count = cluster.size
     rates = {pair: link.rate for pair, link in cluster.links.items() if link.rate}
     if not rates or count > _MANY:
-        return ""
-    top = max(rates.values())
-    head = "".join(f"<th>{i}</th>" for i in range(count))
-    rows = []
-    for src in range(count):
-        cells = []
-        for dst in range(count):
-            rate = rates.get((src, dst))
-            if src == dst or rate is None:
-                cells.append("<td></td>")
-                continue
-            shade = (rate / top) ** 0.5
-            cells.append(
-                f'<td style="--shade:{shade * 100:.0f}%" title="{escape(cluster.nodes[src].name)} '
-                f'to {escape(cluster.nodes[dst].name)}: {format_rate(rate)}">'
-                f"{rate * 8 / 1e6:.3g}</td>"
-            )
-        name = escape(cluster.nodes[src].name)
-        rows.append(f"<tr><th>{src} {name}</th>{''.join(cells)}</tr>")
-    return (
-        '<div class="scroll"><table class="matrix"><caption>Mbit/s from row to column</caption>'
-        f"<tr><th></th>{head}</tr>{''.join(rows)}</table></div>"
-    )
+        return None
+    top, names = max(rates.values()), [node.name for node in cluster.nodes]
+    rows = [[Cell(f"{i} {name}"), *[Cell("")] * count] for i, name in enumerate(names)]
+    for (src, dst), rate in rates.items():
+        hint = f"{names[src]} to {names[dst]}: {format_rate(rate)}"
+        rows[src][1 + dst] = Cell(f"{rate * 8 / 1e6:.3g}", hint=hint, shade=(rate / top) ** 0.5)
+    titles = map(str, range(count))
+    return Table("", *titles, rows=rows, title="Mbit/s from row to column", css="matrix")

@@ -7,19 +7,6 @@ from collections.abc import Sequence
 
 from thinwire.units import format_energy, format_size, format_time
 
-__all__ = [
-    "METRIC_NAMES",
-    "accuracy_words",
-    "energy_words",
-    "join_words",
-    "loss_words",
-    "percent_words",
-    "ratio_words",
-    "size_words",
-    "sooner_words",
-    "time_words",
-]
-
 METRIC_NAMES = {"accuracy": "test accuracy", "test_loss": "test loss", "loss": "training loss"}
 
 _MISSING = "–"
@@ -81,6 +68,17 @@ def loss_words(loss: float | None) -> str:
     ('2.100', '0.01235', '1234')
     """
     return _MISSING if loss is None else f"{loss:#.4g}".rstrip(".")
+
+
+def score_words(value: float | Sequence[float] | None, form: str = ".3f") -> str:
+    """A score, with its interval if it has one.
+
+    >>> score_words([0.5, 0.25, 0.75], ".0%"), score_words(None)
+    ('50% (25% to 75%)', '–')
+    """
+    if isinstance(value, int | float):
+        return format(value, form)
+    return "{} ({} to {})".format(*(format(x, form) for x in value)) if value else "–"
 
 
 def _half_up(value: float) -> str:

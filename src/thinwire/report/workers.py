@@ -4,30 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from html import escape
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
-from thinwire._base.columns import WrappingTable
 from thinwire.cluster.balance import dominant, imbalance_warnings
+from thinwire.report.gantt import waiting_shares
 from thinwire.report.reader import Record, RunRecord
-from thinwire.report.record import waits_of
-from thinwire.report.table import plain
+from thinwire.report.table import Table
 from thinwire.report.topology import cluster_of
 from thinwire.report.words import percent_words, size_words
 from thinwire.units import format_count
-
-__all__ = [
-    "WorkerRow",
-    "lone_workers",
-    "unfelt_speeds",
-    "worker_rows",
-    "workers_json",
-    "workers_section",
-    "workers_tables",
-]
 
 _MOST_ROWS = 12
 _ALIKE = 1.1
@@ -68,7 +53,7 @@ def worker_rows(run: RunRecord) -> list[WorkerRow]:
     end = run.end
     if end is None or run.status != "ok" or len(end.own_steps) != len(run.start.nodes):
         return []
-    waits = [waited / whole if whole else None for waited, whole in waits_of(end)]
+    waits = waiting_shares(run)
 
     def of(values: Sequence[Any], rank: int) -> Any:
         return values[rank] if rank < len(values) else None
@@ -88,7 +73,7 @@ def worker_rows(run: RunRecord) -> list[WorkerRow]:
     ]
 
 
-def _first_runs(record: Record) -> list[tuple[RunRecord, list[WorkerRow]]]:
+def first_runs(record: Record) -> list[tuple[RunRecord, list[WorkerRow]]]:
     """Of each method with several workers the first seed that tells of them."""
     found = []
     for label in record.labels:
@@ -103,7 +88,7 @@ def lone_workers(record: Record) -> list[str]:
     """A sentence for each method in which one machine did nearly all steps, and one if it has
     nearly all the cluster's speed."""
     told = []
-    for run, rows in _first_runs(record):
+    for run, rows in first_runs(record):
         if found := dominant([row.steps for row in rows]):
             rank, share = found
             told.append(
@@ -134,83 +119,32 @@ def unfelt_speeds(record: Record) -> list[str]:
     ]
 
 
-_TITLES = ("worker", "steps", "commits", "staleness", "waiting", "sent")
-
-
-def _cells(row: WorkerRow) -> list[str]:
-    stale = "–"
-    if row.staleness is not None:
-        stale = f"{row.staleness:.1f} (most {row.stalest})"
-    return [
-        f"{row.worker} {row.node}",
-        format_count(row.steps),
-        "–" if row.commits is None else format_count(row.commits),
-        stale,
-        percent_words(row.waiting),
-        size_words(row.sent),
-    ]
-
-
-def _columns(rows: Sequence[WorkerRow]) -> list[int]:
-    """Those that say something: without a server nothing is committed."""
+def worker_table(rows: Sequence[WorkerRow]) -> Table:
+    """Commits and staleness are shown only for a method with a server."""
     served = any(row.commits is not None for row in rows)
-    return [i for i, title in enumerate(_TITLES) if served or title not in ("commits", "staleness")]
+    table = Table("worker", "steps", *("commits", "staleness") * served, "waiting", "sent")
+    for row in rows:
+        commits = "–" if row.commits is None else format_count(row.commits)
+        stale = "–" if row.staleness is None else f"{row.staleness:.1f} (most {row.stalest})"
+        cells = [format_count(row.steps), *(commits, stale) * served, percent_words(row.waiting)]
+        table.add_row(f"{row.worker} {row.node}", *cells, size_words(row.sent))
+    return table
 
 
-def workers_tables(record: Record, console: Console) -> list[tuple[str, Table]]:
+def workers_tables(record: Record) -> list[tuple[str, Table]]:
     """Title and table for each method with a server, and for a single one whose workers didn't all
     do the same."""
     tables = []
-    for run, rows in _first_runs(record):
+    for run, rows in first_runs(record):
         steps = [row.steps for row in rows]
         alike = len(record.labels) > 1 or max(steps) <= _ALIKE * min(steps)
         if alike and rows[0].commits is None:
             continue
         more = len(rows) - _MOST_ROWS
-        table = WrappingTable()
+        table = worker_table(rows[:_MOST_ROWS])
         table.caption = f"and {more} more in the page" if more > 0 else None
-        columns = _columns(rows)
-        for i in columns:
-            table.add_column(_TITLES[i], justify="right" if i else "left")
-        for row in rows[:_MOST_ROWS]:
-            cells = _cells(row)
-            table.add_row(*(plain(cells[i], console) for i in columns))
-        title = plain(f"{run.start.label}, seed {run.start.seed}, by worker", console)
-        tables.append((title, table))
+        tables.append((f"{run.start.label}, seed {run.start.seed}, by worker", table))
     return tables
-
-
-def workers_section(record: Record) -> str:
-    """A table for each method, of its first seed; empty if nothing was recorded."""
-    found = _first_runs(record)
-    if not found:
-        return ""
-    parts = []
-    for run, rows in found:
-        columns = _columns(rows)
-        head = "".join(f'<th scope="col">{_TITLES[i]}</th>' for i in columns)
-        body = "".join(
-            f'<tr><th scope="row">{escape(cells[0])}</th>'
-            + "".join(
-                f'<td data-title="{_TITLES[i]}"><span>{escape(cells[i])}</span></td>'
-                for i in columns[1:]
-            )
-            + "</tr>"
-            for cells in map(_cells, rows)
-        )
-        shown = " open" if rows[0].commits is not None else ""
-        parts.append(
-            f"<details{shown}><summary>{escape(run.start.label)}, seed {run.start.seed}</summary>"
-            f'<div class="scroll"><table class="summary"><thead><tr>{head}</tr></thead>'
-            f"<tbody>{body}</tbody></table></div></details>"
-        )
-    return (
-        '<section class="workers"><h2>By worker</h2>'
-        '<p class="soft">Steps: batches that a worker trained on. '
-        "Commits: gradients or models that a server got from it. Staleness: how many other models "
-        "the server had given out since this worker’s, on average and at most.</p>"
-        f"{''.join(parts)}</section>"
-    )
 
 
 def workers_json(record: Record) -> list[dict[str, Any]]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
+from thinwire.report.table import Cell, Table
 from thinwire.reproduce.line import KINDS, Line, Result
-
-__all__ = ["KIND_WORDS", "figure", "list_table", "ratio_text", "report", "verdict"]
 
 KIND_WORDS = "; ".join(f"{kind}: {meaning}" for kind, meaning in KINDS.items())
 """What the kinds of lines mean, in one sentence."""
+
+HOLDS = {None: Cell(""), True: Cell("yes", mark="yes"), False: Cell("NO", mark="no")}
 
 
 def report(result: Result) -> RenderableType:
@@ -25,21 +25,17 @@ def report(result: Result) -> RenderableType:
     parts += [Text(), Text(f"{KIND_WORDS}.", style="dim")]
     parts += [Text(f"- {note}") for note in result.notes]
     parts += [Text(), Text(verdict(result), style="bold")]
-    parts += [
-        Text(f"- {line.section}: {line.name}: {figure(line.ours)}, wanted {line.wanted}")
-        for line in result.failed
-    ]
-    return Group(*parts)
+    return Group(*parts, *(Text(f"- {text}") for text in failures(result)))
+
+
+def failures(result: Result) -> list[str]:
+    """The lines that don't hold, in words."""
+    return [f"{x.section}: {x.name}: {figure(x.ours)}, wanted {x.wanted}" for x in result.failed]
 
 
 def list_table(rows: Iterable[tuple[str, str]]) -> Table:
     """Names of reproductions and their titles."""
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    table.add_column("name", no_wrap=True)
-    table.add_column("what is reproduced")
-    for name, title in rows:
-        table.add_row(name, title)
-    return table
+    return Table("name", "what is reproduced", rows=rows, left=2, wrap=True)
 
 
 def verdict(result: Result) -> str:
@@ -73,28 +69,10 @@ def ratio_text(line: Line) -> str:
 
 
 def _table(lines: list[Line]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
     units = {line.unit: None for line in lines}
     unit = f", {next(iter(units))}" if len(units) == 1 and next(iter(units)) else ""
-    table.add_column("line")
-    table.add_column(f"published{unit}", justify="right", no_wrap=True)
-    for name in ("ours", "ratio"):
-        table.add_column(name, justify="right", no_wrap=True)
-    table.add_column("kind", no_wrap=True)
-    table.add_column("holds", no_wrap=True)
-    for line in lines:
-        table.add_row(
-            line.name,
-            figure(line.published),
-            figure(line.ours),
-            ratio_text(line),
-            line.kind,
-            _holds(line),
-        )
-    return table
-
-
-def _holds(line: Line) -> Text:
-    if line.holds is None:
-        return Text("")
-    return Text("yes", style="green") if line.holds else Text("NO", style="bold red")
+    rows = [
+        (x.name, figure(x.published), figure(x.ours), ratio_text(x), x.kind, HOLDS[x.holds])
+        for x in lines
+    ]
+    return Table("line", f"published{unit}", "ours", "ratio", "kind", "holds", rows=rows, wrap=True)

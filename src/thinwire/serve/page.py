@@ -7,20 +7,19 @@ from __future__ import annotations
 
 import hmac
 import socket
-from collections.abc import Callable, Sequence
-from html import escape
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler
-from importlib import resources
 from typing import Any
 
-from thinwire.report.charts import Axis, Scale, frame
+from thinwire.report.charts import Axis, chart_pair
+from thinwire.report.curves import Curve
+from thinwire.report.pages import fill
+from thinwire.report.table import Table
 from thinwire.serve.address import Address
 from thinwire.serve.keys import Keys
 from thinwire.serve.listener import Listener
 from thinwire.serve.status import COLUMNS, Status
 from thinwire.units import format_time
-
-__all__ = ["LivePage"]
 
 
 class LivePage:
@@ -69,42 +68,11 @@ class _Request(BaseHTTPRequestHandler):
 
 
 def _html(status: Status) -> str:
-    style = resources.files("thinwire.report").joinpath("templates/page.css").read_text("utf-8")
-    facts = "".join(f"<li>{k} <b>{escape(value)}</b></li>" for k, value in status.facts().items())
-    head = "".join(f'<th scope="col">{title}</th>' for title in COLUMNS)
-    title, log = escape(status.title), escape("\n".join(status.recent))
-    return f"""<!doctype html>
-<html lang="en"><meta charset="utf-8"><meta http-equiv="refresh" content="2">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<title>{title}</title><style>{style}</style>
-<p class="kicker">thinwire serve</p><h1 class="verdict">{title}</h1><ul class="facts">{facts}</ul>
-<progress aria-label="done" style="width:100%" max="{status.total}" value="{status.samples}">
-</progress>
-<h2>Workers</h2><p class="soft">Staleness is the number of commits by others between a worker's
-getting the model and its own commit.</p>
-<div class="scroll"><table class="summary"><thead><tr>{head}</tr></thead>
-<tbody>{"".join(map(_row, status.rows()))}</tbody></table></div>
-{_chart(status.losses)}<h2>Log</h2><pre style="white-space:pre-wrap">{log}</pre></html>"""
-
-
-def _row(cells: Sequence[str]) -> str:
-    name, *rest = map(escape, cells)
-    pairs = zip(COLUMNS[1:], rest, strict=True)
-    others = "".join(f'<td data-title="{title}"><span>{cell}</span></td>' for title, cell in pairs)
-    return f'<tr><th scope="row">{name}</th>{others}</tr>'
-
-
-def _chart(points: Sequence[tuple[float, float]]) -> str:
-    if len(points) < 2:
-        return ""
-    losses = [loss for _, loss in points]
-    across = Axis(title="time", low=0.0, high=points[-1][0], words=format_time)
-    up = Axis(title="", low=min(0.0, *losses), high=max(1e-9, *losses), words="{:.3g}".format)
-    x = Scale(low=across.low, high=across.high, start=56, end=970)
-    y = Scale(low=up.low, high=up.high, start=216, end=10)
-    line = " ".join(f"{x(at):.1f},{y(loss):.1f}" for at, loss in points)
-    return (
-        '<h2>Training loss</h2><svg viewBox="0 0 1000 260" role="img" aria-label="loss over time">'
-        f'{frame(across, up, x, y, 1000, 260)}<polyline points="{line}" fill="none" '
-        'stroke="var(--s4)" stroke-width="2"/></svg>'
-    )
+    charts = []
+    if len(status.losses) > 1:
+        curve = Curve.through("loss", status.losses)
+        x = Axis.along([curve], "time", format_time)
+        y = Axis(low=min(0.0, *curve.mean), high=max(1e-9, *curve.mean), words="{:.3g}".format)
+        charts = chart_pair([curve], None, x, y, (260, 220), name="loss over time")
+    table = Table(*COLUMNS, rows=status.rows())
+    return fill("serve.html", status=status, table=table, charts=charts)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import base64
 import io
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from jinja2 import ChoiceLoader, Environment, PackageLoader
 from PIL import Image
 
-from thinwire.report.charts import Axis, Scale, dashes, frame
+from thinwire.report import svg
+from thinwire.report.charts import Axis, Scale, frame
+from thinwire.report.pages import fill
+from thinwire.report.table import Cell, Table
+from thinwire.report.words import score_words
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.detector import true_boxes
 from thinwire.skin.encoders import open_image
@@ -20,30 +22,16 @@ from thinwire.skin.fitting import Fit
 from thinwire.skin.folds import TEST
 from thinwire.skin.scores import Scores
 from thinwire.skin.settings import NOTICE
-from thinwire.units import format_size
-
-__all__ = ["data_url", "examples_of", "headline", "number", "render", "report_page"]
 
 _EXAMPLES = 6
 _X, _Y = Scale(low=0, high=1, start=46, end=420), Scale(low=0, high=1, start=338, end=10)
 
 
-def number(value: float | Sequence[float] | None, form: str = ".3f") -> str:
-    """A score, with its interval if it has one.
-
-    >>> number([0.5, 0.25, 0.75], ".0%"), number(None)
-    ('50% (25% to 75%)', '–')
-    """
-    if isinstance(value, int | float):
-        return format(value, form)
-    return "{} ({} to {})".format(*(format(x, form) for x in value)) if value else "–"
-
-
 def headline(results: dict[str, Any]) -> str:
     """The result in one sentence."""
     return (
-        f"Mean AUC {number(results['auc'])} and balanced accuracy "
-        f"{number(results['balanced_accuracy'], '.1%')} on "
+        f"Mean AUC {score_words(results['auc'])} and balanced accuracy "
+        f"{score_words(results['balanced_accuracy'], '.1%')} on "
         f"{sum(results['census']['test'].values()):,} test images."
     )
 
@@ -87,15 +75,18 @@ def examples_of(site: Clinic, fit: Fit, reply: dict[str, Any]) -> dict[str, list
 
 def render(template: str, **values: Any) -> str:
     """A page in the style of thinwire's reports. All values are escaped."""
-    loader = ChoiceLoader([PackageLoader(f"thinwire.{name}") for name in ("skin", "report")])
-    pages = Environment(loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True)
-    pages.filters |= {"number": number, "size": format_size}
-    return pages.get_template(template).render(notice=NOTICE, zip=zip, **values)
+    return fill(template, notice=NOTICE, zip=zip, Table=Table, Cell=Cell, svg=svg, **values)
 
 
 def _axes(title: str) -> str:
     axis = Axis(title=title, low=0, high=1, words="{:.0%}".format, numbers=(0, 0.25, 0.5, 0.75, 1))
     return frame(axis, axis, _X, _Y, 440, 380)
+
+
+def _scores(scores: dict[str, Any] | None) -> list[str]:
+    if not scores:
+        return ["too few images or classes", ""]
+    return [score_words(scores.get("auc")), score_words(scores.get("balanced_accuracy"), ".1%")]
 
 
 def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]]]) -> str:
@@ -121,8 +112,9 @@ def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]
         classes=classes,
         cells=cells,
         examples=examples,
+        scores=_scores,
         axes=_axes,
+        pixels=lambda xs, ys: zip(map(_X, xs), map(_Y, ys), strict=True),
         x=_X,
         y=_Y,
-        dashes=dashes,
     )
