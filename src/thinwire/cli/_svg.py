@@ -56,7 +56,7 @@ def placed(svg: str, y: int, height: int) -> str:
         height: see `svg`.
     """
     box = f'x="{MARGIN}" y="{y}" width="{WIDTH - 2 * MARGIN}" height="{height}"'
-    return svg.replace("<svg ", f"<svg {box} ", 1)
+    return str(svg).replace("<svg ", f"<svg {box} ", 1)
 
 
 def document(title: str, height: int, parts: Sequence[str], css: str = "") -> str:
