@@ -96,9 +96,9 @@ def test_processes_die_leave_and_join_and_the_model_is_the_same(tmp_path, quiet_
     )
     assert "rank 4 can't join: its seed is '1', the run's is '0'" in str(codes.pop(4))
     assert codes == [0, Ended(-9), 0, 0, 0]
-    assert "died: going on from step 10 with 2 of 8" in text
-    assert "joined: going on from step 30 with 4 of 8" in text
-    assert "left: going on from step 50 with 3 of 8" in text
+    assert "died: continuing from step 10 with 2 of 8" in text
+    assert "joined: continuing from step 30 with 4 of 8" in text
+    assert "left: continuing from step 50 with 3 of 8" in text
     assert (found.end.status, found.end.agree) == ("ok", True)
     assert found.evals[-1].loss == pytest.approx(quiet_loss, rel=1e-4)
 

@@ -78,7 +78,7 @@ def test_ssgd_ends_with_the_model_of_a_run_that_nobody_leaves(optimizer):
     end, changed, notes = train("ssgd", away=away, crashes=crashes, settings=settings)
     assert changed == pytest.approx(loss, rel=1e-4)
     assert end.own_steps == [STEPS + 3 + 4, STEPS - 4 + 4, 7, STEPS]
-    assert notes[-1].endswith("died: going on from step 36 with 2 of 4 workers")
+    assert notes[-1].endswith("died: continuing from step 36 with 2 of 4 workers")
 
 
 @pytest.mark.parametrize("posts", range(14))

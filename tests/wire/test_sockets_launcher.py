@@ -130,5 +130,5 @@ def test_one_stopped_before_its_traceback_is_written_says_why_it_ended(hows, sai
     command = [sys.executable, "-c", ENDING, *hows]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == -signal.SIGTERM
-    assert done.stderr.count("told to stop") == bool(said)
+    assert done.stderr.count("received SIGTERM") == bool(said)
     assert said in done.stderr

@@ -1,4 +1,4 @@
-"""The verb `run`: a task on real processes. With --cluster it is the older form of `simulate`."""
+"""The verbs that start real processes: `run` and `launch`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from thinwire.cli.everyday import (
 from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
 
-__all__ = ["RunCommand", "run"]
+__all__ = ["RunCommand", "launch", "run"]
 
 
 def run(
@@ -142,3 +142,58 @@ def _one_cluster(what: list[str]) -> str:
     if len(what) > 1:
         raise click.UsageError(f"Got unexpected extra argument ({' '.join(what[1:])})")
     return what[0]
+
+
+def launch(
+    hosts: Annotated[Path, typer.Argument(metavar="HOSTS.TOML", help="The machines.")],
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="SCRIPT [ARGS]...", help="A script, or -m and a module."),
+    ] = None,
+    ssh: Annotated[
+        bool, typer.Option("--ssh/--print", help="Start it over ssh, or print what to type.")
+    ] = False,
+    elastic: Annotated[
+        bool,
+        typer.Option(
+            "--elastic",
+            help="Restart the script whenever a host leaves or returns. It must resume by tw.load, "
+            "and the first host must stay.",
+        ),
+    ] = False,
+    min_hosts: Annotated[
+        int | None, typer.Option(min=1, help="With --elastic: the fewest that train. Default: 1.")
+    ] = None,
+    max_restarts: Annotated[
+        int | None, typer.Option(min=1, help="With --elastic: on each host. Default: 20.")
+    ] = None,
+) -> int:
+    """Start a script on several machines: print the torchrun line of each, or start them by ssh.
+
+        thinwire launch hosts.toml train.py --epochs 5
+
+        thinwire launch --ssh hosts.toml -m thinwire doctor
+
+        thinwire launch --ssh --elastic hosts.toml train.py
+
+    Over ssh the output of all is shown, labelled by host; when one fails, or at Ctrl-C, all are
+    ended. The exit code is that of the first that failed. The script must lie on every host.
+    """
+    from thinwire.run.launch import Elastic, launch_lines, load_hosts, run_over_ssh, token_advice
+
+    words = command or []
+    if words and words[0] in ("--ssh", "--print", "--elastic", "--min-hosts", "--max-restarts"):
+        raise InputError(f"{words[0]} must come before {hosts}: what follows is the script's")
+    if not words or (words[0].startswith("-") and (words[0] != "-m" or len(words) < 2)):
+        raise click.UsageError("Missing argument 'SCRIPT': as in hosts.toml train.py, or -m module")
+    given = {k: n for k, n in {"min_hosts": min_hosts, "max_restarts": max_restarts}.items() if n}
+    if given and not elastic:
+        raise InputError("--min-hosts and --max-restarts have no effect without --elastic")
+    found, restarts = load_hosts(hosts), Elastic(**given) if elastic else None
+    if ssh:
+        return run_over_ssh(found, words, elastic=restarts)
+    for machine, line in zip(found.machines, launch_lines(found, words, restarts), strict=True):
+        print(f"# on {machine.name} ({machine.address})\n{line}", flush=True)
+    for line in token_advice(found).splitlines():
+        print(f"# {line}", file=sys.stderr)
+    return 0

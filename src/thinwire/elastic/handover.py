@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import msgspec
 import torch
 
+from thinwire.errors import ThinwireError
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet
 
@@ -30,18 +32,20 @@ def send_tree(comm: Comm, dst: int, tree: Any, tag: Tag) -> None:
 
 def receive_tree(comm: Comm, src: int, tag: Tag, deadline: float | None = None) -> Any:
     """What was sent, in main memory, with lists for tuples; None if the sender has left. Blocks."""
-    tensors: list[torch.Tensor] = []
+    tensors: list[tuple[torch.Tensor, list[int]]] = []
 
-    def allocate(_code: int, form: memoryview) -> torch.Tensor:
+    def announce(_code: int, form: memoryview) -> torch.Tensor:
         dtype, shape = msgspec.msgpack.decode(form)
-        tensors.append(torch.empty(shape, dtype=getattr(torch, dtype)))
-        return tensors[-1]
+        tensors.append((torch.empty(0, dtype=getattr(torch, dtype)), shape))
+        return tensors[-1][0]
 
     if (packet := comm.wait(src, tag, deadline).packet) is None:
         return None
-    tree = msgspec.msgpack.decode(packet.buffers[0].numpy().tobytes(), ext_hook=allocate)
-    for x in tensors:
+    tree = msgspec.msgpack.decode(packet.buffers[0].numpy().tobytes(), ext_hook=announce)
+    for x, shape in tensors:
         if (packet := comm.wait(src, tag).packet) is None:
             return None
-        x.view(-1).view(torch.uint8).copy_(packet.buffers[0])
+        if (came := packet.payload_nbytes) != math.prod(shape) * x.itemsize:
+            raise ThinwireError(f"rank {src} announced a tensor of {shape} and sent {came} bytes")
+        x.resize_(shape).view(-1).view(torch.uint8).copy_(packet.buffers[0])
     return tree

@@ -155,4 +155,4 @@ class RollCall:
         ]
         if words:
             count = f"{len(new.members)} of {self._comm.size} workers"
-            self._note(f"{', '.join(words)}: going on from step {self._step} with {count}")
+            self._note(f"{', '.join(words)}: continuing from step {self._step} with {count}")

@@ -8,13 +8,13 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
+import tempfile
 from collections.abc import Mapping, Sequence
 
 from thinwire._base.observing import tell
 from thinwire.elastic import RollCall
-
-__all__ = ["quit_on_signal", "start_independently"]
+from thinwire.wire._stop import defer_sigterm
+from thinwire.wire.keys import TOKEN, TOKEN_FILE
 
 _AFTER_RANK_0 = 10.0
 """Seconds that the others get to end by themselves."""
@@ -23,9 +23,18 @@ _AFTER_RANK_0 = 10.0
 def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, str]) -> int:
     """Run the command in `count` processes; rank 0's exit code. torchrun would end all of them when
     one dies."""
+    with tempfile.NamedTemporaryFile("w", prefix="thinwire-token-") as file:  # only ours to read
+        print(env[TOKEN], file=file, flush=True)
+        return _run_ranks(count, arguments, env, file.name)
+
+
+def _run_ranks(
+    count: int, arguments: Sequence[str], env: Mapping[str, str], token_file: str
+) -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = str(probe.getsockname()[1])
     place = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    place[TOKEN_FILE] = token_file
     command = [sys.executable, "-m", "thinwire", *arguments]
     ranks = [
         subprocess.Popen(command, env={**env, **place, "RANK": str(r), "LOCAL_RANK": str(r)})
@@ -33,12 +42,13 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
     ]
     signal.signal(signal.SIGTERM, lambda *_: ranks[0].terminate())
     try:
-        if count > 1:
-            variables = " ".join(f"{key}={value}" for key, value in place.items())
-            tell(
-                f"process ids by rank: {', '.join(str(each.pid) for each in ranks)}. Rank 1 "
-                f"rejoins by\n  RANK=1 {variables} thinwire {shlex.join(arguments)}"
-            )
+        joining = place | {"WORLD_SIZE": str(max(count, 2))}
+        variables = " ".join(f"{key}={shlex.quote(value)}" for key, value in joining.items())
+        tell(
+            f"process ids by rank: {', '.join(str(each.pid) for each in ranks)}. Rank 1 "
+            f"{'rejoins' if count > 1 else 'joins'} by\n"
+            f"  RANK=1 {variables} thinwire {shlex.join(arguments)}"
+        )
         code = ranks[0].wait()
         return code if code >= 0 else 128 - code
     finally:
@@ -53,9 +63,8 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
 def quit_on_signal(roll: RollCall) -> None:
     """Have SIGTERM end this rank at the next roll call, and a second one at once."""
 
-    def handle(*_: object) -> None:
+    def handle() -> None:
         roll.quits = True
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        defer_sigterm(None)
 
-    if threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, handle)
+    defer_sigterm(handle)

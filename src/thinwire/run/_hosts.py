@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,8 +12,7 @@ from thinwire._base.files import parse_toml, read_text
 from thinwire.cluster._lines import toml_lines
 from thinwire.cluster._table import Source, Table, text_of, whole_of
 from thinwire.errors import InputError, nearest
-
-__all__ = ["Hosts", "Machine", "load_hosts"]
+from thinwire.wire._address import names_loopback, numeric_address, why_not_for_others
 
 SCHEMA = 1
 PORT = 29500
@@ -100,10 +98,12 @@ def _slots(text: str) -> dict[str, int]:
         if not words:
             continue
         name, _, count = words[0].partition(":") if words[0].count(":") == 1 else (words[0], "", "")
+        if count.isdecimal() and (int(count) > 1024 or len(words) > 1):  # a port, to be refused
+            name, count = words[0], ""
         given = {key: value for key, _, value in (word.partition("=") for word in words[1:])}
         count = given.get("slots", count or "1")
         known = set(given) <= {"slots", "max_slots", "max-slots"}
-        if not (known and count.isdecimal() and re.fullmatch(r"\w[\w.:-]*", name)):
+        if not (known and count.isdecimal() and re.fullmatch(r"[\w:][\w.:@-]*", name)):
             return {}
         # A batch system repeats a host for each of its slots.
         slots[name] = slots.get(name, 0) + int(count)
@@ -162,20 +162,31 @@ def _master_first(top: Table, machines: list[Machine]) -> list[Machine]:
 
 def _hidden(machines: Sequence[Machine]) -> tuple[str, str] | None:
     """A host that the others can't reach, and what to do; None where there is none."""
-    local = [machine.name for machine in machines if _is_loopback(machine.address)]
+    for machine in machines:
+        if reason := _undialable(machine.address):
+            return machine.name, (
+                f"other hosts can't dial {machine.address!r}: {reason}. Give a bare name or IP "
+                'address, as in address = "192.168.1.10"'
+            )
+    local = [machine.name for machine in machines if names_loopback(machine.address)]
     if not local or len(local) == len(machines):
         return None
     return local[0], (
         f"host {local[0]!r} has the loopback address, which the other hosts cannot reach: give the "
-        "one of its network interface"
+        'one of its network interface, as in address = "192.168.1.10"'
     )
 
 
-def _is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return address == "localhost"
+def _undialable(host: str) -> str:
+    """Why a text is no address of one host; empty if it is."""
+    if address := numeric_address(host):
+        return "" if names_loopback(address) else why_not_for_others(address)
+    if "@" in host:
+        return 'it has a user in it, which belongs in ssh = "me@bob"'
+    if re.fullmatch(r"([^:]*|\[.*\]):\d+", host):
+        return "it has a port in it; the run's is port = 29500, and ssh's belongs in ~/.ssh/config"
+    is_name = re.fullmatch(r"\w[\w.-]*", host) and not re.fullmatch(r"[\d.]+", host)
+    return "" if is_name else "it is no host name or IP address"
 
 
 # Readers of single values.

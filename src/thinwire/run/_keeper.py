@@ -16,8 +16,6 @@ import subprocess
 import sys
 import time
 
-__all__ = ["keep"]
-
 _ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -28,7 +26,10 @@ def keep(text: str) -> None:
         text: JSON of marker, command, workdir, env and grace (seconds between asking and killing).
     """
     order = json.loads(text)
-    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to this process
+    if sys.platform == "linux" and (prctl := getattr(ctypes.CDLL(None), "prctl", None)):
+        prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to this process
+    else:
+        print("this host is not Linux: if torchrun is killed, end its workers", file=sys.stderr)
     for number in _ENDINGS:
         signal.signal(number, _stop)
     print(order["marker"], flush=True)
@@ -91,18 +92,26 @@ def _signal(pids: list[int], number: int) -> None:
 def _below() -> list[int]:
     """Living processes below this one."""
     children: dict[int, list[int]] = {}
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            try:
-                with open(f"/proc/{name}/stat") as file:
-                    state, parent = file.read().rpartition(")")[2].split()[:2]
-            except OSError:
-                continue
-            if state not in "ZX":
-                children.setdefault(int(parent), []).append(int(name))
+    for pid, state, parent in _processes():
+        if state[0] not in "ZX":
+            children.setdefault(int(parent), []).append(int(pid))
     found, todo = [], [os.getpid()]
     while todo:
         below = children.get(todo.pop(), [])
         found += below
         todo += below
     return found
+
+
+def _processes() -> list[list[str]]:
+    """Id, state and parent of every process."""
+    if not os.path.isdir("/proc/self"):
+        command = ["ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid="]
+        ps = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        rows = [line.split() for line in ps.communicate()[0].splitlines()]
+        return [row for row in rows if row[0] != str(ps.pid)]
+    rows = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), open(f"/proc/{name}/stat") as file:
+            rows.append([name, *file.read().rpartition(")")[2].split()[:2]])
+    return rows

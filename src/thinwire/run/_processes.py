@@ -25,8 +25,6 @@ import torch
 from thinwire._base.forks import load_compiler
 from thinwire.run.guest import LINE, run_forked
 
-__all__ = ["Processes"]
-
 _GRACE = 5.0
 """Seconds that the others get to end by themselves when one has failed."""
 

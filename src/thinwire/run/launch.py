@@ -28,8 +28,15 @@ from typing import IO, TextIO
 
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
+from thinwire.wire.keys import (
+    TOKEN,
+    TOKEN_FILE,
+    keys_from_environment,
+    new_token,
+    token_environment,
+)
 
-__all__ = ["Hosts", "Limits", "Machine", "launch_lines", "load_hosts", "run_over_ssh"]
+__all__ = ["Elastic", "Hosts", "Limits", "Machine", "launch_lines", "load_hosts", "run_over_ssh"]
 
 _KEEPER = Path(__file__).with_name("_keeper.py")
 _SSH_FAILED = 255
@@ -44,20 +51,36 @@ class Limits:
         settle: that the others have to end by themselves when one has failed: they name the cause.
         patience: that the others have when one has ended well.
         grace: between asking a host's processes to end and killing them.
+        redial: until an elastic run tries a lost host again.
     """
 
     connect: float = 30.0
     settle: float = 5.0
     patience: float = 60.0
     grace: float = 10.0
+    redial: float = 20.0
 
 
-def launch_lines(hosts: Hosts, command: Sequence[str]) -> list[str]:
+@dataclass(frozen=True, kw_only=True)
+class Elastic:
+    """torchrun restarts the script whenever a host leaves or joins. The first host must stay.
+
+    Args:
+        min_hosts: with fewer, the run waits for ten minutes and then fails.
+        max_restarts: on each host. A host that leaves or joins may use up one.
+    """
+
+    min_hosts: int = 1
+    max_restarts: int = 20
+
+
+def launch_lines(hosts: Hosts, command: Sequence[str], elastic: Elastic | None = None) -> list[str]:
     """The line to type on each host.
 
     Args:
         hosts: the first is node 0.
         command: a script, or -m and a module, with arguments.
+        elastic: lets hosts come and go.
 
     >>> hosts = Hosts(machines=(Machine(name="a", address="10.0.0.1"),))
     >>> launch_lines(hosts, ["train.py", "--lr", "0.1"])[0].partition(" --master-addr")[0]
@@ -65,14 +88,32 @@ def launch_lines(hosts: Hosts, command: Sequence[str]) -> list[str]:
     """
     lines = []
     for i, machine in enumerate(hosts.machines):
-        env = _environment(machine)
-        words = [*(f"{name}={shlex.quote(value)}" for name, value in env.items())]
-        runner, *arguments = _torchrun(hosts, i, command)
+        env = _environment(machine, elastic)
+        words = [f"{name}={shlex.quote(value)}" for name, value in env.items() if name != TOKEN]
+        if TOKEN in env or TOKEN in os.environ:  # never printed; the shell insists on it
+            words.insert(0, f'{TOKEN}="${{{TOKEN}:?}}"')
+        runner, *arguments = _torchrun(hosts, i, command, elastic)
         words += [_quoted_path(runner), shlex.join(arguments)]
         if machine.workdir:
             words.insert(0, f"cd {_quoted_path(machine.workdir)} &&")
         lines.append(" ".join(words))
     return lines
+
+
+def token_advice(hosts: Hosts) -> str:
+    """How the printed lines get a token. Makes a token file if the user has no token."""
+    if all(TOKEN_FILE in machine.env for machine in hosts.machines):
+        return ""
+    if keys_from_environment() is None and not any(TOKEN in m.env for m in hosts.machines):
+        file = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwire", "token")
+        with contextlib.suppress(InputError):
+            if not file.exists():
+                new_token(file)
+            return (
+                "Without a token, whoever reaches these hosts can join. Copy this file to each "
+                f"host, and first run there:\n  export {TOKEN_FILE}={shlex.quote(str(file))}"
+            )
+    return f"First set the same {TOKEN} on each host; it is never printed."
 
 
 def _quoted_path(path: str) -> str:
@@ -83,22 +124,34 @@ def _quoted_path(path: str) -> str:
     return shlex.quote(path)
 
 
-def _torchrun(hosts: Hosts, node: int, command: Sequence[str]) -> list[str]:
-    machine = hosts.machines[node]
+def _torchrun(
+    hosts: Hosts, node: int, command: Sequence[str], elastic: Elastic | None
+) -> list[str]:
+    machine, first, count = hosts.machines[node], hosts.machines[0].address, len(hosts.machines)
     runner = [machine.python, "-m", "torch.distributed.run"] if machine.python else ["torchrun"]
-    return [
-        *runner,
-        *("--nnodes", str(len(hosts.machines)), "--node-rank", str(node)),
-        *("--nproc-per-node", str(machine.processes)),
-        *("--master-addr", hosts.machines[0].address, "--master-port", str(hosts.port)),
-        *command,
-    ]
+    if elastic is None:
+        nodes = ["--nnodes", str(count), "--node-rank", str(node)]
+        meeting = ["--master-addr", first, "--master-port", str(hosts.port)]
+    else:
+        if not 1 <= elastic.min_hosts <= count:
+            raise InputError(f"--min-hosts {elastic.min_hosts}: the file lists {count} hosts")
+        endpoint = f"[{first}]:{hosts.port}" if ":" in first else f"{first}:{hosts.port}"
+        nodes = ["--nnodes", f"{elastic.min_hosts}:{count}"]
+        meeting = [
+            *("--max-restarts", str(elastic.max_restarts)),
+            *("--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint),
+            # torchrun would guess both from the host's name, which others often can't resolve.
+            *("--rdzv-conf", f"is_host={int(node == 0)}", "--local-addr", machine.address),
+        ]
+    return [*runner, *nodes, "--nproc-per-node", str(machine.processes), *meeting, *command]
 
 
-def _environment(machine: Machine) -> dict[str, str]:
+def _environment(machine: Machine, elastic: Elastic | None) -> dict[str, str]:
+    # torchrun announces a shared store in the first round only, so a host that joins later fails.
+    found = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"} if elastic else {}
     if machine.interface is None:
-        return dict(machine.env)
-    found = {"THINWIRE_INTERFACE": machine.interface}
+        return {**found, **machine.env}
+    found["THINWIRE_INTERFACE"] = machine.interface
     if not machine.interface.replace(".", "").isdigit() and ":" not in machine.interface:
         found["GLOO_SOCKET_IFNAME"] = machine.interface  # it takes names only
     return {**found, **machine.env}
@@ -110,6 +163,7 @@ def run_over_ssh(
     limits: Limits | None = None,
     out: TextIO | None = None,
     err: TextIO | None = None,
+    elastic: Elastic | None = None,
 ) -> int:
     """Start all hosts, pass their output on line by line, and end all when one ends.
 
@@ -119,6 +173,7 @@ def run_over_ssh(
         limits: how long to wait for what.
         out: for the hosts' output.
         err: for their errors and what the launcher itself says.
+        elastic: only the first host's end ends the run, and lost hosts are dialled again.
 
     Returns:
         0, or the exit code of the first host that failed: 255 where ssh itself did.
@@ -129,7 +184,7 @@ def run_over_ssh(
     limits = limits or Limits()
     printer = _Printer(hosts, out or sys.stdout, err or sys.stderr)
     with _signals():
-        return _Launch(hosts, command, limits, printer).run()
+        return _Launch(hosts, command, limits, printer, elastic).run()
 
 
 class _Stopped(KeyboardInterrupt):
@@ -193,7 +248,20 @@ class _Remote:
 class _Launch:
     """One run on all hosts."""
 
-    def __init__(self, hosts: Hosts, command: Sequence[str], limits: Limits, printer: _Printer):
+    def __init__(
+        self,
+        hosts: Hosts,
+        command: Sequence[str],
+        limits: Limits,
+        printer: _Printer,
+        elastic: Elastic | None,
+    ):
+        self._elastic = elastic
+        # It travels on ssh's standard input, never in a command line.
+        self._token = (
+            {} if any(TOKEN_FILE in m.env for m in hosts.machines) else token_environment()
+        )
+        self._redials: dict[int, float] = {}
         self._hosts = hosts
         self._command = command
         self._limits = limits
@@ -219,9 +287,9 @@ class _Launch:
         machine = self._hosts.machines[node]
         order = {
             "marker": self._marker,
-            "command": _torchrun(self._hosts, node, self._command),
+            "command": _torchrun(self._hosts, node, self._command, self._elastic),
             "workdir": machine.workdir,
-            "env": {"PYTHONUNBUFFERED": "1", **_environment(machine)},
+            "env": {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)},
             "grace": self._limits.grace,
         }
         program = f"{_KEEPER.read_text()}\nkeep({json.dumps(order)!r})\n".encode()
@@ -278,16 +346,37 @@ class _Launch:
         started, until = time.monotonic(), float("inf")
         alive = len(self._remotes)
         while alive:
+            for node, when in list(self._redials.items()):
+                if time.monotonic() > when and self._remotes[0].code is None:
+                    del self._redials[node]
+                    self._remotes[node] = self._start(node)
+                    alive += 1
             try:
-                self._note_end(self._ended.get(timeout=0.1))
+                remote = self._ended.get(timeout=0.1)
                 alive -= 1
-                until = min(until, time.monotonic() + self._left())
+                if remote in self._needed:
+                    self._note_end(remote)
+                    until = min(until, time.monotonic() + self._left())
+                elif remote.code:
+                    self._note_absence(remote)
             except queue.Empty:
                 pass
             if self._printer.broken or time.monotonic() > until:
                 return
             if time.monotonic() > started + self._limits.connect and self._silent():
                 return
+
+    @property
+    def _needed(self) -> list[_Remote]:
+        """The hosts without which the run fails."""
+        return self._remotes[:1] if self._elastic else self._remotes
+
+    def _note_absence(self, remote: _Remote) -> None:
+        then = "the others continue without it"
+        if remote.code == _SSH_FAILED:  # a host whose script fails would use up all restarts
+            self._redials[self._remotes.index(remote)] = time.monotonic() + self._limits.redial
+            then = f"trying again in {self._limits.redial:g} s"
+        self._printer.say(f"{remote.machine.name} {_why(remote)}; {then}")
 
     def _left(self) -> float:
         return self._limits.settle if self._failed else self._limits.patience
@@ -299,7 +388,7 @@ class _Launch:
 
     def _silent(self) -> bool:
         """Whether a host has not answered in time; it then is the first that failed."""
-        for remote in self._remotes:
+        for remote in self._needed:
             if remote.code is None and not remote.answered.is_set():
                 name, target = remote.machine.name, remote.machine.target
                 self._printer.say(
@@ -350,7 +439,7 @@ class _Launch:
     def _code(self) -> int:
         if self._failed:
             return self._failed
-        late = [r.machine.name for r in self._remotes if r.code != 0]
+        late = [r.machine.name for r in self._needed if r.code != 0]
         if late:
             self._printer.say(f"{', '.join(late)}: still running long after the others, so ended")
         return int(bool(late))

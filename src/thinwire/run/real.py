@@ -6,6 +6,7 @@ Processes are started by torchrun, or whatever starts torchrun; `--processes N` 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import signal
 import sys
@@ -18,6 +19,7 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import num_processors, threads_per_process
 from thinwire._base.observing import LastingStream, Observer, tell
 from thinwire._version import __version__
@@ -28,6 +30,7 @@ from thinwire.collectives.native import NativeGroup, join_native
 from thinwire.elastic import RollCall
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
+from thinwire.methods.harm import Cautions
 from thinwire.planner.measured import cautions, measured_beside
 from thinwire.planner.of_task import model_of
 from thinwire.report import RunView, render
@@ -46,12 +49,21 @@ from thinwire.run.weights import KeptWeights
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
-from thinwire.wire._address import host_id
+from thinwire.wire._address import host_id, names_loopback
 from thinwire.wire.among import Among
+from thinwire.wire.keys import token_environment
 from thinwire.wire.sockets import SocketComm, connect
 from thinwire.worker import Plan, Replica, Worker
 
 __all__ = ["Running", "run_here", "start_processes"]
+
+_TORCHRUN = """# torchrun, which shares this store: its own would listen on all addresses
+import sys
+from torch.distributed.run import main
+from thinwire.wire.store import host_store
+store = host_store("127.0.0.1")
+main(["--master-addr", "127.0.0.1", "--master-port", str(store.port), *sys.argv[1:]])
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,12 +111,11 @@ def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     if request.device is not None:
         choose_device(request.device)
     kept = list(_without_processes(arguments))
-    environment = dict(os.environ)
+    environment = {**os.environ, **token_environment()}
     environment.setdefault("OMP_NUM_THREADS", str(threads_per_process(count)))
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup: torchrun would end at a hangup
         environment["PET_SIGNALS_TO_HANDLE"] = "SIGTERM,SIGINT,SIGQUIT"
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--local-addr", "127.0.0.1", "--nproc-per-node", str(count), "-m", "thinwire"]
+    command = [sys.executable, "-c", _TORCHRUN, "--nproc-per-node", str(count), "-m", "thinwire"]
     processes = "one process" if count == 1 else f"{count} processes"
     LastingStream().write(f"starting {processes} on this machine\n")
     sys.stdout.flush()
@@ -178,11 +189,15 @@ def run_here(request: Running) -> int:
     task.train_data()
     threads = job.train.threads or threads_per_process()
     torch.set_num_threads(threads)
+    keep_freed_memory()
+    plan = job.plan(task.num_train)
+    num_params, shapes = _inspect_model(job, task, plan, first)
     ready = _Ready(
         request=request,
         job=job,
         task=task,
-        plan=job.plan(task.num_train),
+        plan=plan,
+        num_params=num_params,
         threads=threads,
         device=_use_device(request),
         predicted=_predicted(request, job, task),
@@ -197,7 +212,7 @@ def run_here(request: Running) -> int:
             warn_after=job.wire.warn_after,
             num_servers=job.num_servers,
             interface=request.interface,
-            expected=_expected(request, job),
+            expected={**_expected(request, job), "model": shapes},
             watch=view.gather if view else None,
             capacity=job.cluster.size if job.regroups else 0,
         )
@@ -214,6 +229,20 @@ def run_here(request: Running) -> int:
     if model is not None:
         LastingStream(sys.stdout).write(f"Model: {model}\n")
     return 0
+
+
+def _inspect_model(job: Job, task: Task, plan: Plan, first: bool) -> tuple[int, str]:
+    """Warn of harmful settings. Returns the number of parameters, and what ranks compare."""
+    model = task.model()
+    if first:
+        check = Cautions(job.method, 0, job.cluster.size)
+        check.begin(model)
+        check.length(plan.steps)
+    tensors = [*model.named_parameters(), *model.named_buffers()]
+    table = repr([(name, tuple(x.shape), x.dtype, x.requires_grad) for name, x in tensors])
+    mark = hashlib.blake2b(table.encode(), digest_size=4).hexdigest()
+    count = sum(p.numel() for p in model.parameters())
+    return count, f"{count} parameters (names, shapes and dtypes: {mark})"
 
 
 def _predicted(request: Running, job: Job, task: Task) -> dict[str, float]:
@@ -261,6 +290,7 @@ class _Ready:
     job: Job
     task: Task
     plan: Plan
+    num_params: int
     threads: int
     device: torch.device | None
     predicted: dict[str, float]
@@ -319,8 +349,7 @@ def _recording(
         "threads": ready.threads,
         "device": str(ready.device or "cpu"),
     }
-    num_params = sum(p.numel() for p in ready.task.model().parameters())
-    start = job.run_line("real", num_params, [node.name for node in job.cluster.nodes])
+    start = job.run_line("real", ready.num_params, [node.name for node in job.cluster.nodes])
     start.predicted = ready.predicted
     record = RunWriter.open(folder, header(settings, cluster_to_toml(job.cluster)), start)
     show = Observer("the progress display")
@@ -434,4 +463,7 @@ def _native_group(job: Job, comm: SocketComm) -> NativeGroup | None:
     if job.wire.collectives == "written" or comm.size == 1:
         return None
     assert comm.store is not None
-    return join_native(comm.store, comm.rank, comm.size, deadline=job.wire.deadline)
+    address = comm.local_address if names_loopback(comm.local_address or "") else None
+    return join_native(
+        comm.store, comm.rank, comm.size, deadline=job.wire.deadline, address=address
+    )

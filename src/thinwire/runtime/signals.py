@@ -14,12 +14,12 @@ import os
 import signal
 import threading
 import time
-from types import FrameType
 from typing import Any
 
 from thinwire._base.observing import tell
 from thinwire.errors import ThinwireError
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._stop import defer_sigterm
 from thinwire.wire.base import ANY, Comm
 
 __all__ = ["EXIT_CODE", "WITHIN", "Stopped", "Stopping"]
@@ -68,19 +68,9 @@ class Stopping:
         self._told = self._asked = False
         if self._size > 1:
             comm.start(self._listen, "told to stop")
-        self._take_signal()
+        defer_sigterm(self._handle)
 
-    # The signal.
-
-    def _take_signal(self) -> None:
-        if threading.current_thread() is not threading.main_thread():
-            return
-        held = signal.getsignal(signal.SIGTERM)
-        owner = type(getattr(held, "__self__", None)).__module__
-        if held is signal.SIG_DFL or owner.startswith("thinwire."):
-            signal.signal(signal.SIGTERM, self._handle)
-
-    def _handle(self, _signum: int, _frame: FrameType | None) -> None:
+    def _handle(self) -> None:
         if not self._told:
             self._told = True
             # A thread: the program may be blocked for longer, in code that minds no signal.

@@ -1,21 +1,17 @@
-"""The start of a connection: TLS, then each side proves that it has the token.
-
-Both proofs are HMACs over a fresh nonce of each side. The token is never sent, and a recorded
-handshake is useless on another connection.
-"""
+"""The start of a connection: TLS, then the proofs of `thinwire.wire.handshake`."""
 
 from __future__ import annotations
 
 import math
-import secrets
 import socket
 import ssl
 import time
 
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Connection
-from thinwire.serve.keys import Keys
 from thinwire.serve.protocol import Challenge, Offer, Proof, ProtocolError, RefusedError
+from thinwire.wire.handshake import answer_proof, exchange_proofs, new_nonce
+from thinwire.wire.keys import Keys
 
 __all__ = ["accept", "dial"]
 
@@ -24,14 +20,14 @@ def accept(connection: Connection, keys: Keys, tls: ssl.SSLContext | None) -> No
     """The server's side, which must end within one timeout. Raises as `Connection.receive`."""
     connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.deadline = time.monotonic() + connection.timeout
-    nonce = secrets.token_hex(16)
+    nonce = new_nonce()
     connection.send(Challenge(nonce=nonce, tls=tls is not None))
     if tls is not None:
         connection.socket = tls.wrap_socket(connection.socket, server_side=True)
     proof, _ = connection.receive(Proof)
-    if not keys.verify(proof.signature, "worker", nonce, proof.nonce):
+    if not (answer := answer_proof(keys, nonce, proof.nonce, proof.signature)):
         raise ProtocolError("wrong token; give --keys the file that the server names at its start")
-    connection.send(Proof(nonce=nonce, signature=keys.sign("server", nonce, proof.nonce)))
+    connection.send(Proof(nonce=nonce, signature=answer))
     connection.deadline = math.inf
 
 
@@ -39,6 +35,11 @@ def dial(address: Address, keys: Keys, timeout: float) -> tuple[Connection, Offe
     """Connect to a server and learn what it trains. Raises as `Connection.receive`."""
     tls = keys.client_tls()
     connection = Connection(socket.create_connection(address, timeout), timeout)
+
+    def ask(nonce: str, signature: str) -> str:
+        connection.send(Proof(nonce=nonce, signature=signature))
+        return connection.receive(Proof)[0].signature
+
     try:
         connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         challenge, _ = connection.receive(Challenge)
@@ -48,10 +49,7 @@ def dial(address: Address, keys: Keys, timeout: float) -> tuple[Connection, Offe
             if not challenge.tls:
                 raise RefusedError("the server does not use TLS; start it with --keys server.key")
             connection.socket = _encrypted(connection.socket, tls)
-        nonce = secrets.token_hex(16)
-        connection.send(Proof(nonce=nonce, signature=keys.sign("worker", challenge.nonce, nonce)))
-        proof, _ = connection.receive(Proof)
-        if not keys.verify(proof.signature, "server", challenge.nonce, nonce):
+        if not exchange_proofs(keys, challenge.nonce, ask):
             raise RefusedError("the server does not have the token; check the address")
         offer, _ = connection.receive(Offer)
     except BaseException:

@@ -28,10 +28,9 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
-from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
-
 from thinwire._base.forks import fork_context
 from thinwire.errors import InputError
+from thinwire.wire.store import host_store
 
 __all__ = ["Ended", "run_processes"]
 
@@ -73,7 +72,7 @@ def run_processes(
     if file is None or "." in name:
         raise InputError(f"program {name!r} must be a function at the top of a module's file")
     context = fork_context()
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = host_store("127.0.0.1")
     children: list[tuple[Any, Connection]] = []
     try:
         for i, rank in enumerate(range(size) if ranks is None else ranks):

@@ -10,28 +10,15 @@ import contextlib
 import fcntl
 import ipaddress
 import os
+import re
 import socket
 import struct
+import sys
 import uuid
 from pathlib import Path
 from typing import Any
 
 from thinwire.errors import RendezvousError, nearest
-
-__all__ = [
-    "HOW_TO_CHOOSE",
-    "PORTS",
-    "choose_address",
-    "dial",
-    "host_id",
-    "interface_addresses",
-    "interface_of",
-    "is_loopback",
-    "listen",
-    "open_ports",
-    "source_address",
-    "why_not_for_others",
-]
 
 HOW_TO_CHOOSE = (
     "choose another by THINWIRE_INTERFACE or --interface (a name such as eth0, or an address)"
@@ -40,7 +27,7 @@ HOW_TO_CHOOSE = (
 PORTS = "THINWIRE_PORTS"
 """The variable that names the ports at which processes listen."""
 
-_SIOCGIFADDR = 0x8915
+_SIOCGIFADDR = 0xC0206921 if sys.platform == "darwin" else 0x8915
 _IF_INET6 = Path("/proc/net/if_inet6")
 _UNUSABLE = 0x08 | 0x40  # a duplicate, or not yet known to be none
 _PASSING = 0x01 | 0x20  # given up after a while, or soon
@@ -62,6 +49,28 @@ def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address).is_loopback
 
 
+def numeric_address(host: str) -> str:
+    """The address that a text spells, in its usual form; empty for a name. No DNS is asked.
+
+    >>> numeric_address("127.1"), numeric_address("::ffff:10.0.0.1"), numeric_address("alice")
+    ('127.0.0.1', '10.0.0.1', '')
+    """
+    with contextlib.suppress(ValueError):
+        six = ipaddress.IPv6Address(host)
+        return str(six.ipv4_mapped or six)
+    with contextlib.suppress(OSError, ValueError):
+        return socket.inet_ntoa(socket.inet_aton(host))
+    return ""
+
+
+def names_loopback(host: str) -> bool:
+    """Whether a name or address means loopback on every machine."""
+    if address := numeric_address(host):
+        return is_loopback(address)
+    names = r"(.+\.|ip6-)?localhost[46]?(\.localdomain[46]?)?|(ip6-)?loopback"
+    return bool(re.fullmatch(names, host.lower().rstrip(".")))
+
+
 def why_not_for_others(address: str) -> str:
     """Why no other host can reach an address; empty where one may.
 
@@ -73,7 +82,7 @@ def why_not_for_others(address: str) -> str:
         return "it is the loopback address, by which a machine reaches itself"
     if found.is_unspecified:
         return "it stands for all addresses of a machine"
-    return "it is a group's address" if found.is_multicast else ""
+    return "it is a group's address" if found.is_multicast or address == "255.255.255.255" else ""
 
 
 # This machine's.
@@ -150,7 +159,8 @@ def _address_of_interface(name: str, master: str) -> str:
     known = _addresses()
     found = known.get(name, [])
     if not found and name in [name for _, name in socket.if_nameindex()]:
-        raise RendezvousError(f"interface = {name!r} has no address; here are {_listed()}")
+        hint = "" if _IF_INET6.exists() else ". Only Linux finds IPv6 by name: give the address"
+        raise RendezvousError(f"interface = {name!r} has no address; here are {_listed()}{hint}")
     if not found:
         raise RendezvousError(
             f"interface = {name!r}: this machine has no such interface; {nearest(name, known)}"

@@ -11,9 +11,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import os
 import select
 import socket
 import struct
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -23,24 +25,11 @@ import msgspec
 import numpy as np
 
 from thinwire.errors import InputError
+from thinwire.units import format_size
 from thinwire.wire._loop import Loop
 from thinwire.wire._outbox import Outbox, Soon
 from thinwire.wire.base import Posted
-from thinwire.wire.packet import SMALL_HEAD, Packet, header_nbytes
-
-__all__ = [
-    "ABORT",
-    "ACK",
-    "ALIVE",
-    "FINISHED",
-    "LEAVE",
-    "PACKET",
-    "Channel",
-    "encode",
-    "encode_packet",
-    "head_of",
-    "tune",
-]
+from thinwire.wire.packet import SMALL_HEAD, Packet, header_nbytes, read_header
 
 PACKET, FINISHED, LEAVE, ACK, ABORT, ALIVE = range(6)
 
@@ -53,12 +42,14 @@ _UNSENT = 128 * 1024
 _WAKE = 64 * 1024
 """Bytes of a large buffer that are to have come before the reader is woken for them: on a slow line
 every frame would wake it, and take a core from the training beside it."""
-_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 4}
+_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 4}
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _SILENCE = 15.0
 _CLOSED = "died without a goodbye: its connection closed"
 _SILENT = "no longer answers: its host or the link to it was lost"
-_SIOCOUTQ = 0x5411
+_SIOCOUTQ, _SO_NWRITE = 0x5411, 0x1024  # unsent bytes, on Linux and on macOS
+_LARGEST = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+"""Bytes of a message, at most: this machine's memory."""
 
 
 def encode(kind: int, src: int, dst: int, payload: bytes) -> list[bytes | memoryview]:
@@ -232,6 +223,8 @@ class Channel:
         if not self.outbox.empty:
             return False
         try:
+            if sys.platform == "darwin":
+                return not self.sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
             return not any(fcntl.ioctl(self.sock, _SIOCOUTQ, b"\0\0\0\0"))
         except OSError:
             return True
@@ -296,7 +289,7 @@ class Channel:
             self._end += came if self._arriving is None else self._fill(came)
             while self._end - self._start >= _PREFIX.size and self._parse():
                 pass
-        except (InputError, msgspec.MsgspecError) as error:
+        except (InputError, MemoryError, msgspec.MsgspecError) as error:
             self._lost(self, f"sent what cannot be read ({error})")
             return
         if self._start == self._end:
@@ -372,6 +365,12 @@ class Channel:
         self, src: int, dst: int, key: bytes, frames: list[Any], sizes: Sequence[int]
     ) -> None:
         """Make room for buffers that are still coming, and take what has come of them."""
+        if sum(sizes) > _LARGEST:
+            raise InputError(
+                f"a message of {format_size(sum(sizes))} is announced, and this machine has "
+                f"{format_size(_LARGEST)} of memory"
+            )
+        read_header(frames[0], sizes)
         for size in sizes:
             buffer = np.empty(size, np.uint8).data  # not cleared, as a bytearray would be
             frames.append(buffer)

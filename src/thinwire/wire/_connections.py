@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -10,10 +11,11 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, dial
 from thinwire.wire._channel import tune
 from thinwire.wire._generation import Card
-
-__all__ = ["FIREWALL", "Contact", "accept", "call", "connect_all"]
+from thinwire.wire.handshake import admit, prove
 
 _SLICE = 0.25
+_PROVING = 5.0
+"""Seconds that a caller has for its proof."""
 
 FIREWALL = (
     "a firewall, or the wrong interface? MASTER_PORT and the ports at which the processes listen "
@@ -44,7 +46,7 @@ def connect_all(
     until: float,
     check: Callable[[], None],
 ) -> tuple[dict[int, socket.socket], dict[int, socket.socket]]:
-    """Dial the lower ranks, accept the higher ones; each proves that it has read the contacts.
+    """Dial the lower ranks, accept the higher ones; each proves that it has the token.
 
     Args:
         contacts: of all, by rank.
@@ -92,12 +94,17 @@ def connect_all(
     return messages, {c - size: sock for c, sock in sockets.items() if c >= size}
 
 
-def call(contact: Contact, own: Contact, number: int, until: float) -> socket.socket:
-    """A connection to a lower rank, which knows it by the caller's rank and this number."""
+def call(
+    contact: Contact, own: Contact, number: int, until: float, patience: float = 2.0
+) -> socket.socket:
+    """A connection to another rank, which knows it by the caller's rank plus this number. Blocks
+    until that rank accepts, for which it has `patience` seconds beyond `until`."""
+    left = max(1.0, until - time.monotonic())
     try:
-        left = max(1.0, until - time.monotonic())
-        sock = dial(contact.address, contact.port, own.address, left)
-        sock.sendall(contact.token + (number + own.rank).to_bytes(4, "little"))
+        with contextlib.ExitStack() as failed:
+            sock = failed.enter_context(dial(contact.address, contact.port, own.address, left))
+            prove(sock, contact.token, number + own.rank, left + patience)
+            failed.pop_all()
     except OSError as error:
         raise RendezvousError(
             f"rank {own.rank} ({own.address}) cannot reach rank {contact.rank} at "
@@ -106,7 +113,7 @@ def call(contact: Contact, own: Contact, number: int, until: float) -> socket.so
     return sock
 
 
-def accept(listener: socket.socket, token: bytes) -> tuple[int, socket.socket] | None:
+def accept(listener: socket.socket, ticket: bytes) -> tuple[int, socket.socket] | None:
     """Whoever calls next, with the number that it gives; None if nobody does for a moment, or one
     who does not know the token."""
     listener.settimeout(_SLICE)
@@ -114,14 +121,5 @@ def accept(listener: socket.socket, token: bytes) -> tuple[int, socket.socket] |
         sock, _ = listener.accept()
     except TimeoutError:
         return None
-    sock.settimeout(2.0)
-    came = b""
-    try:
-        while len(came) < len(token) + 4 and (piece := sock.recv(len(token) + 4 - len(came))):
-            came += piece
-    except OSError:
-        came = b""
-    if len(came) == len(token) + 4 and came.startswith(token):
-        return int.from_bytes(came[-4:], "little"), sock
-    sock.close()
-    return None
+    number = admit(sock, ticket, _PROVING)
+    return None if number is None else (number, sock)

@@ -10,8 +10,6 @@ from thinwire.wire.base import ANY
 from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
 
-__all__ = ["Endpoint"]
-
 
 class Endpoint:
     """An address in this process: what has arrived there and who waits for what.

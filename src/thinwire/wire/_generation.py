@@ -9,6 +9,7 @@ is gone therefore admits nobody, and whoever waits there moves on when the next 
 from __future__ import annotations
 
 import contextlib
+import hmac
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -20,13 +21,18 @@ import msgspec
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import host_id
 from thinwire.wire._place import Place
+from thinwire.wire.keys import NO_SECRET, TOKEN, keys_from_environment
 
-__all__ = ["Card", "Generation", "Notes", "own_card"]
+_OWNER, _REFUSED = "thinwire/job", "thinwire/refused"
+_SIGNATURE = 64
 
 
 class Notes:
     """The run's key-value store: asked, never waited on, because torch logs every wait that times
     out.
+
+    Anybody can write to torch's store. So a job with an id or a token has a prefix of its own, and
+    with a token it signs its notes and ignores those without the signature.
 
     Args:
         store: of torch.
@@ -43,23 +49,82 @@ class Notes:
         self.store = store
         self._place = place
         self._guard = guard
+        self._keys = keys = keys_from_environment()
+        mark = (keys or NO_SECRET).sign("job", place.job)[:16]
+        self.prefix = f"{mark}/" if keys or place.job else ""
+        self._belongs = False
+
+    def check_job(self) -> None:
+        """Claim the store as rank 0, or compare with that claim once it is there.
+
+        Raises:
+            RendezvousError: the store belongs to a job with another id or token.
+        """
+        if self._belongs:
+            return
+        place, own = self._place, f"{self.prefix} {self._place.job}".encode()
+        if place.rank == 0:
+            self._asked(lambda: self.store.compare_set(_OWNER, b"", own))
+        owner = self._read(_OWNER)
+        self._belongs = owner == own
+        if owner is None or self._belongs:
+            return
+        self._asked(lambda: self.store.add(_REFUSED, 1))
+        job = owner.decode(errors="replace").partition(" ")[2]
+        if job != place.job:
+            cause = (
+                f"its id (TORCHELASTIC_RUN_ID, or the scheduler's) is {job!r}, not {place.job!r}"
+            )
+        elif self._keys:
+            cause = f"it does not have this process's {TOKEN}"
+        else:
+            cause = f"it has a token, and {TOKEN} is not set here"
+        raise RendezvousError(
+            f"rank {place.rank} is refused by the job at {place.master}:{place.port}: {cause}. "
+            "Give all ranks the same one, or give a separate job its own MASTER_PORT"
+        )
+
+    def refusals(self) -> str:
+        """A clause for messages about missing ranks; empty if nobody was refused."""
+        return f"; a process with another {TOKEN} or job id was refused" * bool(
+            self._read(_REFUSED)
+        )
 
     def get(self, key: str) -> bytes | None:
         """The note, or None."""
-        return self._asked(lambda: self.store.get(key) if self.store.check([key]) else None)
+        return self._verified(key, self._read(self.prefix + key))
 
     def set(self, key: str, note: bytes) -> None:
         """Leave a note."""
-        self._asked(lambda: self.store.set(key, note))
+        self._asked(lambda: self.store.set(self.prefix + key, self._signed(key, note)))
 
     def add(self, key: str, number: int) -> int:
         """Add to a counter that begins at 0; returns what it is then."""
-        return self._asked(lambda: self.store.add(key, number))
+        return self._asked(lambda: self.store.add(self.prefix + key, number))
 
     def replace(self, key: str, old: bytes, new: bytes) -> bytes:
         """Leave a note in place of `old`, or, where that is empty, of none; returns what is there
         then."""
-        return self._asked(lambda: self.store.compare_set(key, old, new))
+        before, after = old and self._signed(key, old), self._signed(key, new)
+        held = self._asked(lambda: self.store.compare_set(self.prefix + key, before, after))
+        if (note := self._verified(key, held)) is not None:
+            return note
+        self.set(key, new)
+        return new
+
+    def _read(self, key: str) -> bytes | None:
+        return self._asked(lambda: self.store.get(key) if self.store.check([key]) else None)
+
+    def _signed(self, key: str, note: bytes) -> bytes:
+        if self._keys is None:
+            return note
+        return self._keys.sign("note", self.prefix + key, note.hex()).encode() + note
+
+    def _verified(self, key: str, held: bytes | None) -> bytes | None:
+        if self._keys is None or held is None:
+            return held
+        note = held[_SIGNATURE:]
+        return note if hmac.compare_digest(held, self._signed(key, note)) else None
 
     def _asked(self, do: Callable[[], Any]) -> Any:
         try:
@@ -83,7 +148,7 @@ class Card(msgspec.Struct, kw_only=True):
         born: tells the process from a later one with this number.
         launcher: the process that started it.
         attempt: restarts that the launcher has counted.
-        token: known to those who have read this.
+        token: random bytes that identify this card; no secret, and unrelated to THINWIRE_TOKEN.
     """
 
     rank: int
@@ -138,6 +203,7 @@ class Generation:
         self._name = name
         self._meeting = meeting
         self._fixed = bool(number) or place.rank == 0
+        notes.check_job()
         self.number = number or notes.add(f"{name}/starts", int(place.rank == 0))
 
     def key(self, name: str) -> str:
@@ -184,6 +250,7 @@ class Generation:
         Raises:
             RendezvousError: it has no place there.
         """
+        self._notes.check_job()
         newest = self._notes.add(f"{self._name}/starts", 0)
         if newest <= self.number:
             return False

@@ -15,14 +15,17 @@ import subprocess
 import sys
 from collections.abc import Mapping
 
-__all__ = ["Liveness"]
-
 _PROGRAM = """# thinwire: tells the other ranks that this one runs
 import os, select, sys
 parent, every, *lines = sys.argv[1:]
 while os.getppid() == int(parent):
-    with open(f"/proc/{parent}/stat") as file:
-        stopped = file.read().rpartition(")")[2].split()[0] in "Tt"
+    try:
+        with open(f"/proc/{parent}/stat") as file:
+            state = file.read().rpartition(")")[2]
+    except OSError:  # macOS
+        with os.popen(f"ps -o state= -p {parent}") as file:
+            state = file.read()
+    stopped = state.split()[0][0] in "Tt"
     for line in () if stopped else lines:
         try:
             os.write(int(line), b".")

@@ -25,8 +25,6 @@ from thinwire._base.fibers import Fiber, pause
 from thinwire.wire._poller import Poller, Waker
 from thinwire.wire.base import Arrival, Tag
 
-__all__ = ["Loop", "Timer", "Waiter"]
-
 Found = TypeVar("Found")
 
 SPIN = 200e-6

@@ -10,8 +10,6 @@ from typing import Any
 from thinwire.wire._loop import Loop
 from thinwire.wire.base import Posted
 
-__all__ = ["Outbox", "Soon"]
-
 
 class Soon:
     """Runs actions that other actions ask for one after the other, so that a long chain of packets,

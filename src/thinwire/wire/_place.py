@@ -15,8 +15,6 @@ from dataclasses import dataclass
 
 from thinwire.errors import RendezvousError
 
-__all__ = ["Place", "place_from_environment"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
@@ -31,6 +29,7 @@ class Place:
         agent_store: whether the launcher itself holds the store at the meeting point; else rank 0.
         one_host: whether all processes are known to be on this host.
         launcher: what started the process, for messages.
+        job: the launcher's id of the job, equal on all ranks; empty if it has none.
     """
 
     rank: int
@@ -41,6 +40,7 @@ class Place:
     agent_store: bool = False
     one_host: bool = False
     launcher: str = "torchrun"
+    job: str = ""
 
 
 def place_from_environment() -> Place | None:
@@ -57,6 +57,7 @@ def place_from_environment() -> Place | None:
     _check(rank, size, "RANK", "WORLD_SIZE")
     if size == 1 and "MASTER_ADDR" not in env:
         return None
+    job = env.get("TORCHELASTIC_RUN_ID", "none")  # "none" is torchrun's default
     return Place(
         rank=rank,
         size=size,
@@ -65,6 +66,7 @@ def place_from_environment() -> Place | None:
         attempt=_whole(env, "TORCHELASTIC_RESTART_COUNT", "0"),
         agent_store=env.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         one_host=env.get("LOCAL_WORLD_SIZE") == str(size),
+        job="" if job == "none" else job,
     )
 
 
@@ -102,6 +104,7 @@ class _Launcher:
         local_size: how many of them are on this host.
         nodes: Slurm's list of hosts, of which the first has task 0.
         marks: equal for all tasks of one start, and other ones at the next.
+        job: those of the marks that reach every host.
         line: how all tasks are told where to meet.
     """
 
@@ -111,6 +114,7 @@ class _Launcher:
     local_size: str
     nodes: str = "SLURM_JOB_NODELIST"
     marks: tuple[str, ...]
+    job: tuple[str, ...] = ()
     line: str
 
 
@@ -122,6 +126,7 @@ _LAUNCHERS = (
         size="OMPI_COMM_WORLD_SIZE",
         local_size="OMPI_COMM_WORLD_LOCAL_SIZE",
         marks=("SLURM_JOB_ID", "PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid"),
+        job=("PMIX_NAMESPACE",),
         line="mpirun -x MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 python ...",
     ),
     _Launcher(
@@ -140,6 +145,7 @@ _LAUNCHERS = (
         local_size="SLURM_STEP_TASKS_PER_NODE",
         nodes="SLURM_STEP_NODELIST",
         marks=("SLURM_JOB_ID", "SLURM_STEP_ID"),
+        job=("SLURM_JOB_ID", "SLURM_STEP_ID"),
         line="MASTER_ADDR=FIRST_HOST MASTER_PORT=29500 srun python ...",
     ),
 )
@@ -171,6 +177,7 @@ def _place_of_task(env: Mapping[str, str]) -> Place | None:
         port=_whole(env, "MASTER_PORT", str(port)),
         one_host=one_host,
         launcher=found.name,
+        job=".".join(env[name] for name in found.job if name in env),
     )
 
 

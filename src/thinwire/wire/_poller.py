@@ -11,8 +11,6 @@ import socket
 import time
 from functools import partial
 
-__all__ = ["Poller", "Waker"]
-
 _write = ctypes.PyDLL(None).write
 """`os.write` that keeps the interpreter's lock: the thread that is woken would take it at once, and
 whoever woke it, in the middle of a backward pass, wait until that has done its work. A descriptor

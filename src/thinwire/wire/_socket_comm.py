@@ -23,8 +23,6 @@ from thinwire.wire.entrance import Entrance
 from thinwire.wire.faults import InjectedCrash
 from thinwire.wire.packet import Packet
 
-__all__ = ["SocketComm"]
-
 logger = logging.getLogger("thinwire.wire")
 
 _LAST_WORDS = 1.0

@@ -3,7 +3,7 @@
 A launcher stops all survivors a moment after the first death. Ending at once would lose the reason,
 so the process gives the wire a moment to learn who died, and ends with that as its error: no
 abort, no core, nobody left behind. One that is told to stop while it is ending, its traceback not
-yet written, still says why.
+yet written, still says why. Checkpoints and elastic runs end more gently, by `defer_sigterm`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-
-__all__ = ["GRACE", "StopHandler"]
 
 GRACE = 2.0
 _WRITING = 10.0
@@ -33,6 +31,7 @@ class StopHandler:
 
     Attributes:
         since: `time.monotonic()` of the signal.
+        deferred: see `defer_sigterm`.
     """
 
     def __init__(
@@ -43,6 +42,7 @@ class StopHandler:
         error: Callable[[], BaseException],
     ):
         self.since: float | None = None
+        self.deferred: Callable[[], None] | None = None
         self._blocked = blocked
         self._known = known
         self._interrupt = interrupt
@@ -83,6 +83,9 @@ class StopHandler:
     def _handle(self, _signum: int, _frame: FrameType | None) -> None:
         if self._ended:
             return
+        if self.deferred is not None:
+            self.deferred()
+            return
         first, self.since = self.since is None, self.since or time.monotonic()
         if self._blocked():
             self._interrupt()
@@ -96,6 +99,14 @@ class StopHandler:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if time.monotonic() < self._failed_at + _WRITING:
             # Not through sys.stderr, which this may have interrupted.
-            words = f"thinwire: told to stop (SIGTERM) while ending of {self._last_words}\n"
+            words = f"thinwire: received SIGTERM while shutting down after {self._last_words}\n"
             os.write(2, words.encode())
         os.kill(os.getpid(), signal.SIGTERM)
+
+
+def defer_sigterm(action: Callable[[], None] | None) -> None:
+    """Until the run ends, SIGTERM only calls `action`; None undoes that. A script's own handler is
+    left alone."""
+    owner = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    if isinstance(owner, StopHandler):
+        owner.deferred = action

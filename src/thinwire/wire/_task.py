@@ -6,7 +6,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import torch
@@ -19,11 +19,6 @@ from thinwire.wire._station import Station
 from thinwire.wire._stop import GRACE, StopHandler
 from thinwire.wire.base import Comm, Task, Work
 from thinwire.wire.faults import FaultPlan
-
-if TYPE_CHECKING:
-    from thinwire.wire._socket_comm import SocketComm
-
-__all__ = ["Run", "SocketTask"]
 
 logger = logging.getLogger("thinwire.wire")
 
@@ -99,7 +94,7 @@ class SocketTask(Task):
         seen: whether somebody has been given its outcome.
     """
 
-    def __init__(self, run: Run, comm: SocketComm, name: str):
+    def __init__(self, run: Run, comm: Comm, name: str):
         self.comm = comm
         self.seen = False
         self._run = run
@@ -128,7 +123,7 @@ class SocketTask(Task):
             self._end(error)
 
     def _end(self, error: BaseException | None) -> None:
-        station, endpoint = self._run.station, self.comm._endpoint
+        station, endpoint = self._run.station, self._run.station.endpoints[self.comm.rank]
         self._error = error
         self._done = True
         endpoint.tasks.pop(self._name, None)

@@ -23,6 +23,9 @@ __all__ = ["Contact", "Door"]
 _CALLING, _ACCEPTING = 5.0, 20.0
 """Seconds that one call may take, and all of them."""
 
+_BUILDING = 60.0
+"""Seconds that a newcomer may spend building its model before it accepts the ranks after 0."""
+
 
 class Door:
     """One process's side of it.
@@ -122,6 +125,6 @@ class Door:
                 own = msgspec.structs.replace(own, address=source_address(contact.address))
             except OSError as error:
                 raise RendezvousError(f"no route to {contact.address} ({error})") from error
-        sock = call(contact, own, 0, time.monotonic() + _CALLING)
+        sock = call(contact, own, 0, time.monotonic() + _CALLING, _BUILDING if own.rank else 0.0)
         tune(sock)
         return sock

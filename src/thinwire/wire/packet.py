@@ -188,33 +188,42 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
         Raises:
             InputError: frames that are not a packet of this version, naming what differs.
         """
-        head = frames[0]
-        if len(head) < _HEAD.size or head[:2] != MAGIC:
-            raise InputError(f"not a thinwire packet: it begins {bytes(head[:4]).hex()}")
-        _, version, kind, step, layer, num_buffers = _HEAD.unpack_from(head)
-        if version != VERSION:
-            raise InputError(f"packet layout version {version}, this side reads {VERSION}")
-        if len(head) != header_nbytes(num_buffers) or len(frames) != 1 + num_buffers:
+        dtypes, kind, step, layer = read_header(frames[0], list(map(len, frames[1:])))
+        buffers = [
+            torch.frombuffer(frame, dtype=dtype) if len(frame) else torch.empty(0, dtype=dtype)
+            for frame, dtype in zip(frames[1:], dtypes, strict=True)
+        ]
+        return Packet(tuple(buffers), kind, step, layer)
+
+
+def read_header(
+    head: bytes | memoryview, sizes: Sequence[int]
+) -> tuple[list[torch.dtype], str, int, int]:
+    """The buffers' dtypes, kind, step and layer; an InputError if it declares other byte sizes."""
+    if len(head) < _HEAD.size or head[:2] != MAGIC:
+        raise InputError(f"not a thinwire packet: it begins {bytes(head[:4]).hex()}")
+    _, version, kind, step, layer, num_buffers = _HEAD.unpack_from(head)
+    if version != VERSION:
+        raise InputError(f"packet layout version {version}, this side reads {VERSION}")
+    if len(head) != header_nbytes(num_buffers) or len(sizes) != num_buffers:
+        raise InputError(
+            f"a packet of {num_buffers} buffers came with a header of {len(head)} bytes "
+            f"and {len(sizes)} buffers"
+        )
+    dtypes = []
+    for i, size in enumerate(sizes):
+        code, low, high = _BUFFER.unpack_from(head, _HEAD.size + _BUFFER.size * i)
+        dtype, count = _DTYPE_OF.get(code), low | high << 32
+        if dtype is None:
+            raise InputError(f"packet buffer {i}: dtype code {code} is unknown here")
+        if size != count * dtype.itemsize:
             raise InputError(
-                f"a packet of {num_buffers} buffers came with a header of {len(head)} bytes "
-                f"and {len(frames) - 1} buffers"
+                f"packet buffer {i}: {size} bytes came, {count} of {dtype} were declared"
             )
-        buffers = []
-        for i in range(num_buffers):
-            code, low, high = _BUFFER.unpack_from(head, _HEAD.size + _BUFFER.size * i)
-            dtype, count, frame = _DTYPE_OF.get(code), low | high << 32, frames[1 + i]
-            if dtype is None:
-                raise InputError(f"packet buffer {i}: dtype code {code} is unknown here")
-            if len(frame) != count * dtype.itemsize:
-                raise InputError(
-                    f"packet buffer {i}: {len(frame)} bytes came, {count} of {dtype} were declared"
-                )
-            buffers.append(
-                torch.frombuffer(frame, dtype=dtype) if count else torch.empty(0, dtype=dtype)
-            )
-        if kind not in _KIND_NAMES:
-            raise InputError(f"packet kind code {kind} is unknown here")
-        return Packet(tuple(buffers), _KIND_NAMES[kind], step, layer)
+        dtypes.append(dtype)
+    if kind not in _KIND_NAMES:
+        raise InputError(f"packet kind code {kind} is unknown here")
+    return dtypes, _KIND_NAMES[kind], step, layer
 
 
 def _as_bytes(buffer: torch.Tensor) -> bytes | memoryview:

@@ -29,6 +29,7 @@ from thinwire.wire._address import (
     host_id,
     is_loopback,
     listen,
+    names_loopback,
     source_address,
 )
 from thinwire.wire._connections import Contact, connect_all
@@ -111,7 +112,7 @@ def meet(
     rendezvous = _Rendezvous(place, notes, generation, until, warn_after, watch)
     meeting = rendezvous.run(settings, interface, master, open_door)
     _number = generation.number
-    meeting.store = PrefixStore(generation.key("run"), store)
+    meeting.store = PrefixStore(notes.prefix + generation.key("run"), store)
     return meeting
 
 
@@ -148,7 +149,8 @@ class _Rendezvous:
         interface = interface or os.environ.get("THINWIRE_INTERFACE") or None
         listener: socket.socket | None = None
         try:
-            address = choose_address(interface, master)
+            alone = place.one_host and not open_door and not names_loopback(master)
+            address = choose_address(interface, "127.0.0.1" if alone else master)
             listener = listen(address, 2 * place.size)
             mine = self._card(address, listener, interface is not None, settings)
             if open_door:
@@ -170,6 +172,10 @@ class _Rendezvous:
         finally:
             if listener is not None:
                 listener.close()
+        if not hasattr(socket, "TCP_INFO") and any(card.host != mine.host for card in cards):
+            logger.warning(
+                "without Linux's TCP_INFO, a cut link may go unnoticed until the deadline"
+            )
         names = {card.rank: f"pid {card.pid} at {card.address}" for card in cards}
         return Meeting(
             rank=place.rank,
@@ -288,7 +294,13 @@ class _Rendezvous:
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if not absent:
             return f"rank {rank} of {size}: all ranks came, but one has fallen silent since"
-        return f"rank {rank} of {size}: these ranks never came: {absent}"
+        return f"rank {rank} of {size}: these ranks never came: {absent}{self._hints()}"
+
+    def _hints(self) -> str:
+        place, text = self._place, self._notes.refusals()
+        if names_loopback(place.master) and not (place.agent_store or place.one_host):
+            text += f"; with MASTER_ADDR = {place.master} only ranks of this machine can connect"
+        return text
 
     def _warn(self, elapsed: float) -> None:
         """Say who is waited for; the first of those that are here does."""
@@ -296,8 +308,8 @@ class _Rendezvous:
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if absent and not self._late and self._watch is None and min(cards) == self._place.rank:
             logger.warning(
-                "rank %d has waited %.0f s for rank %s to come; %s started %d processes",
-                *(self._place.rank, elapsed, absent, self._place.launcher, size),
+                "rank %d has waited %.0f s for rank %s to come; %s started %d processes%s",
+                *(self._place.rank, elapsed, absent, self._place.launcher, size, self._hints()),
             )
 
     def _compare(self, cards: list[Contact]) -> None:

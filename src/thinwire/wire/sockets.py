@@ -11,6 +11,7 @@ which rank failed and how. Why plain TCP and no messaging library: docs/decision
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 
 from thinwire._base.allocator import keep_freed_memory
@@ -77,7 +78,8 @@ def connect(
         num_servers = num_servers(1 if place is None else place.size)
     if num_servers < 0:
         raise InputError(f"num_servers = {num_servers}; valid: 0 or more")
-    keep_freed_memory()
+    if os.environ.get("THINWIRE_KEEP_MEMORY") == "1":
+        keep_freed_memory()
     common = {"losses": losses, "number of servers": str(num_servers)}
     meeting = meet(
         {**common, **(expected or {})},

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
 import socket
 import time
 from datetime import timedelta
@@ -10,10 +12,10 @@ from datetime import timedelta
 from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 from thinwire.errors import RendezvousError
-from thinwire.wire._address import is_loopback
+from thinwire.wire._address import is_loopback, names_loopback
 from thinwire.wire._place import Place
 
-__all__ = ["open_store", "reachable_master"]
+__all__ = ["host_store", "open_store", "reachable_master"]
 
 logger = logging.getLogger("thinwire.wire")
 
@@ -24,6 +26,10 @@ _NAME_MASTER = (
     "give torchrun an address of the first host that others can reach: by --master-addr or, with "
     "--rdzv-backend c10d, by --local-addr on the first host"
 )
+
+_hosted: dict[tuple[int, int], TCPStore] = {}
+"""By process id and port. A store lives as long as its process: the other ranks may come for the
+script's next training before rank 0 does."""
 
 
 def reachable_master(place: Place) -> str:
@@ -51,13 +57,16 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
         _await_listener(place, master, where, until)
     left = max(2.0, until - time.monotonic())
     try:
+        if hosts:
+            key = os.getpid(), place.port
+            if key not in _hosted:
+                _hosted[key] = host_store(master, place.port, everywhere=_is_alias(place, master))
+            return _hosted[key]
         return TCPStore(
             master,
             place.port,
-            is_master=hosts,
             timeout=timedelta(seconds=min(_TIMEOUT, left)),
             wait_for_workers=False,
-            multi_tenant=True,
         )
     except RuntimeError as error:
         reason = str(error).splitlines()[0]
@@ -70,6 +79,36 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
         raise RendezvousError(
             f"rank {place.rank}: what answers at {where} is not this run's meeting point ({reason})"
         ) from error
+
+
+def host_store(master: str, port: int = 0, *, everywhere: bool = False) -> TCPStore:
+    """A store that listens at this address only; torch's own listens at all of a machine's.
+
+    Where the address can't be bound, torch listens as it would: the address may be a router's that
+    forwards the port, or `init_process_group` may host a store there already, which is then shared.
+    """
+    descriptor = None
+    if not everywhere:
+        with contextlib.suppress(OSError):
+            family, *_, name = min(socket.getaddrinfo(master, port, type=socket.SOCK_STREAM))
+            listener = socket.create_server(name, family=family, backlog=socket.SOMAXCONN)
+            port, descriptor = listener.getsockname()[1], listener.detach()
+    return TCPStore(
+        master,
+        port,
+        is_master=True,
+        timeout=timedelta(seconds=_TIMEOUT),
+        wait_for_workers=False,
+        multi_tenant=True,
+        master_listen_fd=descriptor,
+    )
+
+
+def _is_alias(place: Place, master: str) -> bool:
+    """Whether MASTER_ADDR is loopback here, though other hosts may come: Debian resolves a host's
+    own name to 127.0.1.1."""
+    found = str(min(socket.getaddrinfo(master, place.port))[4][0])
+    return is_loopback(found) and not place.one_host and not names_loopback(master)
 
 
 def _await_listener(place: Place, master: str, where: str, until: float) -> None:
@@ -91,7 +130,7 @@ def _await_listener(place: Place, master: str, where: str, until: float) -> None
                 raise RendezvousError(text) from error
             if now > warn_at:
                 warn_at = now + (now - began)
-                logger.warning("%s; it goes on trying for %.0f s", text, until - now)
+                logger.warning("%s; retrying for %.0f s", text, until - now)
             time.sleep(pause)
             pause = min(0.5, 1.5 * pause)
 

@@ -12,8 +12,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 from thinwire.errors import ThinwireError
 
-__all__ = ["Council", "Shared"]
-
 Wake: TypeAlias = Callable[[Any], None]
 
 

@@ -14,8 +14,6 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-__all__ = ["Frames", "Line", "LineEnded", "Message", "Reader", "encode"]
-
 Frames: TypeAlias = Sequence[bytes | memoryview]
 Message: TypeAlias = tuple[list[Any], list[memoryview]]
 """A head without the sizes, and the frames."""

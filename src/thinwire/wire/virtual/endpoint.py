@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from thinwire.errors import PeerDiedError
 from thinwire.wire.base import ANY, Arrival, Posted
 from thinwire.wire.meter import Meter
-
-if TYPE_CHECKING:
-    from thinwire.wire.virtual.comm import VirtualComm
 
 __all__ = ["Endpoint", "Waiter", "died_error"]
 
@@ -19,10 +16,9 @@ __all__ = ["Endpoint", "Waiter", "died_error"]
 class Waiter:
     """A suspended wait."""
 
-    __slots__ = ("comm", "resume", "src", "tag")
+    __slots__ = ("resume", "src", "tag")
 
-    def __init__(self, comm: VirtualComm, src: int, tag: Any, resume: Callable[[Any], None]):
-        self.comm = comm
+    def __init__(self, src: int, tag: Any, resume: Callable[[Any], None]):
         self.src = src
         self.tag = tag
         self.resume = resume

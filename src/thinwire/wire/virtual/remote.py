@@ -14,14 +14,15 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
-from thinwire._base.fibers import pause, refuse_in_backward
+import torch
+
+from thinwire._base.fibers import Fiber, FiberExit, pause, refuse_in_backward
 from thinwire.errors import InputError, PeerDiedError, ThinwireError
-from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Work
+from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
 from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual._council import Shared, error_of
 from thinwire.wire.virtual._line import Frames, Line
-from thinwire.wire.virtual._remote_task import RemoteTask
 from thinwire.wire.virtual.clock import NS
 
 __all__ = ["RemoteComm", "RemoteTask", "Session", "attach", "session"]
@@ -406,3 +407,66 @@ def attach(fd: int, rank: int, size: int) -> Session:
 def session() -> Session | None:
     """This process's line to a clock server, if it was started with one."""
     return _session
+
+
+class RemoteTask(Task):
+    """A started program, a fibre of this process.
+
+    Attributes:
+        number: of the program, for the server.
+        comm: its communicator.
+        name: its key.
+        seen: whether somebody has been given its outcome.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        number: int,
+        comm: RemoteComm,
+        program: Callable[[Comm], Any],
+        name: str,
+    ):
+        self.number = number
+        self.comm = comm
+        self.name = name
+        self.seen = False
+        self.fiber = Fiber(self._run)
+        self._session = session
+        self._program = program
+        self._joiners = 0
+        self._done = False
+        self._result: Any = None
+        self._error: Exception | None = None
+
+    def _run(self) -> None:
+        try:
+            with torch.no_grad():
+                self._result = self._program(self.comm)
+        except FiberExit:
+            return
+        except Exception as error:
+            self._error = error
+        self._done = True
+        if self._error is not None and not self._joiners:
+            # Nobody may ever ask for the result: a failure must not go unseen.
+            raise self._error
+
+    @property
+    def done(self) -> bool:
+        """See `Task`."""
+        self._session.now(None)
+        return self._done
+
+    def wait(self, deadline: float | None = None) -> Any:
+        """See `Task`."""
+        refuse_in_backward(f"rank {self.comm.rank}: waiting for task {self.name!r}")
+        self._joiners += 1
+        try:
+            self._session.call(None, "join", self.number, deadline)
+        finally:
+            self._joiners -= 1
+        self.seen = True
+        if self._error is not None:
+            raise self._error
+        return self._result
