@@ -177,7 +177,8 @@ def _settled(variables: Any) -> dict[str, str]:
     return {
         name: value
         for name, value in variables.items()
-        if name.startswith(SETTLED) and not name.startswith(("PYTHONUNBUFFERED", "TORCH_NCCL"))
+        if name.startswith(SETTLED)
+        and not name.startswith(("PYTHONUNBUFFERED", "TORCH_NCCL", "TORCH_DISABLE_SHARE"))
     }
 
 

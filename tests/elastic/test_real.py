@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import torch
 
 from thinwire.report import read_record
 from thinwire.run.real import Running, run_here
@@ -27,6 +28,13 @@ def wait_for(name):
 @dataclass(frozen=True, kw_only=True)
 class Scripted(Moons):
     """Before its N-th gradient a process does what its variable AT_N says."""
+
+    def model(self):
+        return torch.nn.Linear(2, 999) if "LARGER" in os.environ else super().model()
+
+    def train_data(self):
+        x, y = super().train_data()
+        return x + ("SHIFTED" in os.environ), y
 
     def loss(self, model, x, y):
         seen = vars(model).setdefault("seen", [])
@@ -70,7 +78,7 @@ def start(folder, size, scripts, method="ssgd", resume=None, given=None):
     """Exit codes, the run and the record's text; `scripts` are a rank and its variables each."""
     out = folder / f"run{len(list(folder.glob('run*')))}"
     ranks, env_of = zip(*scripts, strict=True)
-    env = {"OMP_NUM_THREADS": "1", "OUT": str(out)}
+    env = {"OMP_NUM_THREADS": "1", "OUT": str(out), "THINWIRE_TOKEN": "secret" * 3}
     args = folder, method, given or {"wire.losses": "elastic"}, resume
     codes = run_processes(run, size, *args, env=env, env_of=env_of, ranks=ranks)
     return codes, read_record(out).runs[0], (out / "record.jsonl").read_text()
@@ -86,14 +94,25 @@ def test_processes_die_leave_and_join_and_the_model_is_the_same(tmp_path, quiet_
         tmp_path,
         3,
         [
-            (0, {"AT_18": "+a a-knocks", "AT_28": "+b b-knocks +c c-knocks"}),
+            (
+                0,
+                {
+                    "AT_18": "+a a-knocks",
+                    "AT_28": "+b b-knocks +d d-knocks +e e-knocks +c c-knocks",
+                },
+            ),
             (1, {"AT_14": "SIGKILL"}),
             (2, {"AT_48": "SIGTERM"}),
             (1, {"LATE": "a"}),
             (4, {"LATE": "b", "WORLD_SIZE": "8", "SEED": "1"}),
             (5, {"LATE": "c", "WORLD_SIZE": "8"}),
+            (6, {"LATE": "d", "WORLD_SIZE": "8", "LARGER": "1"}),
+            (7, {"LATE": "e", "WORLD_SIZE": "8", "SHIFTED": "1"}),
         ],
     )
+    assert "secret" not in text
+    assert "rank 7 can't join: its data" in str(codes.pop())
+    assert "rank 6 can't join: its model is '2997 parameters" in str(codes.pop())
     assert "rank 4 can't join: its seed is '1', the run's is '0'" in str(codes.pop(4))
     assert codes == [0, Ended(-9), 0, 0, 0]
     assert "died: continuing from step 10 with 2 of 8" in text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -291,7 +292,8 @@ def test_a_loss_that_is_nan_on_one_rank_ends_all_and_names_it(tmp_path):
     assert "the loss is nan" in run.end.error
 
 
-def test_ctrl_c_leaves_a_readable_record_and_no_process(tmp_path):
+@pytest.mark.skipif(not shutil.which("ss"), reason="needs iproute2")
+def test_a_run_stays_on_loopback_and_ctrl_c_leaves_a_readable_record_and_no_process(tmp_path):
     (tmp_path / "mine.py").write_text(MISHAPS)
     running = Running(
         tmp_path,
@@ -303,9 +305,12 @@ def test_ctrl_c_leaves_a_readable_record_and_no_process(tmp_path):
         assert time.monotonic() < until
         threading.Event().wait(0.05)
     threading.Event().wait(0.5)
+    sockets = subprocess.run(["ss", "-ltnpH"], capture_output=True, text=True).stdout.splitlines()
+    listening = [line.split()[3] for line in sockets if f"pid={running._process.pid}," in line]
     os.killpg(running._process.pid, signal.SIGINT)
     done = running.end()
     assert done.code != 0
+    assert [each.rpartition(":")[0] for each in listening] == ["127.0.0.1"]
     assert left_over(tmp_path, 2) == []
     run = only_run(tmp_path / "out")
     assert run.status in ("interrupted", "failed")

@@ -18,7 +18,17 @@ from pathlib import Path
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.run.launch import Hosts, Limits, Machine, launch_lines, load_hosts, run_over_ssh
+from thinwire.run._keeper import _below
+from thinwire.run.launch import (
+    Elastic,
+    Hosts,
+    Limits,
+    Machine,
+    launch_lines,
+    load_hosts,
+    run_over_ssh,
+    token_advice,
+)
 
 FILE = """
 schema = 1
@@ -54,6 +64,7 @@ target=$1
 shift
 case $target in
     refuses) echo "ssh: connect to host refuses port 22: Connection refused" >&2; exit 255 ;;
+    returns) mkdir "$0.tried" 2> /dev/null && exit 255 ;;
     hangs) exec sleep 600 ;;
 esac
 exec sh -c "$*"
@@ -179,6 +190,8 @@ def test_the_hostfile_of_mpi_is_taken(tmp_path, text, processes):
             "Host alice\n  HostName 10.0.0.1\n",
             r"ssh configuration\. Write TOML, such as\n  \[\[hosts\]\]",
         ),
+        ("me@alice slots=2\n", "a user"),
+        ("alice:29500\n", "a port"),
         ("10.0.0.1 ansible_user=me\n", "not valid TOML"),
         ("-oProxyCommand=x\n", "not valid TOML"),
     ],
@@ -186,6 +199,35 @@ def test_the_hostfile_of_mpi_is_taken(tmp_path, text, processes):
 def test_another_list_of_hosts_is_refused_with_a_reason(tmp_path, text, says):
     with pytest.raises(InputError, match=says):
         load_hosts(write(tmp_path, text))
+
+
+@pytest.mark.parametrize(
+    ("addresses", "says"),
+    [
+        ("0.0.0.0 :: 0", "all addresses"),
+        (
+            "LocalHost localhost. localhost.localdomain ip6-localhost 127.1 ::ffff:127.0.0.1",
+            "loopback",
+        ),
+        ("me@bob me@10.0.0.2", "a user"),
+        ("bob:22 10.0.0.2:29500 [fd00::2]:22", "a port"),
+        ("ssh://bob 10.0.0.2/24 10.0.0.256 [fd00::2]", "no host name"),
+    ],
+)
+def test_an_address_that_others_cannot_dial_is_refused_with_the_form(tmp_path, addresses, says):
+    for address in addresses.split():
+        text = f"hosts = [{{name = 'fd00::1'}}, {{name = 'b', address = '{address}'}}]"
+        with pytest.raises(InputError, match=f'{says}.*address = "192'):
+            load_hosts(write(tmp_path, text))
+
+
+def test_printed_lines_never_hold_the_token(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    advice, file = token_advice(load_hosts(write(tmp_path))), tmp_path / "thinwire" / "token"
+    assert advice.endswith(f"THINWIRE_TOKEN_FILE={file}")
+    assert file.stat().st_mode & 0o777 == 0o600
+    hosts = Hosts(machines=(Machine(name="a", address="a", env={"THINWIRE_TOKEN": "secret" * 3}),))
+    assert "secret" not in launch_lines(hosts, ["train.py"])[0] + token_advice(hosts)
 
 
 def test_a_home_folder_in_a_path_is_left_to_the_shell(tmp_path):
@@ -286,6 +328,26 @@ def test_output_is_gathered_line_by_line_and_labelled(fake):
     ]
     assert "[bo]    /" in done.out  # a line without an end counts too
     assert done.err == "[bo]    oops\n"
+
+
+@pytest.mark.distributed
+def test_an_elastic_launch_dials_a_lost_host_again_and_all_get_one_token(fake, tmp_path):
+    note = "Path(f'pid-{name}').write_text(os.environ['THINWIRE_TOKEN'])"
+    hosts, said = (
+        fake(alice=after("returns") + note, returns=note, fails="sys.exit(3)"),
+        io.StringIO(),
+    )
+    assert run_over_ssh(hosts, ["t.py"], replace(QUICK, redial=0.1), said, said, Elastic()) == 0
+    (token,) = {(tmp_path / f"pid-{name}").read_text() for name in ("alice", "returns")}
+    assert token not in said.getvalue()
+    assert "fails ended with exit code 3; the others continue" in said.getvalue()
+
+
+@pytest.mark.distributed
+def test_processes_are_found_without_proc(monkeypatch):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child, monkeypatch.context() as patch:
+        patch.setattr(os.path, "isdir", lambda _: False)
+        assert child.pid in _below()
 
 
 @pytest.mark.distributed

@@ -49,6 +49,7 @@ from thinwire.run.weights import KeptWeights
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
+from thinwire.tasks.fingerprint import data_fingerprint
 from thinwire.wire._address import host_id, names_loopback
 from thinwire.wire.among import Among
 from thinwire.wire.keys import token_environment
@@ -198,6 +199,7 @@ def run_here(request: Running) -> int:
         task=task,
         plan=plan,
         num_params=num_params,
+        data=data_fingerprint(task),
         threads=threads,
         device=_use_device(request),
         predicted=_predicted(request, job, task),
@@ -212,7 +214,7 @@ def run_here(request: Running) -> int:
             warn_after=job.wire.warn_after,
             num_servers=job.num_servers,
             interface=request.interface,
-            expected={**_expected(request, job), "model": shapes},
+            expected={**_expected(request, job), "model": shapes, **ready.data},
             watch=view.gather if view else None,
             capacity=job.cluster.size if job.regroups else 0,
         )
@@ -291,6 +293,7 @@ class _Ready:
     task: Task
     plan: Plan
     num_params: int
+    data: dict[str, str]
     threads: int
     device: torch.device | None
     predicted: dict[str, float]
@@ -381,7 +384,7 @@ def _train(
             record.note(comm.now(), text)
 
     resume, about = ready.request.resume, _expected(ready.request, job)
-    about = {key: about[key] for key in ("method", "task", "seed", "train settings")}
+    about = {key: about[key] for key in ("method", "task", "seed", "train settings")} | ready.data
     entrance, checkpoints = comm.entrance, None
     if resume is not None and (entrance is None or comm.rank == 0):
         savers = comm if entrance is None else Among(comm, [0])

@@ -72,7 +72,8 @@ def run_processes(
     if file is None or "." in name:
         raise InputError(f"program {name!r} must be a function at the top of a module's file")
     context = fork_context()
-    store = host_store("127.0.0.1")
+    elsewhere = any("MASTER_ADDR" in each for each in (env or {}, *(env_of or ())))
+    store = host_store("127.0.0.1", everywhere=elsewhere)
     children: list[tuple[Any, Connection]] = []
     try:
         for i, rank in enumerate(range(size) if ranks is None else ranks):

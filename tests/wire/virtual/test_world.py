@@ -241,10 +241,20 @@ def test_faults_delay_drop_and_cut_messages():
     late = FaultPlan([Delay(seconds=0.5, src=0), Delay(seconds=0.25, dst=1)])
     assert bare(2, faults=late).run(program)[1] == pytest.approx(0.75 + LATENCY)
     for lost in (Drop(probability=1.0), Partition(group=(0,))):
-        with pytest.raises((PeerFinishedError, WorkerFailedError), match="rank 0"):
+        with pytest.raises((PeerFinishedError, WorkerFailedError), match="cut between rank 0"):
             bare(2, faults=FaultPlan([lost])).run(program)
     with pytest.raises(InputError, match=r"0\.\.1"):
         Drop(probability=2.0)
+
+
+@pytest.mark.parametrize(("tag", "says"), [("x", "^the network was cut"), ("y", "^deadlock")])
+def test_a_cut_is_blamed_only_for_the_messages_that_it_lost(tag, says):
+    def program(comm: Comm) -> None:
+        comm.post(1 - comm.rank, sized(0), "x")
+        comm.wait(1 - comm.rank, tag)
+
+    with pytest.raises(DeadlockError, match=says):
+        bare(2, faults=FaultPlan([Partition(group=(0,))])).run(program)
 
 
 def test_servers_are_endpoints_beside_worker_zero():
