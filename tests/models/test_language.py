@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-import torch
 
 from thinwire.errors import InputError
-from thinwire.models.language import SHAPES, language_model
-from thinwire.planner.models import find_model
+from thinwire.models import count_model, describe
+from thinwire.models.language import SHAPES
+from thinwire.planner import find_model
 
 PARAMETERS = {
     "gpt2": 124_439_808,
@@ -29,12 +29,21 @@ PARAMETERS = {
 
 @pytest.mark.parametrize("name", SHAPES | PARAMETERS)
 def test_a_model_has_its_published_number_of_parameters(name):
-    with torch.device("meta"):
-        model = language_model(name)()
-    assert sum(p.numel() for p in model.parameters() if p.requires_grad) == PARAMETERS[name]
+    assert describe(name).num_params == PARAMETERS[name]
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["gpt2", "nanochat-d12", "qwen3-4b", "qwen2.5-0.5b+lora8"])
+def test_the_formulas_give_what_is_counted(name, monkeypatch):
+    monkeypatch.setitem(SHAPES[name.partition("+")[0]], "depth", 2)
+    found, counted = describe(name, batch=2), count_model(name, batch=2)
+    assert {t.name: t.shape for t in found.tensors} == {t.name: t.shape for t in counted.tensors}
+    assert found.forward_flops == counted.forward_flops
+    assert found.backward_flops == counted.backward_flops
+    assert found.storage == counted.storage
+    assert found.activation_bytes == pytest.approx(counted.activation_bytes, rel=0.02)
+
+
 def test_operations_follow_the_shape_and_lora_saves_a_third_of_them():
     full, lora = find_model("GPT2", 128), find_model("gpt2+lora16", 128)
     assert full.flops == 6 * 128 * (12 * (12 * 768**2 + 2 * 128 * 768) + 50_257 * 768)

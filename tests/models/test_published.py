@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-import thinwire.models
 from thinwire.errors import InputError
 from thinwire.models import PUBLISHED, count_model, describe, published_table
-from thinwire.models.publish import NAMES, totals_text
 
 OWN = ("bert-base", "bert-large", "inception-v4", "lstm-ptb", "resnet20", "vgg16-cifar")
 QUICK = ("alexnet", "resnet20", "vgg16-cifar")
@@ -125,19 +122,25 @@ def test_every_gradient_comes_and_operations_divide_by_the_batch():
 
 
 def test_the_totals_follow_from_the_tables():
-    text = totals_text({name: published_table(name) for name in NAMES})
-    assert text == (Path(thinwire.models.__file__).with_name("_totals.py")).read_text()
-    assert tuple(PUBLISHED) == NAMES == tuple(sorted(NAMES))
+    for name, totals in PUBLISHED.items():
+        t = published_table(name)
+        assert [*vars(totals).values()] == [
+            t.num_params,
+            len(t.tensors),
+            t.macs,
+            t.sample,
+            t.source,
+        ]
 
 
 @pytest.mark.parametrize(
-    "name", [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in NAMES]
+    "name", [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in PUBLISHED]
 )
 def test_a_fresh_count_is_what_is_shipped(name: str):
     if name not in OWN:
         pytest.importorskip("torchvision")
     table = published_table(name)
-    assert count_model(name, batch=table.batch) == table, "python -m thinwire.models.publish"
+    assert count_model(name, batch=table.batch) == table, "python tests/models/publish.py"
 
 
 @pytest.mark.slow

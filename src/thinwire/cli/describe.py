@@ -29,7 +29,8 @@ def model(
     name: Annotated[
         str,
         typer.Argument(
-            help="A known model (resnet50, bert-base, ...), one of torchvision's, or "
+            help="A known model (resnet50, bert-base, ...), one of torchvision's, a Hugging "
+            "Face owner/name or folder, or "
             "module:function that returns a torch module, or a module and its inputs."
         ),
     ],
@@ -51,7 +52,7 @@ def model(
 ) -> int:
     """List a model's layers with their parameters, operations and activation memory.
 
-    Nothing is downloaded or computed: torch counts on tensors without data.
+    No weights are downloaded: torch counts on tensors without data.
 
     thinwire model resnet50 --batch 32
 
@@ -77,6 +78,7 @@ def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
         f"{table.name}: {table.num_params:,} parameters in {len(table.tensors)} tensors, "
         f"{table.macs / 1e9:,.4g} GMAC forward per sample ({table.sample})",
         highlight=False,
+        markup=False,
     )
     shown = WrappingTable()
     shown.add_column("layer", overflow="fold")
@@ -98,6 +100,7 @@ def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
         f"samples; gradient: in which order complete. Source: {table.source}.",
         style="dim",
         highlight=False,
+        markup=False,
     )
     for note in table.notes:
         console.print(f"note: {note}", style="yellow", highlight=False)

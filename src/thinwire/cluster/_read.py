@@ -24,7 +24,7 @@ from thinwire.cluster.spec import Cluster, Link, Node, Site
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError
 from thinwire.seeds import seed_for
-from thinwire.units import parse_compute, parse_power, parse_rate, parse_time
+from thinwire.units import parse_compute, parse_power, parse_rate, parse_size, parse_time
 
 __all__ = ["SCHEMA", "ClusterFile", "cluster_from_toml", "read_cluster_file"]
 
@@ -54,6 +54,10 @@ def _count(value: Any) -> int:
     return value
 
 
+def _memory(value: Any) -> float:
+    return math.inf if value == "enough" else parse_size(value)
+
+
 _NODE_READERS: dict[str, Callable[[Any], Any]] = {
     "flops": parse_compute,
     "memory_rate": parse_rate,
@@ -67,6 +71,8 @@ _NODE_READERS: dict[str, Callable[[Any], Any]] = {
     "power_busy": parse_power,
     "power_network": parse_power,
     "price": parse_price,
+    "memory": _memory,
+    "host_memory": _memory,
 }
 _TRACES = ("speed", "egress_scale", "ingress_scale")
 _DEFAULT_KEYS = (
@@ -88,6 +94,7 @@ _TOP_KEYS = (
     "message_overhead",
     "latency_jitter",
     "servers",
+    "measured_links",
     "defaults",
     "nodes",
     "sites",
@@ -182,6 +189,7 @@ def _cluster(top: Table) -> ClusterFile:
             message_overhead=top.get("message_overhead", parse_time, 0.0),
             latency_jitter=top.get("latency_jitter", number_of, 0.0),
             servers=top.get("servers", _server_names, ()),
+            measured_links=top.get("measured_links", _flag, False),
         )
     except FieldError as error:
         match error.path:
@@ -278,12 +286,13 @@ def _expand_link(table: Table) -> None:
 
 
 def _expand_gpu(table: Table) -> None:
-    """Turn `gpu` into the rates that the same table doesn't give."""
+    """Turn `gpu` into the rates and the memory that the same table doesn't give."""
     gpu = table.get("gpu", find_gpu, None)
     if gpu is not None:
-        _, place = table.items.pop("gpu")
+        _, place = table.items["gpu"]
         table.items.setdefault("flops", (f"{gpu.flops} FLOP/s", place))
         table.items.setdefault("memory_rate", (f"{gpu.memory_rate} B/s", place))
+        table.items.setdefault("memory", (f"{gpu.memory} B", place))
 
 
 def _node(table: Table, name: str) -> Node:
@@ -293,6 +302,8 @@ def _node(table: Table, name: str) -> Node:
     fields = {
         key: table.get(key, read, None) for key, read in _NODE_READERS.items() if key in table.items
     }
+    if (gpu := table.get("gpu", find_gpu, None)) is not None:
+        fields.setdefault("host_memory", gpu.host_memory)
     fields |= _episodes(table, name)
     for key in _TRACES:
         if key not in fields and (trace := table.table(key)) is not None:

@@ -19,6 +19,8 @@ __all__ = ["cluster_to_toml"]
 _QUANTITIES: dict[str, Quantity] = {
     "flops": "compute",
     "memory_rate": "byte_rate",
+    "memory": "size",
+    "host_memory": "size",
     "egress": "rate",
     "ingress": "rate",
     "power_idle": "power",
@@ -45,6 +47,8 @@ def cluster_to_toml(cluster: Cluster) -> str:
         lines.append(f"message_overhead = {_quantity(cluster.message_overhead, 'time')}")
     if cluster.latency_jitter:
         lines.append(f"latency_jitter = {cluster.latency_jitter!r}")
+    if cluster.measured_links:
+        lines.append("measured_links = true")
     if cluster.servers:
         lines.append(f"servers = [{', '.join(map(_quoted, cluster.servers))}]")
     for site in cluster.sites:
@@ -108,6 +112,8 @@ def _node_lines(node: Node) -> Iterator[str]:
             yield f"{key} = [{', '.join(_interval(*each) for each in value)}]"
         elif key == "price":
             yield f"{key} = {_quoted(price_text(value, 'h'))}"
+        elif value == math.inf:
+            yield f'{key} = "enough"'
         elif key in _QUANTITIES:
             yield f"{key} = {_quantity(value, _QUANTITIES[key])}"
         elif isinstance(value, str):

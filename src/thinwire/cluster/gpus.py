@@ -6,6 +6,7 @@ NVIDIA's is that of dense 16-bit tensor cores with 32-bit sums, Apple's that of 
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass
 
@@ -40,6 +41,11 @@ class GPU:
     def flops(self) -> float:
         """Effective FLOP/s."""
         return UTILISATION * self.peak
+
+    @property
+    def host_memory(self) -> float | None:
+        """See `Node`: Apple's GPUs share the main memory."""
+        return None if self.title.startswith("Apple") else math.inf
 
     @property
     def assumption(self) -> str:

@@ -98,6 +98,9 @@ class Node:
             it joins late; until inf: it never returns.
         operation_weights: for simulated scripts, how many of `flops` a unit of each of
             `passes.OPERATIONS` counts as. By default a FLOP of a product is 1 and the rest is 0.
+        memory: bytes that one device can hold; None: unknown.
+        host_memory: bytes of main memory beside that, inf for "enough". None: there is only one
+            memory, as with a CPU.
     """
 
     name: str
@@ -120,12 +123,17 @@ class Node:
     price: float | None = None
     away: tuple[tuple[float, float], ...] = ()
     operation_weights: Mapping[str, float] = field(default_factory=dict)
+    memory: float | None = None
+    host_memory: float | None = None
 
     def __post_init__(self) -> None:
         check_name("name", self.name)
         check_number("flops", self.flops, "FLOP/s", above=0.0)
         for key in ("memory_rate", "egress", "ingress"):
             check_number(key, getattr(self, key), "bytes per second", above=0.0)
+        for key in ("memory", "host_memory"):
+            if getattr(self, key) not in (None, math.inf):
+                check_number(key, getattr(self, key), "bytes", above=0.0)
         self._check_kernels()
         for kind, weight in self.operation_weights.items():
             if kind not in OPERATIONS:
@@ -225,6 +233,7 @@ class Cluster:
         latency_jitter: relative standard deviation of a message's latency, 0 or more and below 1.
         servers: names of the nodes on which methods' servers run, one after the other; empty: all
             on the first worker's.
+        measured_links: whether rates are measured payload; if not, plans deduct TCP/IP's headers.
 
     >>> cluster = Cluster(
     ...     name="pair",
@@ -247,6 +256,7 @@ class Cluster:
     message_overhead: float = 0.0
     latency_jitter: float = 0.0
     servers: tuple[str, ...] = ()
+    measured_links: bool = False
 
     def __post_init__(self) -> None:
         check_name("name", self.name)

@@ -18,11 +18,12 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from thinwire.errors import InputError
-from thinwire.models.table import LayerRow, TensorRow, make_layers
+from thinwire.models.table import LOSS_COPIES, LayerRow, Storage, TensorRow, make_layers
 
 __all__ = ["Counted", "count"]
 
@@ -34,6 +35,7 @@ class Counted:
     layers: tuple[LayerRow, ...]
     tensors: tuple[TensorRow, ...]
     notes: tuple[str, ...]
+    storage: Storage
 
 
 def count(
@@ -41,6 +43,7 @@ def count(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     loss: Callable[[Any], torch.Tensor] | None = None,
+    batch: int = 1,
 ) -> Counted:
     """Layers and tensors of a model on the meta device; its hooks are removed again.
 
@@ -49,6 +52,7 @@ def count(
         args: of its forward pass, tensors on the meta device.
         kwargs: likewise.
         loss: from the outputs to a scalar; by default the sum of all outputs, which costs nothing.
+        batch: samples in the inputs.
 
     Raises:
         InputError: the forward pass fails without data, or no output depends on a parameter.
@@ -63,7 +67,8 @@ def count(
         stack.enter_context(unseen)
         stack.enter_context(counter)
         stack.enter_context(torch.autograd.graph.saved_tensors_hooks(ledger.pack, ledger.unpack))
-        value = _forward(model, args, kwargs, loss)
+        with _Attention(ledger) as attention:
+            value, loss_bytes = _forward(model, args, kwargs, loss)
         ledger.turn()
         try:
             value.backward()
@@ -75,7 +80,42 @@ def count(
             )
             ledger.assume_backward()
     ledger.settle()
-    return ledger.result([*notes, *unseen.notes()])
+    storage = _storage_of(model, loss_bytes // batch, attention.spared // batch)
+    return ledger.result([*notes, *unseen.notes()], storage)
+
+
+def _storage_of(model: nn.Module, loss_bytes: int, attention_bytes: int) -> Storage:
+    frozen = {
+        param: getattr(module, "stored_bits", 8 * param.itemsize)  # see `_pretrained.from_config`
+        for module in model.modules()
+        for param in module.parameters(recurse=False)
+        if not param.requires_grad
+    }
+    trained = [param for param in model.parameters() if param.requires_grad]
+    return Storage(
+        value_bytes=max(trained, key=torch.numel).itemsize,
+        half=max(model.parameters(), key=torch.numel).itemsize == 2,
+        frozen_params=sum(param.numel() for param in frozen),
+        frozen_bytes=sum(param.numel() * bits for param, bits in frozen.items()) // 8,
+        loss_bytes=loss_bytes,
+        attention_bytes=attention_bytes,
+    )
+
+
+class _Attention(TorchFunctionMode):
+    """Counts the bytes that attention keeps on the meta device, and a fused kernel would not."""
+
+    def __init__(self, ledger: _Ledger):
+        super().__init__()
+        self._ledger, self.spared = ledger, 0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        before, kwargs = self._ledger.kept_bytes, kwargs or {}
+        result = func(*args, **kwargs)
+        if func is nn.functional.scaled_dot_product_attention:
+            inputs = sum(x.nbytes for x in list(_tensors((args, kwargs)))[:3])
+            self.spared += max(0, self._ledger.kept_bytes - before - inputs)
+        return result
 
 
 def _forward(
@@ -83,7 +123,8 @@ def _forward(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     loss: Callable[[Any], torch.Tensor] | None,
-) -> torch.Tensor:
+) -> tuple[torch.Tensor, int]:
+    """The loss, and the bytes that a cross-entropy on the largest output adds to the kept ones."""
     try:
         outputs = model(*args, **kwargs)
         value = _summed(outputs) if loss is None else loss(outputs)
@@ -99,7 +140,9 @@ def _forward(
         raise InputError(f"the loss is {what}; allowed: a tensor of one element")
     if not value.requires_grad:
         raise InputError("no floating-point output of the model depends on a trainable parameter")
-    return value
+    scores = max((x.numel() for x in _tensors(outputs) if x.requires_grad), default=0)
+    counted = loss is not None or value is getattr(outputs, "loss", None)
+    return value, (LOSS_COPIES - counted) * 4 * scores
 
 
 def _summed(outputs: Any) -> torch.Tensor:
@@ -131,7 +174,7 @@ class _Ledger:
     def __init__(self, model: nn.Module, counter: FlopCounterMode):
         self._counter = counter
         self._params = [(n, p) for n, p in model.named_parameters() if p.requires_grad]
-        self._num_frozen = sum(p.numel() for p in model.parameters() if not p.requires_grad)
+        self.kept_bytes = 0
         self._forward: dict[str, int] = {}
         self._backward: dict[str, int] = {}
         self._kept: dict[str, int] = {}
@@ -179,6 +222,7 @@ class _Ledger:
             self._known.add(key)
             size = kept.untyped_storage().nbytes() if key is not None else 0
             self._kept[self._current] = self._kept.get(self._current, 0) + size
+            self.kept_bytes += size
         return kept, self._current
 
     def unpack(self, packed: tuple[torch.Tensor, str]) -> torch.Tensor:
@@ -235,7 +279,7 @@ class _Ledger:
             name = name.rpartition(".")[0]
         return name
 
-    def result(self, notes: Sequence[str]) -> Counted:
+    def result(self, notes: Sequence[str], storage: Storage) -> Counted:
         """Rows of all that did something; a layer never called comes last."""
         owners = {name: self._owner(name) for name, _ in self._params}
         for owner in owners.values():
@@ -259,12 +303,12 @@ class _Ledger:
             for name, param in self._params
         )
         found = list(notes)
-        if self._num_frozen:
-            found.append(f"{self._num_frozen:,} frozen parameters are not in the table")
+        if storage.frozen_params:
+            found.append(f"{storage.frozen_params:,} frozen parameters are not in the table")
         absent = [t.name for t in tensors if t.order is None]
         if absent:
             found.append(f"{len(absent)} parameter tensors get no gradient, as {absent[0]!r}")
-        return Counted(make_layers(rows, tensors), tensors, tuple(found))
+        return Counted(make_layers(rows, tensors), tensors, tuple(found), storage)
 
 
 def _storage(tensor: torch.Tensor) -> int | None:
@@ -302,7 +346,13 @@ def _matrix_vector(matrix: Sequence[int], vector: Sequence[int], **_: Any) -> in
     return 2 * math.prod(matrix)
 
 
+def _grouped(a: Sequence[int], b: Sequence[int], *_: Any, **__: Any) -> int:
+    """The experts of a mixture: each row meets one of the matrices."""
+    return 2 * math.prod(a) * b[-1]
+
+
 _FORMULAS = {
+    **({torch.ops.aten._grouped_mm: _grouped} if hasattr(torch, "_grouped_mm") else {}),
     torch.ops.aten.convolution_backward: _convolution_backward,
     torch.ops.aten.mv: _matrix_vector,
 }
@@ -327,6 +377,9 @@ class _Unseen(TorchDispatchMode):
         space, _, name = func._schema.name.partition("::")
         if name == "_local_scalar_dense" and args[0].is_meta:
             return self._look(args[0])
+        if name == "_grouped_mm":  # its meta kernel takes 16 bits only
+            halves = (x.bfloat16() for x in args[:2])
+            return func(*halves, *args[2:], **(kwargs or {})).to(args[0].dtype)
         foreign = space not in ("aten", "prim", "prims", "profiler")
         if (foreign or name in _UNCOUNTED) and func._overloadpacket not in self._counted:
             self._found[f"{space}::{name}"] = None

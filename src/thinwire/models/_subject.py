@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import importlib
 import inspect
+import os
+import sys
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -16,12 +19,14 @@ from torch.utils import _pytree
 
 from thinwire._base.operations import without_data
 from thinwire.errors import InputError, nearest
+from thinwire.models._pretrained import config_of, from_config, with_lora, without_weights
 from thinwire.models.bert import bert_base, bert_large
 from thinwire.models.inception_v4 import inception_v4
-from thinwire.models.language import SEQUENCE, SHAPES, language_model
+from thinwire.models.language import SEQUENCE, SHAPES, split_lora
 from thinwire.models.lstm_ptb import LSTMPTB
 from thinwire.models.published import PUBLISHED
 from thinwire.models.vgg_cifar import vgg16_cifar
+from thinwire.tasks.decoder import Decoder, Shape
 from thinwire.tasks.models import ResNet20
 
 __all__ = ["Make", "Sizes", "Subject", "runnable", "subject_of"]
@@ -79,15 +84,16 @@ def subject_of(model: str | nn.Module, sizes: Sizes, inputs: Any = None) -> Subj
     if isinstance(model, nn.Module):
         name = type(model).__name__
         return _with_inputs(name, model, sizes, inputs, f"module {name}")
-    if ":" in model:
+    if ":" in model and "/" not in model:
         made, given = _call(model, sizes.batch, _on_meta)
         if given is not None:
             _refuse_sizes(sizes)
         inputs = given if inputs is None else inputs
         return _with_inputs(model, made, sizes, inputs, f"what {model} returns")
     name = model.strip().lower().replace("_", "-")
-    own = _own(name)
+    own = _own(model)
     if own is not None:
+        name = model.strip() if own[2] == _CONFIG else name
         return _with_inputs(name, _on_meta(own[0]), own[1](sizes), inputs, own[2])
     made, image = _torchvision(name, _on_meta)
     if sizes.image is None:
@@ -113,9 +119,9 @@ def runnable(model: str, sizes: Sizes) -> tuple[nn.Module, tuple[Any, ...], dict
     """
     subject = subject_of(model, sizes)
     name, given = model.strip().lower().replace("_", "-"), None
-    if ":" in model:
+    if ":" in model and "/" not in model:
         made, given = _call(model, sizes.batch, lambda make: make())
-    elif own := _own(name):
+    elif own := _own(model):
         made = own[0]()
     else:
         made, _ = _torchvision(name, lambda make: make())
@@ -163,9 +169,69 @@ _OWN: dict[str, _Own] = {
 }
 
 
-def _own(name: str) -> _Own | None:
-    build = language_model(name)
-    return _OWN.get(name) if build is None else (build, _length(SEQUENCE), "its published shape")
+_CONFIG = "its config.json"
+
+
+def _own(model: str) -> _Own | None:
+    """A model of ours or of Hugging Face; None for other names."""
+    base, rank = split_lora(model)
+    name = base.lower().replace("_", "-")
+    if name in SHAPES:
+        shape = Shape(**SHAPES[name])
+        return lambda: with_lora(Decoder(shape), rank), _length(SEQUENCE), "its published shape"
+    if "/" in base or (name not in PUBLISHED and os.path.exists(base)):
+        return _hugging_face(base, rank)
+    if rank:
+        raise InputError(
+            f"model = {model!r}: LoRA is for Hugging Face names and folders, and for the built-in "
+            f"language models; {nearest(name, SHAPES)}"
+        )
+    return _OWN.get(name)
+
+
+def _hugging_face(name: str, rank: int) -> _Own:
+    config = config_of(name)
+
+    def build() -> nn.Module:
+        try:
+            return with_lora(from_config(config), rank)
+        except Exception as error:  # never tried again with data: it may have billions of weights
+            raise InputError(f"model = {name!r} can't be built from its config: {error}") from error
+
+    text = config.get_text_config()
+    if not hasattr(text, "vocab_size"):
+        return build, lambda sizes: sizes, _CONFIG
+    limits = (getattr(text, f"max_{key}", 0) for key in ("position_embeddings", "target_positions"))
+    longest = next((limit for limit in limits if limit and limit > 0), 512)
+    # A power of two: RoBERTa's 514 positions take 512 tokens.
+    return build, _length(min(SEQUENCE, 1 << longest.bit_length() - 1)), _CONFIG
+
+
+def _named_inputs(model: nn.Module, sizes: Sizes) -> tuple[dict[str, Any], str]:
+    """Inputs by the names that Hugging Face uses, and what a sample is; empty for other models."""
+    inner: Any = next((m for m in model.modules() if "config" in vars(m)), model)  # inside PEFT
+    wrapped = hasattr(model, "peft_config")
+    names = inspect.signature((inner if wrapped else model).forward).parameters
+    config: Any = getattr(inner, "config", None)
+    found, samples = {}, []
+    text = [key for key in ("input_ids", "decoder_input_ids") if key in names]
+    if text:
+        tokens, sample = _tokens(sizes, "tokens")
+        found, samples = dict.fromkeys(text, tokens), [sample]
+    # Models that generate from text and images, unlike CLIP, are counted on text alone.
+    if "pixel_values" in names and ("input_ids" not in names or "return_loss" in names):
+        vision = getattr(config, "vision_config", None) or getattr(config, "encoder", config)
+        timm = getattr(config, "pretrained_cfg", {}).get("input_size", [224])
+        side, channels = getattr(vision, "image_size", timm[-1]), getattr(vision, "num_channels", 3)
+        own = Sizes(sizes.batch) if text else sizes
+        pixels, sample = _pixels(own, channels, side if isinstance(side, int) else 224)
+        found["pixel_values"] = pixels.to(_dtype(model))
+        samples.append(sample)
+    elif "input_features" in names and hasattr(config, "num_mel_bins"):
+        shape = sizes.batch, config.num_mel_bins, 2 * config.max_source_positions
+        found["input_features"] = torch.empty(shape, dtype=_dtype(model), device="meta")
+        samples.append(f"spectrogram of {shape[2]} frames")
+    return found, " and ".join(samples)
 
 
 def _on_meta(make: Callable[[], Any]) -> Any:
@@ -176,6 +242,8 @@ def _on_meta(make: Callable[[], Any]) -> Any:
         try:
             with torch.device("meta"):
                 return make()
+        except InputError:
+            raise
         except Exception:  # whatever an operator without data raises; the next call tells
             return make()
 
@@ -188,6 +256,7 @@ def _torchvision(name: str, make: Make) -> tuple[nn.Module, int]:
     except ImportError:
         raise InputError(
             f"model = {name!r}; {nearest(name, ours)}; module:function for one of your own; "
+            "a Hugging Face owner/name or folder; "
             "torchvision's others when torchvision is installed (pip install torchvision)"
         ) from None
     known = name.replace("-", "_")
@@ -197,7 +266,7 @@ def _torchvision(name: str, make: Make) -> tuple[nn.Module, int]:
         hint = f"did you mean {close[0]!r}? " if close else ""
         raise InputError(
             f"model = {name!r}; {hint}valid: {', '.join(ours)}; torchvision's others; "
-            "module:function for one of your own"
+            "a Hugging Face owner/name or folder; module:function"
         )
     builder = models.get_model_builder(known)
     family = builder.__module__.removeprefix("torchvision.models.").partition(".")[0]
@@ -234,7 +303,10 @@ def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any]:
         raise InputError(f"model = {spec!r}: module {module_name} has no function {name!r}")
     try:
         given = {"batch": batch} if "batch" in inspect.signature(make).parameters else {}
-        made = build(lambda: make(**given))
+        names = getattr(getattr(make, "__code__", None), "co_names", ())
+        spare = build is _on_meta and "transformers" in (*sys.modules, *names)
+        with without_weights() if spare else contextlib.nullcontext():
+            made = build(lambda: make(**given))
     except Exception as error:
         raise InputError(
             f"model = {spec!r}: calling {name} raised {type(error).__name__}: {error}"
@@ -284,17 +356,9 @@ def _guess(model: nn.Module, sizes: Sizes) -> tuple[tuple[Any, ...], dict[str, A
     Raises:
         InputError: neither says enough, or a size has no effect on them.
     """
-    names = inspect.signature(model.forward).parameters
-    if "input_ids" in names:
-        keys = [key for key in ("input_ids", "decoder_input_ids") if key in names]
-        tokens, sample = _tokens(sizes, "tokens")
-        return (), dict.fromkeys(keys, tokens), sample
-    if "pixel_values" in names:
-        config = getattr(model, "config", None)
-        channels = getattr(config, "num_channels", 3)
-        published = getattr(config, "image_size", 224)
-        pixels, sample = _pixels(sizes, channels, published if isinstance(published, int) else 224)
-        return (), {"pixel_values": pixels.to(_dtype(model))}, sample
+    named, sample = _named_inputs(model, sizes)
+    if named:
+        return (), named, sample
     leaves = (m for m in model.modules() if not [*m.children()])
     first = next((m for m in leaves if [*m.parameters()]), None)
     if isinstance(first, nn.Conv2d):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from thinwire.errors import InputError
+from thinwire.models.language import SEQUENCE, SHAPES, language_table, split_lora
 from thinwire.models.published import PUBLISHED, published_table
 from thinwire.models.table import ModelTable
 
@@ -25,17 +26,19 @@ def describe(
     inputs: Any = None,
     loss: Callable[[Any], torch.Tensor] | None = None,
 ) -> ModelTable:
-    """The layer table of a model: nothing is downloaded, computed or allocated.
+    """The layer table of a model: no weights are downloaded or allocated.
 
-    The published models (`PUBLISHED`) at their own sizes come from tables that are shipped; all
-    else is counted by one forward and one backward pass in training mode on the meta device.
+    The published models (`PUBLISHED`) at their own sizes come from tables that are shipped, and
+    language models (`SHAPES`) from formulas. All else is counted by one forward and one backward
+    pass in training mode on the meta device.
 
     Only products of matrices and convolutions count as operations, as in `FlopCounterMode`;
     attention as it is written out, causal or not. Where activations are recomputed (checkpointing),
     totals and `ready_flops` hold, but the layer rows don't tell whose backward it is.
 
     Args:
-        model: a name in `PUBLISHED`; a torchvision classifier or segmenter; "module:function",
+        model: a name in `PUBLISHED` or `SHAPES`; a Hugging Face "owner/name" or folder, which like
+            the latter may end in "+lora16"; a torchvision model; "module:function",
             which returns a torch module or a module and its inputs, and is given `batch` if it has
             a parameter of that name; or a torch module, which is left alone.
         batch: samples of a step, 1 or more; where inputs are given, how many samples they hold.
@@ -56,6 +59,9 @@ def describe(
         name = model.strip().lower().replace("_", "-")
         if name in PUBLISHED and inputs is loss is sequence is image is None:
             return published_table(name).at_batch(batch)
+        usual = sequence is None or (type(sequence) is int and sequence > 0)
+        if split_lora(name)[0] in SHAPES and usual and inputs is loss is image is None:
+            return language_table(name, sequence or SEQUENCE).at_batch(batch)
     return count_model(model, batch=batch, sequence=sequence, image=image, inputs=inputs, loss=loss)
 
 
@@ -74,7 +80,7 @@ def count_model(
 
     subject = subject_of(model, Sizes(batch, sequence, image), inputs)
     try:
-        counted = count(subject.model, subject.args, subject.kwargs, loss)
+        counted = count(subject.model, subject.args, subject.kwargs, loss, subject.batch)
     except InputError as error:
         raise InputError(f"model {subject.name}: {error}") from error
     return ModelTable(
@@ -85,4 +91,5 @@ def count_model(
         layers=counted.layers,
         tensors=counted.tensors,
         notes=counted.notes,
+        storage=counted.storage,
     )

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import tomllib
 from dataclasses import dataclass
 from importlib import resources
 from types import MappingProxyType
 
 from thinwire.errors import InputError, nearest
-from thinwire.models._totals import TOTALS
 from thinwire.models.table import ModelTable
 
 __all__ = ["PUBLISHED", "Totals", "published_table"]
@@ -32,6 +32,12 @@ class Totals:
     source: str
 
 
+def _read(name: str) -> str:
+    return resources.files("thinwire.models").joinpath(f"tables/{name}.toml").read_text("utf-8")
+
+
+_TOTALS = tomllib.loads(_read("totals"))
+
 PUBLISHED = MappingProxyType(
     {
         name: Totals(
@@ -41,7 +47,7 @@ PUBLISHED = MappingProxyType(
             sample=sample,
             source=source,
         )
-        for name, num_params, num_tensors, macs, sample, source in TOTALS
+        for name, (num_params, num_tensors, macs, sample, source) in _TOTALS.items()
     }
 )
 """By name, at the sizes at which they were published."""
@@ -55,5 +61,4 @@ def published_table(name: str) -> ModelTable:
     """
     if name not in PUBLISHED:
         raise InputError(f"model = {name!r}; {nearest(name, PUBLISHED)}")
-    file = resources.files("thinwire.models").joinpath(f"tables/{name}.toml")
-    return ModelTable.from_toml(file.read_text("utf-8"), source=f"table of {name}")
+    return ModelTable.from_toml(_read(name), source=f"table of {name}")

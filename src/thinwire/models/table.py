@@ -19,9 +19,41 @@ from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.models._toml import parsed, quoted
 
-__all__ = ["LayerRow", "ModelTable", "TensorRow", "load_table", "make_layers"]
+__all__ = [
+    "LOSS_COPIES",
+    "LayerRow",
+    "ModelTable",
+    "Storage",
+    "TensorRow",
+    "load_table",
+    "make_layers",
+]
 
 _SCHEMA = 1
+
+LOSS_COPIES = 4
+"""A cross-entropy holds the scores, their log-softmax and the gradients of both."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Storage:
+    """What decides a model's memory beside its layers.
+
+    Args:
+        value_bytes: of a trained parameter.
+        half: whether the model computes in 16 bits.
+        frozen_params: parameters that are not trained.
+        frozen_bytes: of these.
+        loss_bytes: held at the loss, per sample.
+        attention_bytes: the part of a sample's kept bytes that fused attention does without.
+    """
+
+    value_bytes: int = 4
+    half: bool = False
+    frozen_params: int = 0
+    frozen_bytes: int = 0
+    loss_bytes: int = 0
+    attention_bytes: int = 0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -83,6 +115,7 @@ class ModelTable:
         layers: in the order of the forward pass.
         tensors: in the order of `model.parameters()`, that of `thinwire._base.flat.Flat.layers`.
         notes: what was assumed or could not be seen.
+        storage: frozen weights, precision and outputs.
     """
 
     name: str
@@ -92,6 +125,7 @@ class ModelTable:
     layers: tuple[LayerRow, ...]
     tensors: tuple[TensorRow, ...]
     notes: tuple[str, ...] = ()
+    storage: Storage = dataclasses.field(default_factory=Storage)
 
     @property
     def num_params(self) -> int:
@@ -225,6 +259,7 @@ class ModelTable:
             "backward_flops": self.backward_flops,
             "activation_bytes": self.activation_bytes,
             "notes": list(self.notes),
+            "storage": dataclasses.asdict(self.storage),
             "layers": [dataclasses.asdict(layer) for layer in self.layers],
             "tensors": [dataclasses.asdict(tensor) for tensor in self.tensors],
         }
@@ -234,6 +269,7 @@ class ModelTable:
         head = {"name": self.name, "batch": self.batch, "sample": self.sample}
         head |= {"source": self.source, "notes": list(self.notes)}
         lines = [f"schema = {_SCHEMA}", *(f"{key} = {quoted(v)}" for key, v in head.items())]
+        lines += [f"storage.{key} = {quoted(v)}" for key, v in vars(self.storage).items() if v]
         lines += [
             "",
             "# layer, forward FLOPs, backward FLOPs, bytes kept for backward",
@@ -282,7 +318,7 @@ class ModelTable:
             [(r.name, r.forward_flops, r.backward_flops, r.activation_bytes) for r in read.layers],
             tensors,
         )
-        head = {key: getattr(read, key) for key in ("name", "batch", "sample", "source")}
+        head = {key: getattr(read, key) for key in ("name", "batch", "sample", "source", "storage")}
         return cls(**head, notes=tuple(read.notes), layers=layers, tensors=tensors)
 
 
@@ -345,6 +381,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     layers: list[_LayerLine]
     tensors: list[_TensorLine]
     notes: list[str] = []
+    storage: Storage = msgspec.field(default_factory=Storage)
 
 
 def _check(read: _File, source: str) -> None:
