@@ -109,8 +109,8 @@ def _methods() -> str:
             cells = ["`tw.rounds`", "`tw.rounds`", "yes", "no", "Lightning counts equal steps"]
         elif by_buckets(method):
             cells[-1] = "in frameworks on DDP's buckets"
-        elif method.traits.kind == "overlapped":
-            cells[-1] = "no GradScaler: gradients leave during backward"
+        elif method.traits.kind == "overlapped" and not method.exact:
+            cells[-1] = "with a GradScaler it sends after backward"
         elif method.traits.momentum == "method":
             cells[-1] = "the optimizer must be SGD without momentum"
         groups.setdefault(" | ".join(cells), []).append(f"`{name}`")

@@ -5,14 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire._base.fibers import Fiber, ThreadFiber, pause
+from thinwire._base.fibers import Fiber, pause
 from thinwire.errors import WaitInBackwardError
 
-BOTH = pytest.mark.parametrize("kind", [Fiber, ThreadFiber])
 
-
-@BOTH
-def test_a_program_goes_on_where_it_paused_with_what_it_is_given(kind):
+def test_a_program_goes_on_where_it_paused_with_what_it_is_given():
     seen = []
 
     def program():
@@ -20,7 +17,7 @@ def test_a_program_goes_on_where_it_paused_with_what_it_is_given(kind):
         seen.append(pause())
         seen.append(pause())
 
-    fiber = kind(program)
+    fiber = Fiber(program)
     assert fiber.alive
     fiber.resume()
     fiber.resume("first")
@@ -29,21 +26,19 @@ def test_a_program_goes_on_where_it_paused_with_what_it_is_given(kind):
     assert not fiber.alive
 
 
-@BOTH
-def test_an_exception_comes_out_of_resume(kind):
+def test_an_exception_comes_out_of_resume():
     def program():
         pause()
         raise KeyError("inside")
 
-    fiber = kind(program)
+    fiber = Fiber(program)
     fiber.resume()
     with pytest.raises(KeyError, match="inside"):
         fiber.resume()
     assert not fiber.alive
 
 
-@BOTH
-def test_killing_a_program_runs_its_finally_blocks(kind):
+def test_killing_a_program_runs_its_finally_blocks():
     seen = []
 
     def program():
@@ -52,15 +47,14 @@ def test_killing_a_program_runs_its_finally_blocks(kind):
         finally:
             seen.append("cleaned up")
 
-    fiber = kind(program)
+    fiber = Fiber(program)
     fiber.resume()
     fiber.kill()
     assert seen == ["cleaned up"]
     assert not fiber.alive
 
 
-@BOTH
-def test_many_programs_interleave_alike_on_both_kinds(kind):
+def test_many_programs_interleave_in_the_order_of_resuming():
     seen = []
 
     def program(name):
@@ -71,7 +65,7 @@ def test_many_programs_interleave_alike_on_both_kinds(kind):
 
         return run
 
-    fibers = [kind(program(name)) for name in "abc"]
+    fibers = [Fiber(program(name)) for name in "abc"]
     while any(f.alive for f in fibers):
         for fiber in fibers:
             if fiber.alive:
@@ -79,8 +73,7 @@ def test_many_programs_interleave_alike_on_both_kinds(kind):
     assert seen == [(name, i) for i in range(3) for name in "abc"]
 
 
-@BOTH
-def test_grad_mode_and_autocast_stay_with_their_program(kind):
+def test_grad_mode_and_autocast_stay_with_their_program():
     seen = []
 
     def quiet():
@@ -92,7 +85,7 @@ def test_grad_mode_and_autocast_stay_with_their_program(kind):
         pause()
         seen.append((torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")))
 
-    fibers = [kind(quiet), kind(plain)]
+    fibers = [Fiber(quiet), Fiber(plain)]
     for _ in range(2):
         for fiber in fibers:
             fiber.resume()

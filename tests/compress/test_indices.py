@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import pytest
 import torch
@@ -14,10 +16,15 @@ from thinwire.compress.indices import (
     MAX_NUMEL,
     decode_indices,
     encode_indices,
-    entropy_bits,
     nominal_nbytes,
 )
 from thinwire.errors import InputError
+
+
+def entropy_bits(count, numel):
+    """log2 C(numel, count)."""
+    inside = math.lgamma(count + 1) + math.lgamma(numel - count + 1)
+    return (math.lgamma(numel + 1) - inside) / math.log(2)
 
 
 @pytest.fixture(params=["compiled", "numpy"])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import torch
 
 from thinwire.compress import feedback, packed, per_layer, threshold, topk
-from thinwire.compress.indices import entropy_bits
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
 from thinwire.wire import Packet
@@ -44,7 +45,7 @@ def test_the_bits_of_an_entry_are_those_of_its_value_and_near_the_entropy_of_its
     x = vector(numel=2_000_000)
     for values, bits in (("fp32", 32), ("bf16", 16), ("int8", 8.1)):
         payload = packed(topk(0.001), values=values).encode(x, None).payload_nbytes
-        per_entry = entropy_bits(2000, 2_000_000) / 2000
+        per_entry = math.log2(math.comb(2_000_000, 2000)) / 2000
         assert payload * 8 / 2000 <= bits + 1.05 * per_entry
 
 

@@ -109,11 +109,54 @@ def counted(rank: int) -> dict[str, float | None]:
     return tw.stats()._asdict()
 
 
-def one_scaler(rank: int) -> str:
+def local_overflow(rank: int, method: str, way: str) -> tuple[Any, ...]:
+    """Rank 1 overflows inside a round, rank 0 at its end. "by hand" is the reference: steps without
+    any gradient, which torch's optimizers pass over."""
+    model, optimizer = pair()
+    scaler, calls = torch.amp.GradScaler("cpu", enabled=way in ("scaler", "norm")), []
+    rule = "skip" if way == "skip" else "raise"
+    with tw.distribute(model, optimizer, method=method, every=6, non_finite=rule):
+        plain_step = optimizer.step  # as Accelerate finds out whether to step the scheduler
+        optimizer.step = lambda: calls.append(plain_step())
+        for step in range(12):
+            bad = (step, rank) in ((2, 1), (5, 0))
+            x, y = samples(2 * step + rank)
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(model(x), y)
+            if not (bad and way == "by hand"):
+                scaler.scale(loss * (math.inf if bad else 1.0)).backward()
+            scaler.unscale_(optimizer)
+            if clip_grad_norm_(model.parameters(), 1.0).isfinite() or way != "norm":
+                scaler.step(optimizer)
+            scaler.update()
+            if step == 9:
+                messages = tw.stats().messages
+    return flat(model), messages, tw.stats().steps, len(calls), tw.stats().skipped
+
+
+def uneven_scaled(rank: int) -> list[float]:
+    """Rank 1 has ended when rank 0 overflows."""
+    model, optimizer = pair()
+    scaler = torch.amp.GradScaler("cpu")
+    with tw.distribute(model, optimizer, method="ddp"):
+        for step in range(2 if rank else 5):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.ones(6)).sum() * (math.inf if step == 3 else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    assert all(state["momentum_buffer"].abs().max() < 99 for state in optimizer.state.values())
+    return flat(model)
+
+
+LOCAL = ("diloco", "localsgd", "sparseloco", "slowmo", "fedavg")
+WAYS = ("by hand", "scaler", "norm", "skip")
+
+
+def one_scaler(rank: int, method: str = "ssgd") -> str:
     model, optimizer = pair()
     scaler = torch.amp.GradScaler("cpu", enabled=rank == 0)
     try:
-        with tw.distribute(model, optimizer):
+        with tw.distribute(model, optimizer, method=method):
             scaler.scale(model(torch.ones(2, 6)).sum()).backward()
             scaler.step(optimizer)
     except Exception as error:
@@ -130,7 +173,10 @@ def everything(rank: int, size: int) -> dict[str, Any]:
         "norms": norms(rank),
         "astray": astray(rank),
         "counted": counted(rank),
+        "local": {m: [local_overflow(rank, m, way) for way in WAYS] for m in LOCAL},
+        "uneven": uneven_scaled(rank),
         "one scaler": one_scaler(rank),
+        "one scaler, ddp": one_scaler(rank, "ddp"),
     }
 
 
@@ -206,6 +252,20 @@ def test_what_was_sent_is_what_the_method_foresees_and_can_be_read_after_the_end
 def test_a_scaler_on_one_rank_only_is_refused_by_name(found):
     for each in found:
         assert "only rank 0 has an enabled GradScaler" in each["one scaler"]
+        assert "only rank 0 has an enabled GradScaler" in each["one scaler, ddp"]
+
+
+@distributed
+@pytest.mark.parametrize("method", LOCAL)
+def test_an_overflow_in_a_local_step_sends_nothing_and_the_step_counts(found, method):
+    for each in found:
+        (weights, messages, *_), *others = each["local"][method]
+        assert others == [(weights, messages, 12, 12, 1)] * 3
+
+
+@distributed
+def test_a_rank_that_has_ended_applies_no_scaled_gradient(found):
+    assert found[0]["uneven"] == found[1]["uneven"] != flat(pair()[0])
 
 
 def test_settings_that_a_method_can_not_follow_are_refused():

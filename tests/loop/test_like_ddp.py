@@ -275,6 +275,12 @@ def both(rank: int, size: int) -> dict[str, Any]:
         ddp = DistributedDataParallel(model, find_unused_parameters=name == "unused heads")
         told = train(ddp, optimizer)
         found[name] = [(flat(model), told)]
+    torch.manual_seed(1)
+    model, optimizer = fused()
+    ddp = DistributedDataParallel(model)
+    with tw.ddp_hook(ddp, method="ddp", optimizer=optimizer):
+        told = scaled(ddp, optimizer)
+    found["scaled, hook"] = [found["scaled, fused"][0], (flat(model), told)]
     dist.destroy_process_group()
     warnings.simplefilter("error")
     for name, (make, train) in CASES.items():
@@ -283,12 +289,19 @@ def both(rank: int, size: int) -> dict[str, Any]:
         with tw.distribute(model, optimizer):
             told = train(model, optimizer)
         found[name].append((flat(model), told))
-    for name in ("clipped", "skipped by norm"):
+    for name in ("clipped", "skipped by norm", "scaled"):
         torch.manual_seed(1 + rank)
         model, optimizer = pair()
         with tw.distribute(model, optimizer, method="wfbp"):
             told = CASES[name][1](model, optimizer)
         found[f"{name}, wfbp"] = [found[name][0], (flat(model), told)]
+    for method, settings in (("ddp", {}), ("bytescheduler", {}), ("lags", {"density": 1.0})):
+        torch.manual_seed(1 + rank)
+        model, optimizer = pair()
+        with tw.distribute(model, optimizer, method=method, **settings):
+            told = scaled(model, optimizer)
+        assert tw.stats().skipped == 2
+        found[f"scaled, {method}"] = [found["scaled"][0], (flat(model), told)]
     return found
 
 
@@ -340,7 +353,8 @@ def test_accumulated_gradients_are_clipped_by_value(found):
 )
 def test_an_overflow_on_one_rank_skips_the_step_on_all_and_lowers_the_scale_once(found):
     same_as_ddp(found, "scaled")
-    same_as_ddp(found, "scaled, fused")
+    for way in ("fused", "hook", "ddp", "wfbp", "bytescheduler", "lags"):
+        same_as_ddp(found, f"scaled, {way}")
 
 
 @pytest.mark.support(AREA, "layers that a step doesn't use, on some ranks or on all", "works")

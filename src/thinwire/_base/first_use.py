@@ -10,6 +10,8 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from thinwire._base.torch_internals import may_be_compiled
+
 __all__ = ["before_first_use"]
 
 
@@ -19,7 +21,7 @@ def before_first_use(
 ) -> Iterator[None]:
     """See `thinwire._base.flat.Flat.before_use`; `before` is given indices into `params`."""
     left = {id(param): index for index, param in enumerate(params)}
-    if not _is_eager(model):
+    if any(map(may_be_compiled, model.modules())):
         _call_rest(left, before)
     with _BeforeUse(left, before):
         yield
@@ -64,13 +66,3 @@ def _call_rest(left: dict[int, int], before: Callable[[int], None]) -> None:
     for param, index in list(left.items()):
         del left[param]
         before(index)
-
-
-def _is_eager(model: nn.Module) -> bool:
-    """Whether no module of it is compiled or scripted."""
-    return not any(
-        isinstance(module, torch.jit.ScriptModule)
-        or type(module).__name__ == "OptimizedModule"
-        or module._compiled_call_impl is not None
-        for module in model.modules()
-    )

@@ -1,5 +1,8 @@
 """A model's parameters and gradients as two flat vectors, with a table of the layers.
 
+The vectors are row-major and without padding on every device, so that packets and checkpoints don't
+depend on it. A parameter that needs another layout keeps its own memory and is copied.
+
 Shape suffixes: P all parameters.
 """
 
@@ -9,6 +12,7 @@ import contextlib
 import functools
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -16,12 +20,19 @@ import torch
 from torch import nn
 
 from thinwire._base.first_use import before_first_use
+from thinwire._base.torch_internals import version
 from thinwire.errors import InputError
 
-__all__ = ["PIECE", "Flat", "Layer", "digest", "is_finite", "pieces"]
+__all__ = ["PIECE", "FiniteLayers", "Flat", "Layer", "digest", "is_finite", "pieces"]
 
 PIECE = 1 << 20
 """Elements of a large vector that are worked on at a time. Smaller pieces cost more in calls."""
+
+_ALIGNMENT = 16
+"""Bytes. GPU kernels and `torch.compile` take a parameter's address for a multiple of this."""
+
+_CHECKS = 8
+"""Times in a backward pass that an accelerator is waited for, to look for NaN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +87,8 @@ class Flat:
         only: take none but these of the model's parameters.
         apart: take parameters of other dtypes and devices, too: they keep their memory, and whoever
             uses the vectors calls `pull` and `push`.
+        keep_layout: likewise keep apart parameters that aren't row-major (`channels_last`), and on
+            an accelerator those that would be misaligned and those of RNNs, which cuDNN lays out.
 
     Attributes:
         model: as given.
@@ -86,6 +99,7 @@ class Flat:
         sparse: identities of parameters whose gradients are known to be sparse.
         unused: indices of the layers that no backward pass had reached when `collect_grad` was
             called, since the last `clear_grad`.
+        discarded: whether `discard_grad` was called since the last `collect_grad`.
 
     Raises:
         InputError: nothing to train, mixed dtypes or devices, or a distributed tensor, naming the
@@ -98,9 +112,12 @@ class Flat:
         only: Iterable[nn.Parameter] | None = None,
         *,
         apart: bool = False,
+        keep_layout: bool = False,
     ):
         self.model = model
         self._takes_apart = apart
+        self._keeps_layout = keep_layout
+        self.discarded = False
         self.sparse: set[int] = set()
         self._lay_out(model, only)
 
@@ -112,12 +129,18 @@ class Flat:
         _check(named, self._takes_apart)
         sizes = [p.numel() for _, p in named]
         dtype = functools.reduce(torch.promote_types, (p.dtype for _, p in named))
-        self.params_P = nn.Parameter(named[0][1].new_empty(sum(sizes), dtype=dtype))
-        self.grad_P = torch.zeros_like(self.params_P, requires_grad=False)
+        like = named[0][1].new_empty(0, dtype=dtype)
+        self._aligns = self._keeps_layout and not (like.is_cpu or like.is_meta)
+        shift = _best_shift(sizes, _ALIGNMENT // like.itemsize) if self._aligns else 0
+        self.params_P = nn.Parameter(like.new_empty(shift + sum(sizes))[shift:])
+        self.grad_P = like.new_zeros(shift + sum(sizes))[shift:].data
+        recurrent = [m for m in model.modules() if self._aligns and isinstance(m, nn.RNNBase)]
+        self._recurrent = {id(param) for module in recurrent for param in module.parameters()}
         self._params = [p for _, p in named]
         self._pairs: list[tuple[nn.Parameter, torch.Tensor]] = []
         self._places = [0] * len(named)
-        self._apart: dict[int, None] = {}
+        self._apart: dict[int, torch.Tensor] = {}
+        self._own_grads: dict[int, None] = {}
         self._marks: list[int] = []
         self._found: dict[int, torch.Tensor] = {}
         self._known: dict[int, tuple[torch.Tensor, int]] = {}
@@ -126,7 +149,7 @@ class Flat:
         for (name, param), numel in zip(named, sizes, strict=True):
             stop = start + numel
             layers.append(Layer(name, start, stop, tuple(param.shape)))
-            self._pairs.append((param, self._grad_part(layers[-1])))
+            self._pairs.append((param, _part(self.grad_P, layers[-1], param)))
             start = stop
         self.layers: tuple[Layer, ...] = tuple(layers)
         for index in range(len(layers)):
@@ -170,27 +193,28 @@ class Flat:
 
         return {k: moved(k, v) if v.shape == (numel,) else v for k, v in state.items()}
 
-    def _bind(self, index: int) -> None:
-        """Bring a parameter's values into the vector and, if it can be, the parameter too."""
-        param, place = self._params[index], self._place(index)
+    def _bind(self, index: int, pull: bool = True) -> None:
+        """Move a parameter into the vector if it can lie there; with `pull`, its values too."""
+        param, layer = self._params[index], self.layers[index]
+        place = _part(self.params_P.data, layer, param)
         if self._places[index]:  # moving a model moves what its gradients refer to, too
-            self._pairs[index] = param, self._grad_part(self.layers[index])
-        place.copy_(param.data.reshape(-1))
+            self._pairs[index] = param, _part(self.grad_P, layer, param)
+        if pull:
+            place.copy_(param.data)
         alike = param.dtype == place.dtype and param.device == place.device
-        if alike and not (param.data.is_shared() and param.is_cpu):
-            param.data = _with_own_storage(place).view(param.shape)
-            self._apart.pop(index, None)
+        strided = self._keeps_layout and not param.is_contiguous()
+        self._apart[index] = place
+        self._own_grads.pop(index, None)
+        if not alike or strided or (param.data.is_shared() and param.is_cpu):
+            self._own_grads[index] = None
+        elif id(param) in self._recurrent:
+            pass
+        elif self._aligns and place.data_ptr() % _ALIGNMENT:
+            param.data = param.data.clone()  # it may lie in an earlier vector
         else:
-            self._apart[index] = None
+            memory = _with_own_storage(self._apart.pop(index).view(-1))
+            param.data = memory.as_strided(place.shape, place.stride())
         self._places[index] = param.data_ptr()
-
-    def _grad_part(self, layer: Layer) -> torch.Tensor:
-        """With a count of changes of its own, which tells whether a backward pass has come."""
-        return self.grad_P[layer.start : layer.stop].view(layer.shape).data
-
-    def _place(self, index: int) -> torch.Tensor:
-        layer = self.layers[index]
-        return self.params_P.data[layer.start : layer.stop]
 
     @property
     def params(self) -> Sequence[nn.Parameter]:
@@ -204,9 +228,12 @@ class Flat:
         first, last = self._params[0], self._params[-1]
         return first.data_ptr() == self._places[0] and last.data_ptr() == self._places[-1]
 
-    def attach(self) -> list[str]:
+    def attach(self, pull: bool = True) -> list[str]:
         """Follow parameters that have been given other memory: they are taken back into the vector,
         or kept apart where their device or dtype is another or other processes see them.
+
+        Args:
+            pull: whether their values count, and not the vector's.
 
         Returns:
             Names of those that are apart since now.
@@ -217,19 +244,28 @@ class Flat:
         moved = [i for i, place in enumerate(places) if place != self._places[i]]
         before = dict(self._apart)
         for index in moved:
-            self._bind(index)
+            self._bind(index, pull)
         return [self.layers[i].name for i in moved if i in self._apart and i not in before]
 
     def pull(self) -> None:
         """Copy the parameters that are apart into the vector."""
-        for index in self._apart:
-            self._place(index).copy_(self._params[index].data.reshape(-1))
+        for index, place in self._apart.items():
+            place.copy_(self._params[index].data)
 
-    def push(self) -> None:
-        """Copy the vector into the parameters that are apart."""
-        for index in self._apart:
-            param = self._params[index]
-            param.data.copy_(self._place(index).view(param.shape))
+    def push(self, only: int | None = None) -> None:
+        """Copy the vector into the parameters that are apart, or into one of them."""
+        for index in self._apart if only is None else self._apart.keys() & {only}:
+            self._params[index].data.copy_(self._apart[index])
+
+    def discard_grad(self) -> None:
+        """Zero a collected gradient that isn't finite."""
+        self.grad_P.zero_()
+        self.discarded = True
+
+    def collect_apart(self) -> None:
+        """As `collect_grad`, where nobody has replaced a gradient since `bind_grad`."""
+        for index in self._own_grads:
+            self.collect_layer(index)
 
     def clear_grad(self) -> None:
         """Zero the gradients and make the next backward accumulate into `grad_P`."""
@@ -238,30 +274,35 @@ class Flat:
 
     def bind_grad(self) -> None:
         """Make each parameter's `grad` its part of `grad_P`; None for one that was frozen since,
-        is apart, or has sparse gradients, which would become dense in there."""
+        has another layout, or has sparse gradients, which would become dense in there."""
         for index, (param, view) in enumerate(self._pairs):
-            if not param.requires_grad or index in self._apart or id(param) in self.sparse:
+            if not param.requires_grad or index in self._own_grads or id(param) in self.sparse:
                 param.grad = None
             elif param.grad is not view:
                 param.grad = view
 
     def mark_unused(self) -> None:
         """From now on `collect_grad` tells which layers no backward pass has reached since."""
-        self._marks = [view._version for _, view in self._pairs]
+        self._marks = [version(view) for _, view in self._pairs]
+
+    def keep_unused(self) -> None:
+        """Clipping or unscaling is about to write all gradients; unused layers stay unused."""
+        pairs = zip(self._marks, self._pairs, strict=False)
+        self._marks = [-1 if mark == version(view) else mark for mark, (_, view) in pairs]
 
     def collect_grad(self) -> None:
         """Bring the gradients into `grad_P` from wherever they are; a missing one is zero."""
         marks, unused = self._marks, []
-        self._found = {}
+        self._found, self.discarded = {}, False
         for index, (param, view) in enumerate(self._pairs):
             grad = param.grad
             if grad is not view:
                 self.collect_layer(index)
                 if grad is None:
                     unused.append(index)
-                elif index in self._apart or grad.layout is not torch.strided:
+                elif index in self._own_grads or grad.layout is not torch.strided:
                     self._found[index] = grad
-            elif marks and view._version == marks[index]:
+            elif marks and marks[index] in (version(view), -1):
                 unused.append(index)
         self.unused = unused
 
@@ -273,8 +314,8 @@ class Flat:
             grad = param.grad
             if grad is None or grad is view:
                 continue
-            if index in self._apart or grad.layout is not torch.strided:
-                self._known[index] = grad, grad._version
+            if index in self._own_grads or grad.layout is not torch.strided:
+                self._known[index] = grad, version(grad)
             else:
                 self.collect_layer(index)
         self._known_version = self._version()
@@ -284,14 +325,14 @@ class Flat:
         for index, (param, view) in enumerate(self._pairs):
             grad = param.grad
             if grad is not None and grad is not view:
-                known, version = self._known.get(index, (None, 0))
-                if grad is not known or grad._version != version:
+                known, count = self._known.get(index, (None, 0))
+                if grad is not known or version(grad) != count:
                     return True
         return self._version() != self._known_version
 
     def _version(self) -> int:
         """Changes with each writing into `grad_P`, through a parameter's `grad` too."""
-        return self.grad_P._version + sum(view._version for _, view in self._pairs)
+        return version(self.grad_P) + sum(version(view) for _, view in self._pairs)
 
     def collect_layer(self, index: int) -> torch.Tensor:
         """As `collect_grad`, of one layer; returns its part of `grad_P`, in the tensor's shape."""
@@ -306,18 +347,18 @@ class Flat:
         else:
             view.zero_().add_(grad.to(view))
             self.sparse.add(id(param))
-        if index not in self._apart:
+        if index not in self._own_grads:
             param.grad = view if param.requires_grad else None
         return view
 
     def offer_grad(self) -> None:
         """Give the parameters what `grad_P` holds as the gradients that an optimizer expects: none
         where `unused` says so and nothing has come, sparse where it was, apart as the parameter."""
-        for index in self._found.keys() | self._apart.keys():
+        for index in self._found.keys() | self._own_grads.keys():
             param, view = self._pairs[index]
             grad = self._found.get(index)
             sparse = grad is not None and grad.layout is not torch.strided
-            param.grad = (_sparse(view) if sparse else view).to(param)
+            param.grad = _sparse(view).to(param) if sparse else torch.empty_like(param).copy_(view)
         for index in self.unused:
             param, view = self._pairs[index]
             if not bool(view.any()):
@@ -379,6 +420,65 @@ class Flat:
         return stop
 
 
+class FiniteLayers:
+    """Passes on the layers of a backward pass once their gradients are known to be finite.
+
+    Reading a number stalls an accelerator, so there the layers are checked in a few groups.
+
+    Args:
+        flat: whose gradients.
+        on_layer: called with each index, in the order of `add`.
+        error: makes the exception for a layer's name.
+    """
+
+    def __init__(
+        self, flat: Flat, on_layer: Callable[[int], None], error: Callable[[str], Exception]
+    ):
+        self._flat, self._on_layer, self._error = flat, on_layer, error
+        self._group = 0 if flat.grad_P.is_cpu else len(flat.grad_P) / _CHECKS
+        self._waiting: list[int] = []
+        self._numel = self._seen = 0
+
+    def add(self, index: int) -> None:
+        """A layer's gradient is complete and lies in the vector."""
+        self._waiting.append(index)
+        self._numel += self._flat.layers[index].numel
+        self._seen += 1
+        if self._numel >= self._group or self._seen == len(self._flat.layers):
+            self._check()
+
+    def finish(self, rest: Iterable[int] = ()) -> None:
+        """The backward pass is over: pass on the layers that wait, and these."""
+        self._waiting += rest
+        self._seen = 0
+        self._check()
+
+    def _check(self) -> None:
+        waiting, self._waiting, self._numel = self._waiting, [], 0
+        grads = [self._flat.view(index) for index in waiting]
+        finite = len(grads) > 1 and is_finite(torch.stack([grad.sum() for grad in grads]))
+        for index, grad in zip(waiting, grads, strict=True):
+            if not (finite or is_finite(grad)):
+                raise self._error(self._flat.layers[index].name)
+            self._on_layer(index)
+
+
+def _best_shift(sizes: Sequence[int], unit: int) -> int:
+    """Unused elements before a vector that align the most parameters. CLIP begins with a scalar."""
+    aligned, start = Counter[int](), 0
+    for size in sizes:
+        aligned[-start % unit] += size
+        start += size
+    return aligned.most_common(1)[0][0]
+
+
+def _part(vector: torch.Tensor, layer: Layer, param: torch.Tensor) -> torch.Tensor:
+    """A layer's part, with its own count of changes, which tells whether a backward pass has come.
+    A 1×1 convolution is row-major in any format, and only its strides tell which it has."""
+    part = vector[layer.start : layer.stop].view(layer.shape)
+    return (part.as_strided(layer.shape, param.stride()) if param.is_contiguous() else part).data
+
+
 def _with_own_storage(part: torch.Tensor) -> torch.Tensor:
     """The same memory as a tensor whose storage ends where the tensor does: a slice's storage is
     the whole vector, and that is what torch saves and shares."""
@@ -394,7 +494,7 @@ def _sparse(grad: torch.Tensor) -> torch.Tensor:
     """The rows that aren't zero, as an embedding gives its gradient."""
     row = grad.reshape(grad.shape[0], -1).any(dim=1).nonzero().view(1, -1)
     return torch.sparse_coo_tensor(
-        row, grad[row[0]], grad.shape, is_coalesced=True, check_invariants=False
+        row, grad[row[0]], grad.shape, device=grad.device, is_coalesced=True, check_invariants=False
     )
 
 

@@ -16,8 +16,13 @@ import threading
 from collections.abc import Iterator
 from multiprocessing import forkserver
 from multiprocessing.connection import wait
-from multiprocessing.context import ForkServerContext
 from types import ModuleType
+from typing import TYPE_CHECKING
+
+from thinwire._base.posix import refuse_windows
+
+if TYPE_CHECKING:  # Windows has none
+    from multiprocessing.context import ForkServerContext
 
 __all__ = [
     "die_with_starter",
@@ -50,6 +55,7 @@ def fork_context() -> ForkServerContext:
 def without_interrupts() -> Iterator[None]:
     """Ctrl-C reaches all processes of a terminal. Those started within are never to see it: until
     they can say so themselves, importing torch, each would print its own traceback."""
+    refuse_windows()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     try:
         yield

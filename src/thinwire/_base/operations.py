@@ -13,11 +13,16 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from thinwire._base.flat import Layer
 from thinwire._base.passes import PRODUCTS
+from thinwire._base.torch_internals import (
+    HOOK_TABLES,
+    TorchDispatchMode,
+    operator_packet,
+    tree_leaves,
+    tree_map_only,
+)
 
 __all__ = ["FlopCount", "Inputs", "backward_shares", "layer_shares", "without_data"]
 
@@ -128,7 +133,7 @@ def _classify(func: Any) -> tuple[str, str, Callable[..., int] | None]:
     """An operation's name, its kind, and the formula of its FLOP if it is a product."""
     from torch.utils.flop_counter import flop_registry  # a quarter second that few need
 
-    packet = getattr(func, "_overloadpacket", func)
+    packet = operator_packet(func)
     name = packet.__name__
     formula = _FORMULAS.get(name) or flop_registry.get(packet)
     if getattr(func, "is_view", False):
@@ -282,13 +287,10 @@ def without_data(model: nn.Module) -> nn.Module:
     return copy.deepcopy(model, memo)
 
 
-_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-
-
 @contextlib.contextmanager
 def _unhooked(model: nn.Module) -> Iterator[None]:
     """Within: no module has hooks."""
-    kept = [(module.__dict__, name) for module in model.modules() for name in _HOOKS]
+    kept = [(module.__dict__, name) for module in model.modules() for name in HOOK_TABLES]
     kept = [(own, name, own[name]) for own, name in kept if own.get(name)]
     try:
         for own, name, hooks in kept:

@@ -31,20 +31,20 @@ def rounding(device: torch.device | str = "cpu") -> dict[str, str]:
         device: on which the training updates its parameters.
 
     Returns:
-        `architecture` and `kernels` by name; `elementwise` is the digest of what optimizers do to
-        parameters, `other` that of sums, norms and matrix products.
+        `architecture` (of an accelerator: its type) and `kernels` by name; `elementwise` digests
+        what optimizers do to parameters, `other` sums, norms and matrix products.
 
     >>> sorted(rounding())
     ['architecture', 'elementwise', 'kernels', 'other']
     """
-    x = (torch.arange(1.0, 1025.0) / 1025).to(device)
+    x = (torch.arange(1.0, 1025.0, device="cpu") / 1025).to(device)
     y = x.flip(0)
     update = x.clone().add_(y, alpha=0.1).lerp_(y, 0.3)
     update.addcmul_(x, y, value=0.7).addcdiv_(y, update.sqrt().add_(1e-8), value=-0.01)
     square = update.view(32, 32)
     other = torch.cat([(square @ square.t()).flatten(), update.sum().view(1), x.norm().view(1)])
     return {
-        "architecture": platform.machine(),
+        "architecture": platform.machine() if x.is_cpu else x.device.type,
         "kernels": _kernels(torch.device(device)),
         "elementwise": _digest(update),
         "other": _digest(other),
@@ -93,7 +93,10 @@ def rounding_warning(found: Sequence[Mapping[str, str]]) -> str:
     if len({elementwise for _, _, elementwise in kinds}) < 2:
         return ""
     listed = "; ".join(f"{a} {k}: rank {_listed(ranks)}" for (a, k, _), ranks in kinds.items())
-    if len({architecture for architecture, _, _ in kinds}) > 1:
+    architectures = {architecture for architecture, _, _ in kinds}
+    if architectures & {"cuda", "xpu", "mps"}:
+        remedy = "No setting makes a GPU round like a CPU or like another kind of GPU"
+    elif len(architectures) > 1:
         remedy = "No setting makes processors of different architectures round alike"
     else:
         remedy = f"{REMEDY} in the environment of every rank makes them round alike"

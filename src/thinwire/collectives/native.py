@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from thinwire._base.torch_internals import group_options
 from thinwire.errors import DeadlineError, InputError, PeerDiedError, RendezvousError
 
 __all__ = ["NativeGroup", "join_native"]
@@ -144,9 +145,8 @@ def _gloo(
 ) -> dist.ProcessGroupGloo:
     if address is None:
         return dist.ProcessGroupGloo(store, rank, size, timeout)
-    options: Any = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
-    options._timeout = timeout
+    devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
+    options = group_options("Gloo", devices=devices, timeout=timeout)
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
@@ -155,6 +155,5 @@ def _nccl(
 ) -> dist.ProcessGroupNCCL:
     if address is not None:
         raise InputError("address has no effect on NCCL; set NCCL_SOCKET_IFNAME")
-    options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timeout
+    options = group_options("NCCL", timeout=timeout)
     return dist.ProcessGroupNCCL(store, rank, size, options)

@@ -58,9 +58,11 @@ def agree_regions(comm: Comm, s: Sparse, tag: Tag = "oktopk regions") -> list[in
         tag: equal on all ranks.
     """
     size = comm.size
-    proposal = torch.tensor(even_regions(s.numel, size)[1:-1], dtype=torch.float64)
+    proposal = torch.tensor(even_regions(s.numel, size)[1:-1], dtype=torch.float64, device="cpu")
     if len(s) and not s.is_meta:
-        cuts = torch.tensor([i * len(s) // size for i in range(1, size)], dtype=torch.int64)
+        cuts = torch.tensor(
+            [i * len(s) // size for i in range(1, size)], dtype=torch.int64, device="cpu"
+        )
         proposal = s.index[cuts].double()
     total = all_reduce(comm, proposal, tag=tag)  # of whole numbers: exact, so still rising
     return [0, *(int(x) for x in total.div_(size).floor_().tolist()), s.numel]
@@ -182,7 +184,7 @@ def _smallest(s: Sparse) -> float:
 
 
 def _counts(comm: Comm, count: int, tag: Tag) -> list[int]:
-    return [int(x) for x in all_gather(comm, torch.tensor([count]), tag=tag)]
+    return [int(x) for x in all_gather(comm, torch.tensor([count], device="cpu"), tag=tag)]
 
 
 def _gather(

@@ -117,7 +117,7 @@ class Chunks:
         if x_P.is_meta:
             return
         sizes = [math.prod(region.shape) for region in self._regions]
-        starts = torch.tensor([0, *sizes]).cumsum(0)
+        starts = torch.tensor([0, *sizes], device="cpu").cumsum(0)
         cuts = torch.searchsorted(index_K, starts).tolist()
         index_K, value_K = index_K.to(x_P.device), value_K.to(x_P)
         for i, region in enumerate(self._regions):
@@ -187,6 +187,6 @@ def _bases(region: _Region, like: torch.Tensor) -> list[torch.Tensor]:
 
 @functools.cache
 def _dct(side: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    n = torch.arange(side, dtype=torch.float64)
+    n = torch.arange(side, dtype=torch.float64, device="cpu")
     basis = torch.cos(math.pi / side * n[:, None] * (n + 0.5))
     return (basis / basis.norm(dim=1, keepdim=True)).to(dtype).to(device)

@@ -16,7 +16,7 @@ __all__ = ["entries_of", "entries_packet"]
 
 def entries_packet(s: Sparse) -> Packet:
     """The packet of some entries; the size is a real number even where the entries are meta."""
-    return Packet((s.index, s.value, torch.tensor([s.numel])), "sparse")
+    return Packet((s.index, s.value, torch.tensor([s.numel], device="cpu")), "sparse")
 
 
 def entries_of(packet: Packet) -> Sparse:

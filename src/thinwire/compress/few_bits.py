@@ -80,7 +80,7 @@ def to_two_bits(value_K: torch.Tensor, counts: Sequence[int]) -> tuple[torch.Ten
         bin_K, means = torch.empty_like(value_K, dtype=torch.uint8), np.zeros((len(counts), 4))
         native.to_two_bits(value_K.numpy(), np.array(counts), bin_K.numpy(), means)
         return pack_bits(bin_K, 2), torch.from_numpy(means).flatten().bfloat16()
-    layer_K, value_K = torch.repeat_interleave(torch.tensor(counts)), value_K.double()
+    layer_K, value_K = torch.repeat_interleave(torch.tensor(counts, device="cpu")), value_K.double()
     centred_K = value_K - _means(layer_K, value_K, len(counts))[layer_K]
     width_L = 1.5 * _means(layer_K, centred_K.square(), len(counts)).sqrt()
     bin_K = ((centred_K / width_L[layer_K]).nan_to_num().round() + 2).clamp(0, 3).long()
@@ -97,7 +97,7 @@ def from_two_bits(codes: torch.Tensor, table: torch.Tensor, counts: Sequence[int
         means = table.float().view(len(counts), 4)
         native.from_two_bits(codes.numpy(), means.numpy(), np.array(counts), value_K.numpy())
         return value_K
-    layer_K = torch.repeat_interleave(torch.tensor(counts))
+    layer_K = torch.repeat_interleave(torch.tensor(counts, device="cpu"))
     return table.float()[4 * layer_K + unpack_bits(codes, 2, len(layer_K))]
 
 

@@ -134,7 +134,7 @@ def accumulate_above(
         NonFiniteError: as there.
     """
     flat, grad = _matching(memory, grad, scale)
-    limit = float(torch.tensor(threshold, dtype=flat.dtype))
+    limit = float(torch.tensor(threshold, dtype=flat.dtype, device="cpu"))
     if not flat.is_cpu:
         return _above_on_accelerator(flat, grad, scale, limit)
     threads = threads_for(flat.numel(), num_threads)

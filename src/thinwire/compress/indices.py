@@ -19,8 +19,6 @@ Byte layout::
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 import torch
 
@@ -29,8 +27,7 @@ from thinwire.collectives.sparse import index_dtype
 from thinwire.compress._native import kernels
 from thinwire.errors import InputError
 
-__all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices", "entropy_bits",
-           "nominal_nbytes"]  # fmt: skip
+__all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices", "nominal_nbytes"]
 
 BLOCK = 128
 """Gaps that share a parameter in scheme 2."""
@@ -98,7 +95,7 @@ def decode_indices(code: torch.Tensor, numel: int) -> torch.Tensor:
     if scheme == _TRIVIAL:
         if count not in (0, numel) or at != data.size or parameter:
             raise _corrupt(f"{count} of {numel} indices in a code of {data.size} bytes")
-        return torch.arange(count, dtype=index_dtype(numel))
+        return torch.arange(count, dtype=index_dtype(numel), device="cpu")
     block, num_blocks = (count, 1) if scheme == _ONE else (BLOCK, -(-count // BLOCK))
     parameters = np.array([parameter], np.int64)
     if scheme == _BLOCKS:
@@ -116,16 +113,6 @@ def decode_indices(code: torch.Tensor, numel: int) -> torch.Tensor:
     if not unpack(low, unary, block, parameters, numel, index):
         raise _corrupt("its bits do not fit together")
     return torch.from_numpy(index).to(index_dtype(numel))
-
-
-def entropy_bits(count: int, numel: int) -> float:
-    """log2 C(numel, count): the information in a set of `count` of `numel` indices.
-
-    >>> round(entropy_bits(1000, 1_000_000) / 1000, 2)
-    11.4
-    """
-    inside = math.lgamma(count + 1) + math.lgamma(numel - count + 1)
-    return (math.lgamma(numel + 1) - inside) / math.log(2)
 
 
 def nominal_nbytes(count: int, numel: int) -> int:

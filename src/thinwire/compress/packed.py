@@ -77,7 +77,7 @@ class Packed(Codec):
         index = encode_indices(kept.index, kept.numel) if coded else kept.index
         exact = self.values == "fp32"
         value = (kept.value,) if exact else narrow(kept.value.float(), self.values)
-        return Packet((index, *value, torch.tensor([kept.numel])), "gradient")
+        return Packet((index, *value, torch.tensor([kept.numel], device="cpu")), "gradient")
 
     def decode(self, packet: Packet) -> torch.Tensor:
         """See `Codec`.

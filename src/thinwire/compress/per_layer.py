@@ -138,10 +138,12 @@ class PerLayer(Codec):
 
 def _joined(layers: Sequence[torch.Tensor], packets: Sequence[Packet | None], kind: str) -> Packet:
     coded = [packet.buffers for packet in packets if packet is not None]
-    lengths = torch.tensor([b.numel() for buffers in coded for b in buffers], dtype=torch.int32)
+    lengths = torch.tensor(
+        [b.numel() for buffers in coded for b in buffers], dtype=torch.int32, device="cpu"
+    )
     parts = [torch.cat(column) for column in zip(*coded, strict=True)]
     dense = [x.float() for x, packet in zip(layers, packets, strict=True) if packet is None]
-    raw = torch.cat(dense) if dense else torch.empty(0)
+    raw = torch.cat(dense) if dense else torch.empty(0, device="cpu")
     return Packet((lengths, *parts, raw if raw.is_meta else raw.cpu()), kind)
 
 

@@ -124,7 +124,10 @@ def first_right(part: MatrixPart, seed: int) -> torch.Tensor:
         (cols, rank), float32.
     """
     generator = generator_for(seed, "powersgd", part.start)
-    return torch.randint(-_STEPS, _STEPS, (part.cols, part.rank), generator=generator) / _STEPS
+    return (
+        torch.randint(-_STEPS, _STEPS, (part.cols, part.rank), generator=generator, device="cpu")
+        / _STEPS
+    )
 
 
 def left(m: torch.Tensor, q: torch.Tensor) -> torch.Tensor:

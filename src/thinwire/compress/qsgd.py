@@ -105,7 +105,7 @@ class QSGD(Codec):
         """
         flat = finite_flat(x)
         numel, buckets = flat.numel(), -(-flat.numel() // self.bucket)
-        sizes = torch.tensor([numel])
+        sizes = torch.tensor([numel], device="cpu")
         if flat.is_meta:
             packed = torch.empty(-(-numel * self.bits // 8), dtype=torch.uint8, device="meta")
             norm = flat.new_empty(buckets)

@@ -75,7 +75,7 @@ class RandK(Codec):
             index = torch.from_numpy(stratified(flat.numel(), k, draw))
             (value,) = to_host(flat[index.to(flat.device)])
         state.count += 1
-        return Packet((value, torch.tensor([flat.numel(), draw])), "gradient")
+        return Packet((value, torch.tensor([flat.numel(), draw], device="cpu")), "gradient")
 
     def decode(self, packet: Packet) -> torch.Tensor:
         """See `Codec`."""

@@ -52,7 +52,7 @@ class Sign(Codec):
         """
         flat = finite_flat(x)
         numel = flat.numel()
-        size = torch.tensor([numel])
+        size = torch.tensor([numel], device="cpu")
         if flat.is_meta:
             bits = torch.empty(-(-numel // 8), dtype=torch.uint8, device="meta")
             return Packet((bits, flat.new_empty(1), size), "gradient")

@@ -161,7 +161,7 @@ class TopK(Codec):
         """See `Codec`."""
         s = select_top(x, num_kept(self.density, x.numel()))
         # The size is a real number even in a meta packet, which could not be decoded without it.
-        return Packet((s.index, s.value, torch.tensor([s.numel])), "sparse")
+        return Packet((s.index, s.value, torch.tensor([s.numel], device="cpu")), "sparse")
 
     def decode(self, packet: Packet) -> torch.Tensor:
         """See `Codec`."""

@@ -18,6 +18,7 @@ from torch import nn
 from thinwire._base.fibers import pause
 from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
+from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover
@@ -90,9 +91,11 @@ class LoopBody:
         self.journal: Journal | None = None
         self.optimizer = optimizer.optimizer
         self._step = optimizer.plain_step
-        nothing = torch.empty(0)
+        nothing = torch.empty(0, device="cpu")
         self._work = step_work(flat.grad_P)
-        self._batch = Batch(torch.zeros(1, dtype=torch.int64), nothing, nothing, 1 / comm.size)
+        self._batch = Batch(
+            torch.zeros(1, dtype=torch.int64, device="cpu"), nothing, nothing, 1 / comm.size
+        )
 
     @property
     def loss(self) -> float:
@@ -190,12 +193,14 @@ class LoopBody:
         if direction is not grad_P:
             _check_shape(direction, grad_P)
             grad_P.copy_(direction)
-        if self.in_vain and not bool(grad_P.any()):
+        if (self.in_vain or self.flat.discarded) and not bool(grad_P.any()):
             return
         for call in self.after_exchange:
             call()
         self.flat.offer_grad()
         if self.holds and not self._paused_for(APPLY):
+            return
+        if self.overlap is not None and not self.overlap.may_apply():
             return
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
@@ -223,6 +228,7 @@ class LoopBody:
 
     def state_dict(self) -> dict[str, Any]:
         """See `StatefulBody`."""
+        self.flat.pull()
         return {
             "trained": {"params": self.params, "optimizers": [self.optimizer.state_dict()]},
             "own": {"servers": [served.state_dict() for served in self.served]},
@@ -233,7 +239,7 @@ class LoopBody:
         self.params.copy_(state["trained"]["params"])
         self.flat.push()
         self.optimizer.load_state_dict(state["trained"]["optimizers"][0])
-        self.optimizer._opt_called = True  # pyright: ignore  # or schedulers warn
+        mark_stepped(self.optimizer)
         for served, saved in zip(self.served, state["own"]["servers"], strict=False):
             served.load_state_dict(saved)
 

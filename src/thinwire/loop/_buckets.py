@@ -1,7 +1,8 @@
 """`ssgd`, `topk` and `gtopk` on the gradient buckets of DistributedDataParallel.
 
 DDP goes on deciding when a bucket is ready; each then travels in a task beside the rest of the
-backward pass, over thinwire's own wire.
+backward pass, over thinwire's own wire. Its thread never touches a GPU's memory: Lightning
+runs DDP's hooks on a side stream, which isn't ordered with another thread's.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -17,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
 from thinwire._base.fibers import inside_backward
+from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
 from thinwire.collectives import all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.cost import selection_work
@@ -30,6 +33,7 @@ from thinwire.loop._wrappers import ranks_of
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.sockets import SocketComm, connect
+from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.wire.virtual.remote import RemoteComm, session
 
 __all__ = ["DDPHook", "bucket_hook", "by_buckets", "open_hook", "refuse_other_hook"]
@@ -55,7 +59,7 @@ def by_buckets(method: Method) -> bool:
 
 def refuse_other_hook(ddp: DistributedDataParallel) -> None:
     """Raise an InputError if the model has a communication hook that isn't ours."""
-    if any(hook is not _send for hook, _ in vars(ddp).get("_comm_hooks", ())):
+    if any(hook is not _send for hook, _ in vars(ddp).get(DDP_HOOKS, ())):
         raise InputError(_ONE_HOOK)
 
 
@@ -155,6 +159,7 @@ class DDPHook(AbstractHook):
         self._memories = _Memories()
         self._step = 0
         self._pending: list[Future] = []
+        self._writes: list[Callable[[], object]] = []
         self._error: BaseException | None = None
 
     def send(self, bucket: Any) -> Future:
@@ -174,15 +179,19 @@ class DDPHook(AbstractHook):
                 self.journal.stepped(self._step)
             if passing:
                 # Before DDP's own, which would take what came of a failed exchange for a gradient.
-                engine: Any = torch.autograd.Variable._execution_engine
-                engine.queue_callback(self._finish_step)
+                queue_callback(self._finish_step)
         future: Future = _Joined() if self.comm.simulated else torch.futures.Future()
         buffer = bucket.buffer()
         exchange = self._prepare(bucket, buffer)
+        writes_here = on_accelerator(buffer) and not self.comm.simulated
 
         def program(comm: Comm) -> None:
             try:
-                buffer.copy_(exchange(comm))
+                write = exchange(comm)
+                if writes_here:
+                    self._writes.append(write)
+                else:
+                    write()
             except BaseException as error:
                 self._error = self._error or error
                 raise
@@ -192,29 +201,44 @@ class DDPHook(AbstractHook):
         task = self.comm.start(program, f"ddp/{self._step}/{bucket.index()}")
         if isinstance(future, _Joined):
             future.task = task
-        elif passing:
+        elif passing or writes_here:
             self._pending.append(future)
+        if writes_here and bucket.is_last():  # with a static graph DDP reads before any callback
+            self._write_back()
         return future
 
-    def _prepare(self, bucket: Any, buffer: torch.Tensor) -> Callable[[Comm], torch.Tensor]:
-        """What is to be done with a bucket beside the backward pass, after what is done at once."""
+    def _prepare(self, bucket: Any, buffer: torch.Tensor) -> Callable[[Comm], Callable[[], object]]:
+        """Read a bucket now. Returns its exchange, which returns how to write the result."""
         method, size = self.method, self.comm.size
         if not isinstance(method, TopK | GTopK):
-            mean = buffer / size
-            return lambda comm: collectives.all_reduce(comm, mean)
+            mean = HostCopy(buffer / size)
+            return lambda comm: partial(
+                buffer.copy_, collectives.all_reduce(comm, mean.wait(comm)[0])
+            )
         k = num_warmed(method.density, self._step - 1, method.warmup, buffer.numel())
         memory = self._memories.of(bucket.parameters(), buffer)
         own = accumulate_and_select(memory, buffer, 1 / size, k)
         self.comm.spend(selection_work(buffer.numel()))
-        if isinstance(method, TopK):
-            return lambda comm: add_sets(all_gather_sparse(comm, own), torch.zeros_like(buffer))
-        return lambda comm: method.exchange(comm, own, k, memory).to_dense()
 
-    def _finish_step(self) -> None:
-        """Wait for all buckets of a backward pass, and let a failure out of it."""
+        def exchange(comm: Comm) -> Callable[[], object]:
+            if isinstance(method, TopK):
+                sets = all_gather_sparse(comm, own)
+                return lambda: add_sets(sets, buffer.zero_())
+            chosen, left = method.merge(comm, own, k)
+            return lambda: (left.add_into(memory), add_sets([chosen], buffer.zero_()))
+
+        return exchange
+
+    def _write_back(self) -> None:
         pending, self._pending = self._pending, []
         for future in pending:
             future.wait()
+            while self._writes:
+                self._writes.pop()()
+
+    def _finish_step(self) -> None:
+        """Wait for all buckets of a backward pass, and let a failure out of it."""
+        self._write_back()
         if self._error is not None:
             raise self._error
 

@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from thinwire._base.observing import tell
+from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop._hook import AbstractHook, Part
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced

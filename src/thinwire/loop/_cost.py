@@ -15,10 +15,10 @@ from typing import Any, Protocol
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
 from thinwire._base.fibers import inside_backward
 from thinwire._base.operations import FlopCount, Inputs
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop._hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm

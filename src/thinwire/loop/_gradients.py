@@ -1,75 +1,124 @@
-"""torch's own helpers for gradients, where they meet a gradient that ranks share.
+"""Makes torch's clipping and GradScaler behave as they do under DistributedDataParallel.
 
-With DistributedDataParallel a loop clips the mean of all ranks' gradients, since that is what lies
-in `grad` after the backward pass; and a GradScaler sees an overflow of any rank in it. Here the
-exchange comes later, so these helpers are told: clipping first has the gradients exchanged, and
-what one rank's scaler finds counts on all. `torch.nn.utils` groups gradients by device before it
-clips them, whether by norm or by value, and however a script has imported the function: there the
-gradients are looked at.
+There `grad` holds the ranks' mean after the backward pass. Here the exchange comes later, so
+clipping triggers it. Every clipping function groups the gradients by device first, however a script
+has imported it, and that grouping is patched. A scaler's overflow is handled in one of three ways:
+
+* Exact methods that send during backward sum the scaled gradients, so all scalers see it.
+* With local steps, the rank leaves out its own update and the step counts.
+* Otherwise the ranks tell each other before the exchange, and all skip the step.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
-from torch.amp.grad_scaler import GradScaler
-from torch.nn.utils import clip_grad
+from torch.optim import Optimizer
 
-__all__ = ["Exchanging", "watch_gradients"]
+from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
+from thinwire.loop._body import LoopBody
+from thinwire.loop._steps import Decisions
 
 
 class Exchanging(Protocol):
-    """A loop that several ranks take part in."""
+    """A `Loop` that several ranks take part in."""
 
-    optimizer: torch.optim.Optimizer
+    optimizer: Optimizer
+    body: LoopBody
+    decisions: Decisions
 
-    def before_clipping(self, grads: list[torch.Tensor]) -> None:
-        """Some gradients are about to be measured and clipped; they may be of this loop."""
-        ...
+    def before_clipping(self, grads: list[torch.Tensor]) -> None: ...
 
-    def overflow(self, found: bool) -> bool:
-        """Whether any rank's scaler has found one; all ranks call. Blocks."""
-        ...
+    def exchange(self) -> None: ...
+
+    def on_step(self, closure: Any) -> Any: ...
 
 
 _watching: list[Exchanging] = []
-_clip: Any = clip_grad
-_plain_group: Callable[..., Any] = _clip._group_tensors_by_device_and_dtype
-_plain_unscale: Callable[..., Any] = GradScaler._unscale_grads_
+_undo: list[Callable[[], None]] = []
 
 
 def watch_gradients(loop: Exchanging) -> Callable[[], None]:
-    """Tell a loop when its gradients are clipped or unscaled.
-
-    Returns:
-        How to stop; with the last loop torch is as it was.
-    """
+    """Tell a loop when its gradients are clipped or unscaled; returns how to stop."""
+    if not _watching:
+        if not find(CLIP):
+            warnings.warn(lacks(CLIP, OWN_CLIPPING), stacklevel=2)
+        _undo.extend(patch(path, around) for path, around in _PATCHES.items() if find(path))
     _watching.append(loop)
-    _clip._group_tensors_by_device_and_dtype = _group
-    GradScaler._unscale_grads_ = _unscale  # pyright: ignore[reportAttributeAccessIssue]
 
     def stop() -> None:
         _watching.remove(loop)
-        if not _watching:
-            _clip._group_tensors_by_device_and_dtype = _plain_group
-            GradScaler._unscale_grads_ = _plain_unscale
+        while _undo and not _watching:
+            _undo.pop()()
 
     return stop
 
 
-def _group(tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
-    for loop in _watching:
+def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+    for loop in list(_watching):
+        loop.body.flat.keep_unused()
         loop.before_clipping(tensors[0])
-    return _plain_group(tensors, *args, **kwargs)
+    return plain(tensors, *args, **kwargs)
 
 
-def _unscale(scaler: GradScaler, optimizer: torch.optim.Optimizer, *args: Any) -> Any:
-    found = _plain_unscale(scaler, optimizer, *args)
-    for loop in _watching:
-        if loop.optimizer is optimizer:
-            anywhere = loop.overflow(any(bool(each) for each in found.values()))
-            for each in found.values():
-                each.fill_(float(anywhere))
+def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+    if scaler.is_enabled():
+        require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
+        for loop in _watching:
+            if loop.body.overlap is not None:
+                loop.body.overlap.scaled = True
+    return plain(scaler, outputs)
+
+
+def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any) -> Any:
+    loop = next((each for each in _watching if each.optimizer is optimizer), None)
+    if loop is None:
+        return plain(scaler, optimizer, *args)
+    loop.body.flat.keep_unused()
+    overlap = loop.body.overlap
+    if overlap is not None and overlap.exact:
+        loop.decisions.compare_scales(scaler.get_scale)
+        loop.exchange()
+    found = plain(scaler, optimizer, *args)
+    overflow = any(bool(each) for each in found.values())
+    if overlap is not None and overlap.exact:
+        overlap.overflowed = overflow
+        loop.decisions.skipped += overflow
+    elif loop.decisions.overflow(overflow):
+        for each in found.values():
+            each.fill_(1.0)
     return found
+
+
+def _step(plain: Any, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+    result = plain(scaler, optimizer, *args, **kwargs)
+    for loop in list(_watching):
+        if loop.optimizer is optimizer:
+            _count_skipped_step(loop)
+    return result
+
+
+def _update(plain: Any, *args: Any, **kwargs: Any) -> None:
+    plain(*args, **kwargs)
+    for loop in list(_watching):  # a script may leave out `scaler.step` after an infinite norm
+        _count_skipped_step(loop)
+
+
+def _count_skipped_step(loop: Exchanging) -> None:
+    if loop.decisions.own_overflow:
+        # Accelerate holds back the scheduler unless it sees this call, and the rates would drift.
+        loop.optimizer.step()
+    elif loop.body.overlap is not None and loop.body.overlap.overflowed:
+        loop.on_step(None)
+
+
+_PATCHES: dict[str, Callable[..., Any]] = {
+    CLIP: _group,
+    UNSCALE: _unscale,
+    "GradScaler.scale": _scale,
+    "GradScaler.step": _step,
+    "GradScaler.update": _update,
+}

@@ -13,29 +13,24 @@ from typing import Any
 
 from torch import nn
 
+from thinwire._base.torch_internals import HOOK_TABLES, NOT_COMPILED
+
 __all__ = ["add_forward_hook", "add_forward_pre_hook", "add_state_dict_hook"]
 
 _REDUCE = "__reduce_ex__"
-_DICTS = (
-    "_forward_pre_hooks",
-    "_forward_pre_hooks_with_kwargs",
-    "_forward_hooks",
-    "_forward_hooks_with_kwargs",
-    "_forward_hooks_always_called",
-    "_state_dict_pre_hooks",
-)
 
 
 class _Hook:
     """A function that is found again among a module's hooks."""
-
-    _torchdynamo_disable = True  # a compiled model calls it as it is
 
     def __init__(self, function: Callable[..., Any]):
         self._function = function
 
     def __call__(self, *args: Any) -> Any:
         return self._function(*args)
+
+
+setattr(_Hook, NOT_COMPILED, True)  # a compiled model calls it as it is
 
 
 def add_forward_pre_hook(
@@ -69,7 +64,7 @@ def _added(model: nn.Module, remove: Callable[[], None]) -> Callable[[], None]:
 
 
 def _hooks_of(model: nn.Module) -> list[dict[int, Any]]:
-    return [model._forward_pre_hooks, model._forward_hooks, model._state_dict_pre_hooks]
+    return [vars(model).get(name, {}) for name in HOOK_TABLES]
 
 
 def _reduce(model: nn.Module, protocol: Any) -> Any:
@@ -79,7 +74,7 @@ def _reduce(model: nn.Module, protocol: Any) -> Any:
         return reduced
     state = {key: value for key, value in reduced[2].items() if key != _REDUCE}
     ours = {key for d in _hooks_of(model) for key, hook in d.items() if isinstance(hook, _Hook)}
-    for name in _DICTS:
+    for name in HOOK_TABLES:
         if name in state:
             kept = [(key, hook) for key, hook in state[name].items() if key not in ours]
             state[name] = OrderedDict(kept)

@@ -358,15 +358,6 @@ class Loop:
         if any(id(grad) in own for grad in grads) and self.flat.has_news():
             self.exchange()
 
-    def overflow(self, found: bool) -> bool:
-        """See `Exchanging`."""
-        if self._overlap is not None:
-            raise InputError(
-                f"rank {self.comm.rank}: a GradScaler unscales gradients after {self.method} has "
-                "sent them. Take a method that works at the step, such as ssgd, or bfloat16"
-            )
-        return self.decisions.overflow(found)
-
     def weigh(self, amount: float) -> None:
         """See `thinwire.loop.weigh`."""
         traits = self.method.traits

@@ -8,9 +8,7 @@ from typing import Any
 
 import torch
 
-__all__ = ["Takeover"]
-
-_SCALED = "_step_supports_amp_scaling"
+from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
 
 
 class Takeover:
@@ -29,7 +27,7 @@ class Takeover:
         self.optimizer = optimizer
         self.plain_step: Callable[..., Any] = optimizer.step
         self.plain_zero_grad: Callable[..., Any] = optimizer.zero_grad
-        self._plain_scaled = optimizer.__dict__.get(_SCALED)
+        self._plain_scaled = optimizer.__dict__.get(STEP_UNSCALES)
 
     def begin(
         self, on_step: Callable[[Any], Any], on_zero_grad: Callable[[bool], None], several: bool
@@ -50,18 +48,20 @@ class Takeover:
             on_zero_grad(set_to_none)
 
         # A learning-rate scheduler wraps `step` by its __func__, and marks what it has wrapped.
-        if getattr(self.plain_step, "_wrapped_by_lr_sched", False):
-            step.__dict__["_wrapped_by_lr_sched"] = True
+        if getattr(self.plain_step, STEP_SCHEDULED, False):
+            step.__dict__[STEP_SCHEDULED] = True
         own = self.optimizer
         self._step = types.MethodType(step, own)
         self._zero_grad = types.MethodType(zero_grad, own)
         own.step = self._step
         own.zero_grad = self._zero_grad
+        self._on_load = own.register_load_state_dict_post_hook(_match_strides)
         if several:
-            own.__dict__[_SCALED] = False
+            own.__dict__[STEP_UNSCALES] = False
 
     def end(self) -> None:
         """Make the optimizer ordinary again."""
+        self._on_load.remove()
         own, attributes = self.optimizer, self.optimizer.__dict__
         for name, ours, plain in (
             ("step", self._step, self.plain_step),
@@ -72,6 +72,16 @@ class Takeover:
                 delattr(own, name)
                 if getattr(own, name) != plain:
                     setattr(own, name, plain)
-        attributes.pop(_SCALED, None)
+        attributes.pop(STEP_UNSCALES, None)
         if self._plain_scaled is not None:
-            attributes[_SCALED] = self._plain_scaled
+            attributes[STEP_UNSCALES] = self._plain_scaled
+
+
+def _match_strides(optimizer: torch.optim.Optimizer) -> None:
+    """Fused optimizers need a state with its parameter's strides; a stored one may be row-major."""
+    for param, state in optimizer.state.items():
+        if isinstance(param, torch.Tensor) and param.dim() > 1:
+            for key, x in state.items():
+                dense = isinstance(x, torch.Tensor) and x.layout is torch.strided
+                if dense and x.shape == param.shape and x.stride() != param.stride():
+                    state[key] = torch.empty_like(param, dtype=x.dtype, device=x.device).copy_(x)

@@ -18,13 +18,12 @@ from typing import TypeAlias
 import torch
 from torch import nn
 
-from thinwire._base.flat import Flat, is_finite
+from thinwire._base.flat import FiniteLayers, Flat
 from thinwire._base.operations import Inputs, layer_shares
+from thinwire._base.torch_internals import version
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods import Method
 from thinwire.wire.base import Comm, Work
-
-__all__ = ["Overlap", "overlap_of"]
 
 OnLayer: TypeAlias = Callable[[int, torch.Tensor], None]
 
@@ -39,15 +38,21 @@ class Overlap:
         flat: its parameters.
         comm: this rank's endpoint.
         accumulate: backward passes before each step; a gradient is complete in the last of them.
+        exact: whether the method only sums gradients, so that they may be scaled or infinite.
+            Other methods get a GradScaler's gradients at the step, once they are unscaled.
 
     Attributes:
         inputs: what the model's forward pass is called with; None where nobody has looked.
         held: whether backward passes only accumulate, as within DDP's `no_sync`.
+        scaled: whether a GradScaler has scaled a loss.
+        overflowed: whether it has found an overflow in this step's sum.
     """
 
-    def __init__(self, model: nn.Module, flat: Flat, comm: Comm, accumulate: int):
+    def __init__(self, model: nn.Module, flat: Flat, comm: Comm, accumulate: int, exact: bool):
         self.inputs: Inputs | None = None
-        self.held = False
+        self.held = self.scaled = self.overflowed = self._ended = False
+        self.exact = exact
+        self._finite = FiniteLayers(flat, self._send, self._non_finite)
         self._model = model
         self._flat = flat
         self._comm = comm
@@ -67,9 +72,13 @@ class Overlap:
         """Have `ready`, which is to call ours, called for each gradient; returns how to stop."""
         return self._flat.watch(ready)
 
+    @property
+    def _waits(self) -> bool:
+        return self.held or (self.scaled and not self.exact)
+
     def charge(self, work: Work) -> bool:
         """Work of a backward pass that begins: whether its time passes layer by layer, later."""
-        if self.held or max(self._passes) < self._accumulate - 1:
+        if self._waits or max(self._passes) < self._accumulate - 1:
             return False
         self._work = Work(flops=self._work.flops + work.flops)
         return True
@@ -81,7 +90,7 @@ class Overlap:
             InputError: one more time than it was said to before a step.
             NonFiniteError: the gradient that is complete is NaN or infinite somewhere.
         """
-        if self.held:
+        if self._waits:
             return
         self._passes[layer] += 1
         if self._alone:
@@ -99,20 +108,25 @@ class Overlap:
             self._give(layer)
 
     def _give(self, layer: int) -> None:
-        view = self._flat.collect_layer(layer)
-        self._check_finite(layer)
-        stand_in = self._given[layer] = view.data
-        self._flat.params[layer].grad = stand_in
-        if self._at_once and self._on_layer is not None:
+        self._flat.collect_layer(layer)
+        param = self._flat.params[layer]
+        assert param.grad is not None
+        param.grad = self._given[layer] = param.grad.data
+        if self.scaled:
+            self._send(layer)
+        else:
+            self._finite.add(layer)
+
+    def _send(self, layer: int) -> None:
+        if self._at_once and self._on_layer is not None and layer in self._given:
             self._sent[layer] = None
             self._on_layer(layer, self._part(layer))
 
-    def _check_finite(self, layer: int) -> None:
-        if not self._alone and not is_finite(self._part(layer)):
-            raise NonFiniteError(
-                f"{self._where()}: the gradient of {self._name(layer)!r} is not finite. Lower the "
-                "learning rate; gradients can't be clipped with a method that sends during backward"
-            )
+    def _non_finite(self, name: str) -> NonFiniteError:
+        return NonFiniteError(
+            f"{self._where()}: the gradient of {name!r} is not finite. Lower the learning rate, or "
+            "use a GradScaler with float16"
+        )
 
     def refuse_given(self, what: str) -> None:
         """Reject what can't be done once gradients have been given away.
@@ -136,7 +150,7 @@ class Overlap:
             if stand_in is None:
                 continue
             param = self._flat.params[layer]
-            if param.grad is not stand_in or stand_in._version:
+            if param.grad is not stand_in or version(stand_in):
                 raise InputError(
                     f"{self._where()}: the gradient of {self._name(layer)!r} was changed between "
                     "backward and optimizer.step() (clipped, scaled or zeroed), after it was sent. "
@@ -149,7 +163,7 @@ class Overlap:
 
     def arm(self, on_layer: OnLayer | None) -> None:
         """Whom the gradients of the next backward pass are given to."""
-        self._on_layer = on_layer
+        self._on_layer, self.overflowed = on_layer, False
 
     def complete(self) -> None:
         """After the backward passes: give away what was not yet, zeros where no gradient came.
@@ -158,8 +172,8 @@ class Overlap:
             NonFiniteError: one of these is NaN or infinite somewhere.
         """
         rest = sorted(set(range(len(self._flat.layers))) - set(self._given), reverse=True)
-        for layer in rest:
-            self._check_finite(layer)
+        if not self._alone and not (self.scaled and self.exact):
+            self._finite.finish(rest)
         layers = [layer for layer in [*self._given, *rest] if layer not in self._sent]
         on_layer, work = self._on_layer, self._work
         self._on_layer, self._given, self._sent, self._work = None, {}, {}, _NO_WORK
@@ -179,6 +193,20 @@ class Overlap:
         finally:
             self._comm.in_hook = False
 
+    def may_apply(self) -> bool:
+        """Whether the optimizer is to step along the sum.
+
+        Raises:
+            NonFiniteError: it isn't finite, and no GradScaler has looked at it.
+        """
+        if not (self.scaled and self.exact):
+            return True
+        # Nobody unscales on a rank whose loop has ended. It gets the others' model at the end.
+        skips, self.overflowed = self.overflowed or self._ended, False
+        if not skips and (name := self._flat.non_finite_layer()):
+            raise self._non_finite(name)
+        return not skips
+
     def end(self) -> None:
         """The loop has ended. Alone, a backward pass without a step changes nothing.
 
@@ -186,7 +214,7 @@ class Overlap:
             InputError: the other ranks have got something of it.
         """
         self.refuse_given("tw.finish() was called")
-        self._given, self._work = {}, _NO_WORK
+        self._given, self._work, self._ended = {}, _NO_WORK, True
 
     def _part(self, layer: int) -> torch.Tensor:
         place = self._flat.layers[layer]
@@ -205,4 +233,4 @@ def overlap_of(
     """For a method that sends during backward; None for the others."""
     if method.traits.kind != "overlapped":
         return None
-    return Overlap(model, flat, comm, accumulate)
+    return Overlap(model, flat, comm, accumulate, method.exact)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -14,8 +15,6 @@ from thinwire.loop._rules import Rules
 from thinwire.loop._talk import AbstractTalk
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
-
-__all__ = ["Decisions"]
 
 _ONLY = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
 """What some ranks may do and others not, by the kind of fact that comes of it."""
@@ -34,7 +33,8 @@ class Decisions:
 
     Attributes:
         void: whether no rank takes the step that is under way.
-        skipped: steps that none has taken for that reason.
+        own_overflow: whether this rank's scaler leaves out the update of a local step.
+        skipped: updates that this rank has left out for gradients that weren't finite.
         savers: told when this rank's loop ends, where checkpoints are saved.
         round_alike: whether equal steps keep the replicas equal on these processors.
     """
@@ -48,7 +48,7 @@ class Decisions:
         rules: Rules,
         method: Method,
     ):
-        self.void = False
+        self.void = self.own_overflow = False
         self.skipped = 0
         self.savers: AbstractFacts | None = None
         self.round_alike = True
@@ -57,15 +57,24 @@ class Decisions:
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
-        self._together = method.traits.synchronous and not method.paced and comm.size > 1
-        self._alike = method.traits.lockstep and comm.size > 1
-        self._facts = talk.facts("facts of a step") if self._together else OwnFacts()
+        self._together = self._scales_compared = False
+        self._facts: AbstractFacts = OwnFacts()
+        self.follow(method)
         self._telling = False
         self._factor = 1.0
         self._compared = comm.size == 1
         self._some_unused: bool | None = None
         self._sets_to_none = True
         self._never_used: set[int] | None = None
+
+    def follow(self, method: Method) -> None:
+        """Decide as this method needs from now on. All ranks call, between two steps."""
+        several, before = self._comm.size > 1, self._together
+        self._together = method.traits.synchronous and not method.paced and several
+        self._local = self._together and _steps_locally(method)
+        self._alike = method.traits.lockstep and several
+        if self._together != before:
+            self._facts = self._talk.facts("facts of a step") if self._together else OwnFacts()
 
     def compare(self) -> None:
         """Once, before the first step: hold the ranks to equal settings. Blocks.
@@ -136,10 +145,17 @@ class Decisions:
             self._factor = 1.0
         flat.unused = self._none_there()
         finite = not self._skip or is_finite(flat.grad_P)
+        if self._local:
+            if not finite and not self.own_overflow:
+                self._count_skip()
+            if not finite or self.own_overflow:
+                flat.discard_grad()
+            return True  # it counts, so that all ranks end the round together
         if self._skip:
             finite = all(self._share("step", finite))
         if not finite:
-            self._skip_step()
+            self.void = True
+            self._count_skip()
         elif self._alike and self._some_unused is not False and not self._telling:
             # Where a method adds up several gradients, those of its first step count.
             self._facts.tell(["step", flat.unused])
@@ -165,27 +181,38 @@ class Decisions:
             self._never_used.intersection_update(unused)
         return unused if self._sets_to_none else [i for i in unused if i in self._never_used]
 
-    def _skip_step(self) -> None:
-        self.void = True
+    def _count_skip(self) -> None:
         self.skipped += 1
         if self.skipped == 1:
+            everywhere = self._together and not self._local
             warnings.warn(
                 f"rank {self._comm.rank}, step {self._comm.step}: a gradient is not finite"
-                f"{' on some rank; all ranks skip' if self._together else '; the rank skips'} such "
+                f"{' on some rank; all ranks skip' if everywhere else '; the rank skips'} such "
                 "steps (further ones are counted in tw.stats())",
                 stacklevel=6,
             )
 
     def overflow(self, found: bool) -> bool:
-        """Whether any rank's GradScaler has found an overflow; then no rank steps. Blocks."""
+        """Whether this rank's GradScaler is to skip the update. Blocks unless steps are local."""
         self.compare()
-        self.void = any(self._share("overflow", found))
-        self.skipped += self.void
-        return self.void
+        if self._local:
+            self.own_overflow = found
+        else:
+            self.void = found = any(self._share("overflow", found))
+        self.skipped += found
+        return found
+
+    def compare_scales(self, scale: Callable[[], float]) -> None:
+        """Before scaled gradients are first summed, refuse unequal scales. Blocks once."""
+        if not self._scales_compared:
+            self._scales_compared = True
+            self.compare()
+            if len(set(scales := self._share("overflow", scale()))) > 1:
+                raise InputError(f"the ranks' GradScalers need equal scales, but have {scales}")
 
     def stepped(self) -> None:
         """The loop has called the optimizer."""
-        self.void = False
+        self.void = self.own_overflow = False
 
     def leave(self) -> None:
         """The loop has ended; all ranks call at their ends. Blocks if no step came before."""
@@ -221,3 +248,9 @@ class Decisions:
                 "ranks only does that",
                 stacklevel=5,
             )
+
+
+def _steps_locally(method: Method) -> bool:
+    """Whether each rank updates its own model between exchanges, as in rounds and gossip."""
+    own_models = not method.traits.lockstep and method.traits.evaluate_at == "call"
+    return own_models and (method.period > 1 or not method.num_servers)

@@ -129,7 +129,8 @@ def distribute(
             "exchanged" where that is the mean of all gradients (ssgd) or gradients leave during
             backward (wfbp, lags), and "own" with the other methods.
         non_finite: a gradient that is NaN or infinite on one rank: "raise" ends the training on all
-            before any memory has it, "skip" leaves out that step on all. A GradScaler skips by
+            before any memory has it, "skip" leaves out that step on all, or with local steps
+            on that rank. A GradScaler skips by
             itself, on all ranks alike.
         deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
         warn_after: seconds of such a wait after which it says who is missing.
@@ -209,7 +210,9 @@ def _begin(
     for group in optimizer.param_groups:
         check_optimizer(chosen, type(optimizer).__name__, group.get("momentum", 0.0))
     check_free(model, optimizer, _exchanged())
-    flat = Flat(model, optimized(optimizer), apart=chosen.traits.kind == "at-step")
+    flat = Flat(
+        model, optimized(optimizer), apart=chosen.traits.kind == "at-step", keep_layout=True
+    )
     flat.sparse |= sparse_parameters(model, optimizer)
     expected = _expected(chosen, name, seed, optimizer, flat)
     expected |= {f.name: str(getattr(rules, f.name)) for f in fields(rules)}

@@ -73,11 +73,11 @@ class AdaComm(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        length = w.remember("length", torch.tensor(self.every), ranks="alike")
-        checked = w.remember("checked", torch.tensor(0), ranks="alike")
-        first = w.remember("first_loss", torch.tensor(0.0), ranks="alike")
-        losses = w.remember("losses", torch.tensor(0.0), ranks="sum")
-        counted = w.remember("counted", torch.tensor(0.0), ranks="sum")
+        length = w.remember("length", torch.tensor(self.every, device="cpu"), ranks="alike")
+        checked = w.remember("checked", torch.tensor(0, device="cpu"), ranks="alike")
+        first = w.remember("first_loss", torch.tensor(0.0, device="cpu"), ranks="alike")
+        losses = w.remember("losses", torch.tensor(0.0, device="cpu"), ranks="sum")
+        counted = w.remember("counted", torch.tensor(0.0, device="cpu"), ranks="sum")
         share = w.plan.shares[w.rank] / w.plan.global_batch
 
         def average(step: int) -> None:

@@ -122,7 +122,9 @@ class _Active:
         while self._peers and (answer := w.receive(ANY, steps.tag_of(w), until=w.comm.now())):
             self._take(answer)
         if self._peers and self._asked is None:
-            self._asked = self._peers[int(torch.randint(len(self._peers), (), generator=w.rng))]
+            self._asked = self._peers[
+                int(torch.randint(len(self._peers), (), generator=w.rng, device="cpu"))
+            ]
             w.send(self._asked, w.params, steps.tag_of(w))
 
     def wait_for_end(self) -> None:
@@ -130,7 +132,7 @@ class _Active:
         if self._asked is not None:
             self._take(w.receive(self._asked, steps.tag_of(w)))
         for peer in self._peers:
-            w.send(peer, torch.empty(0), steps.tag_of(w))
+            w.send(peer, torch.empty(0, device="cpu"), steps.tag_of(w))
 
     def _take(self, answer: Received) -> None:
         w, (peer, half_P) = self._w, answer

@@ -205,7 +205,7 @@ class RateSearch:
             self._restart()
         elif self.searching:
             self._aim = self._aim or self._loss / 2
-            thirds = torch.tensor(points, dtype=torch.float64).tensor_split(3)
+            thirds = torch.tensor(points, dtype=torch.float64, device="cpu").tensor_split(3)
             means = [(float(x[:, 0].mean()), float(x[:, 1].mean())) for x in thirds]
             found = reward(means, self._aim)
             self.searching, self._best = found > self._best, found

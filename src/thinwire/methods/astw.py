@@ -100,7 +100,8 @@ class _Layerwise:
         kept = range(0 if w.rank else w.size)
         self._models = [w.remember_model(f"upload_{i}") for i in kept]
         self._rounds = [
-            w.remember(f"rounds_{i}", torch.tensor([[-1], [-1]]), "alike") for i in kept
+            w.remember(f"rounds_{i}", torch.tensor([[-1], [-1]], device="cpu"), "alike")
+            for i in kept
         ]
 
     def apply(self, gradient_P: torch.Tensor) -> None:

@@ -14,9 +14,9 @@ from typing import TypeAlias, TypeVar
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from thinwire import compress
+from thinwire._base.torch_internals import NormBase
 from thinwire.compress import cost
 from thinwire.errors import InputError
 from thinwire.gossip.peers import shuffled
@@ -51,7 +51,7 @@ def choose(clients: Sequence[_T], count: int, seed: int, number: int) -> list[_T
 
 def norm_statistics(model: nn.Module) -> list[torch.Tensor]:
     """The running statistics and batch counters of a model's normalisation layers."""
-    norms = [each for each in model.modules() if isinstance(each, _NormBase)]
+    norms = [each for each in model.modules() if isinstance(each, NormBase)]
     return [buffer for norm in norms for buffer in norm.buffers(recurse=False)]
 
 

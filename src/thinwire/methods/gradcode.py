@@ -104,7 +104,9 @@ class GradientCoding(Method):
             step = int(model.numbers["step"])
             if step >= w.plan.steps:
                 return
-        w.send(server, torch.empty(0), "gradient")  # somebody's own loop, alone, has ended
+        w.send(
+            server, torch.empty(0, device="cpu"), "gradient"
+        )  # somebody's own loop, alone, has ended
 
     def server(self, s: Server) -> None:
         """See `Method`."""

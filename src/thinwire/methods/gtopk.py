@@ -143,12 +143,16 @@ class GTopK(Method):
             memory: changed in place.
             meanwhile: called once while packets are on their way.
         """
-        form = form_for(self.packing, k)
-        settings = {"work": merge_work, "form": form, "meanwhile": meanwhile}
-        if self.losses == "kept":
-            chosen, cut = gtopk_all_reduce_conserving(comm, own, k, **settings)
-            cut.add_into(memory)
-            return chosen
-        chosen, hit = gtopk_all_reduce(comm, own, k, **settings)
-        own.take(~hit).add_into(memory)
+        chosen, left = self.merge(comm, own, k, meanwhile)
+        left.add_into(memory)
         return chosen
+
+    def merge(
+        self, comm: Comm, own: Sparse, k: int, meanwhile: Callable[[], object] | None = None
+    ) -> tuple[Sparse, Sparse]:
+        """As `exchange`, but returns what belongs in the memory beside the result. Blocks."""
+        settings = {"work": merge_work, "form": form_for(self.packing, k), "meanwhile": meanwhile}
+        if self.losses == "kept":
+            return gtopk_all_reduce_conserving(comm, own, k, **settings)
+        chosen, hit = gtopk_all_reduce(comm, own, k, **settings)
+        return chosen, own.take(~hit)

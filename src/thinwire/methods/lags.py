@@ -151,7 +151,7 @@ class LAGS(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        unknown = torch.full((2, len(w.layers)), -1, dtype=torch.int64)
+        unknown = torch.full((2, len(w.layers)), -1, dtype=torch.int64, device="cpu")
         found = w.remember("found", unknown, ranks="alike")
         step = _Step(self, w)
         if int(found[0, 0]) < 0:

@@ -117,9 +117,11 @@ class OkTopk(Method):
         prepare(memory)
         first = num_warmed(self.density, 0, self.warmup, numel)
         prepare_coding(self.packing, first // w.size, memory)
-        even = torch.tensor(even_regions(numel, w.size))
+        even = torch.tensor(even_regions(numel, w.size), device="cpu")
         regions = w.remember("borders", even, ranks="own")  # as many as there are ranks
-        thresholds = w.remember("thresholds", torch.zeros(3, dtype=torch.float64), ranks="own")
+        thresholds = w.remember(
+            "thresholds", torch.zeros(3, dtype=torch.float64, device="cpu"), ranks="own"
+        )
         borders, (before, local, overall) = regions.tolist(), thresholds.tolist()
         for batch in w.batches():
             k = num_warmed(self.density, w.steps, self.warmup, numel)
@@ -138,14 +140,16 @@ class OkTopk(Method):
             with w.phase("merge"):
                 if w.steps % self.balance_every == 0:
                     borders = agree_regions(w.comm, own)
-                    regions.copy_(torch.tensor(borders))
+                    regions.copy_(torch.tensor(borders, device="cpu"))
                 threshold, form = None if exact else overall, form_for(self.packing, k // w.size)
                 chosen, overall = oktopk_all_reduce(
                     w.comm, own, k, borders, threshold, work=merge_work, form=form
                 )
                 if k == numel:
                     local = overall = 0.0  # everything passes: nothing is to wait
-                thresholds.copy_(torch.tensor([k, local, overall], dtype=torch.float64))
+                thresholds.copy_(
+                    torch.tensor([k, local, overall], dtype=torch.float64, device="cpu")
+                )
                 _both(own, chosen).zero_in(memory)
                 w.comm.spend(scatter_work(len(chosen)))
                 direction = add_sets([chosen], grad.zero_())  # the memory has what was in it

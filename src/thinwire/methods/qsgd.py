@@ -99,7 +99,9 @@ class QSGD(Method):
     def _codec(self, w: Worker) -> tuple[Codec, Any]:
         """The codec and its state."""
         # Each rank's own draws: equal errors would not average out.
-        seed = w.remember("seed", torch.randint(2**62, (1,), generator=w.rng), ranks="own")
+        seed = w.remember(
+            "seed", torch.randint(2**62, (1,), generator=w.rng, device="cpu"), ranks="own"
+        )
         codec, calls = qsgd(self.bits, self.bucket, int(seed)), Calls(w.steps)  # one a step
         if self.errors == "dropped":
             return codec, calls

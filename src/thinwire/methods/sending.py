@@ -154,7 +154,7 @@ def agree(w: Worker, numbers: Any, found: torch.Tensor) -> Any:
         found: int64 of their shape, written.
     """
     if w.rank == 0:
-        found.copy_(torch.tensor(numbers, dtype=torch.int64))
+        found.copy_(torch.tensor(numbers, dtype=torch.int64, device="cpu"))
     with w.phase("merge"):
         collectives.broadcast(w.comm, found, tag="agree")
     return found.tolist()

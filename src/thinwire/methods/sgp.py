@@ -78,7 +78,9 @@ class SGP(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         matrices = matrices_of(self.topology, w.size, push_matrix)
-        weight = w.remember("weight", torch.ones((), dtype=torch.float64), ranks="own")
+        weight = w.remember(
+            "weight", torch.ones((), dtype=torch.float64, device="cpu"), ranks="own"
+        )
         for batch in steps.evaluated_batches(w, self.evaluate):
             gradient_P = steps.weighted_gradient(w, batch)
             if float(weight) == 1:

@@ -71,7 +71,9 @@ class SlowMo(Method):
         """See `Method`."""
         theta = w.remember_model("theta", on_host=True)
         u = w.remember("momentum", torch.zeros_like(theta), ranks="alike")
-        rates = w.remember("rates", torch.zeros((), dtype=torch.float64), ranks="alike")
+        rates = w.remember(
+            "rates", torch.zeros((), dtype=torch.float64, device="cpu"), ranks="alike"
+        )
 
         def step(delta: torch.Tensor, part: slice, x: torch.Tensor) -> None:
             if gamma := float(rates):

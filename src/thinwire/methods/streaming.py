@@ -137,8 +137,8 @@ class _Stream:
         self._outer = w.optimizer(
             theta, lr=method.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike"
         )
-        self._fragment = w.remember("fragment", torch.tensor(-1), ranks="alike")
-        self._steps_left = w.remember("steps_left", torch.tensor(0), ranks="alike")
+        self._fragment = w.remember("fragment", torch.tensor(-1, device="cpu"), ranks="alike")
+        self._steps_left = w.remember("steps_left", torch.tensor(0, device="cpu"), ranks="alike")
         ends = [len(theta) * f // method.fragments for f in range(method.fragments + 1)]
         self._parts = [slice(a, b) for a, b in itertools.pairwise(ends)]
         self._wait: Callable[[], Reader] | None = None
@@ -148,7 +148,7 @@ class _Stream:
         """Keep room for one fragment's outer gradient, and restore the one that was under way."""
         w, theta, fragment = self._w, self._theta, int(self._fragment)
         before = vars(w.state).pop("sent", None)
-        numel = w.remember("numel", torch.tensor(len(theta)), ranks="alike")
+        numel = w.remember("numel", torch.tensor(len(theta), device="cpu"), ranks="alike")
         self._sent = w.remember("sent", theta.new_zeros(-(-len(theta) // len(self._parts))), "sum")
         if before is not None and fragment >= 0:
             part = self._parts[fragment]

@@ -136,7 +136,7 @@ class WFBP(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        unknown = torch.full((2, len(w.layers)), -1, dtype=torch.int64)
+        unknown = torch.full((2, len(w.layers)), -1, dtype=torch.int64, device="cpu")
         found = w.remember("messages", unknown, ranks="alike")
         groups = self._learn(w, found) if int(found[0, 0]) < 0 else _groups(found)
         for batch in w.batches():
@@ -198,7 +198,7 @@ class WFBP(Method):
             groups = self._timed(w, order, looks)
         agree(w, [order, _numbers(groups)], found)
         if self.groups in ("merged", "optimal"):
-            found[1] = torch.tensor(_numbers(self._tried(w, _groups(found))))
+            found[1] = torch.tensor(_numbers(self._tried(w, _groups(found))), device="cpu")
         return _groups(found)
 
     def _tried(self, w: Worker, groups: Groups) -> Groups:
@@ -219,7 +219,7 @@ class WFBP(Method):
             began = w.comm.now()
             complete, summed = self._step(w, batch, groups)[1]
             seen = [seen[1], summed - start, complete - began]
-        of_all = w.all_gather(torch.tensor(seen, dtype=torch.float64))
+        of_all = w.all_gather(torch.tensor(seen, dtype=torch.float64, device="cpu"))
         before, after, computing = torch.stack(of_all).amax(0).tolist()
         return after - before - computing
 
@@ -233,7 +233,7 @@ class WFBP(Method):
         has its part."""
         nbytes = [w.layers[t].numel * w.params.itemsize for t in order]
         own = [median(times) for times in zip(*(look.ready for look in looks), strict=True)]
-        of_all = w.all_gather(torch.tensor(own, dtype=torch.float64))
+        of_all = w.all_gather(torch.tensor(own, dtype=torch.float64, device="cpu"))
         latest = torch.stack(of_all).amax(0).cummax(0).values
         ready = (latest - latest[0]).tolist()
         seconds = [min(times) for times in zip(*(look.seconds for look in looks), strict=True)]

@@ -8,14 +8,24 @@ thread that computes with a tensor is also the one that asks for its copy, and w
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import weakref
+from collections.abc import Callable
+from typing import Protocol
 
 import torch
 
-if TYPE_CHECKING:
-    from thinwire.wire.base import Comm
-
 __all__ = ["HostCopy", "host_buffer", "on_accelerator", "to_host"]
+
+_SMALL, _LARGE, _TOTAL = 1 << 20, 64 << 20, 512 << 20
+"""Bytes. torch rounds pinned blocks up to a power of two and never frees them, so none is larger
+than `_LARGE`, and those above `_SMALL` stay within `_TOTAL`. Other copies block, and the driver
+stages them in pieces."""
+
+_pinned: dict[int, int] = {}
+
+
+class _Waiter(Protocol):
+    def until(self, ready: Callable[[], bool], /) -> object: ...
 
 
 def on_accelerator(x: torch.Tensor) -> bool:
@@ -25,11 +35,18 @@ def on_accelerator(x: torch.Tensor) -> bool:
 
 def host_buffer(like: torch.Tensor) -> torch.Tensor:
     """Main memory for a copy of a tensor of an accelerator, pinned where that can be had."""
-    pinned = like.device.type in ("cuda", "xpu")
+    size = like.nbytes
+    fits = size <= _SMALL or size <= min(_LARGE, _TOTAL - sum(_pinned.copy().values()))
+    pinned = fits and like.device.type in ("cuda", "xpu")
     try:
-        return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=pinned)
+        buffer = torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=pinned)
     except RuntimeError:  # the system lets no more be pinned
         return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    if pinned and size > _SMALL:
+        storage = buffer.untyped_storage()
+        _pinned[id(storage)] = size
+        weakref.finalize(storage, _pinned.pop, id(storage))
+    return buffer
 
 
 class HostCopy:
@@ -51,7 +68,7 @@ class HostCopy:
             self._event = torch.Event(device)
             self._event.record(torch.accelerator.current_stream(device))
 
-    def wait(self, comm: Comm | None = None) -> tuple[torch.Tensor, ...]:
+    def wait(self, comm: _Waiter | None = None) -> tuple[torch.Tensor, ...]:
         """The copies, when they have arrived.
 
         Args:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from thinwire._base.torch_internals import NormBase
 from thinwire.seeds import generator_for
 
 __all__ = ["estimate_statistics"]
@@ -30,13 +30,13 @@ def estimate_statistics(
         data: gives the training set; called only if the model has such statistics.
         batch: samples of a forward pass.
     """
-    norms = [each for each in model.modules() if isinstance(each, _NormBase)]
+    norms = [each for each in model.modules() if isinstance(each, NormBase)]
     momenta = {each: each.momentum for each in norms if each.training and each.track_running_stats}
     if not momenta:
         return
     (x, y), device = data(), next(model.parameters()).device
     shape = max(1, _SAMPLES // batch), batch
-    drawn = torch.randint(len(y), shape, generator=generator_for(0, "batch norm"))
+    drawn = torch.randint(len(y), shape, generator=generator_for(0, "batch norm"), device="cpu")
     for count, index in enumerate(drawn, start=1):
         for norm in momenta:
             norm.momentum = 1 / count

@@ -73,7 +73,7 @@ class SampleStream:
             part = self._epoch(epoch)[place : place + count]
             parts.append(part)
             start, count = start + len(part), count - len(part)
-        return torch.cat(parts) if parts else torch.empty(0, dtype=torch.int64)
+        return torch.cat(parts) if parts else torch.empty(0, dtype=torch.int64, device="cpu")
 
     def batch(self, step: int, rank: int, shares: Sequence[int]) -> torch.Tensor:
         """A worker's indices of a step, see `batch_slice`."""
@@ -83,7 +83,7 @@ class SampleStream:
         order = self._epochs.pop(epoch, None)
         if order is None:
             generator = generator_for(self.seed, "epoch", epoch)
-            order = torch.randperm(self.num_samples, generator=generator)
+            order = torch.randperm(self.num_samples, generator=generator, device="cpu")
         self._epochs[epoch] = order  # last in the dict: used last
         if len(self._epochs) > _KEPT_EPOCHS:
             del self._epochs[next(iter(self._epochs))]

@@ -85,7 +85,7 @@ class Received(tuple[int, torch.Tensor]):
     def __new__(
         cls, src: int, tensors: tuple[torch.Tensor, ...], numbers: Mapping[str, float]
     ) -> Received:
-        self = super().__new__(cls, (src, tensors[0] if tensors else torch.empty(0)))
+        self = super().__new__(cls, (src, tensors[0] if tensors else torch.empty(0, device="cpu")))
         self.tensors, self.numbers = tensors, numbers
         return self
 
@@ -95,7 +95,7 @@ def _message(step: int, tensors: Sequence[torch.Tensor], numbers: Mapping[str, f
     if not numbers:
         return Packet.of(*tensors, step=step)
     names = torch.frombuffer(bytearray("\0".join(numbers).encode()), dtype=torch.uint8)
-    values = torch.tensor(list(numbers.values()), dtype=torch.float64)
+    values = torch.tensor(list(numbers.values()), dtype=torch.float64, device="cpu")
     return Packet.of(*tensors, values, names, kind="named", step=step)
 
 

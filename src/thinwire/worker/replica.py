@@ -15,10 +15,10 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
-from thinwire._base.flat import Flat, Layer, digest, is_finite
+from thinwire._base.flat import FiniteLayers, Flat, Layer, digest
 from thinwire._base.operations import Inputs, layer_shares
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.optim import FlatMuon
 from thinwire.seeds import seed_for
@@ -28,7 +28,7 @@ from thinwire.worker.parts import Samples
 from thinwire.worker.plan import Batch, Plan
 from thinwire.worker.stepping import step_work
 
-__all__ = ["Learner", "Replica"]
+__all__ = ["DeviceGenerator", "Learner", "Replica"]
 
 
 class Learner(Protocol):
@@ -64,6 +64,29 @@ class Learner(Protocol):
         ...
 
 
+class DeviceGenerator:
+    """The global random generator of an accelerator; does nothing for other devices."""
+
+    def __init__(self, device: torch.device | None):
+        self._device = device = device or torch.device("cpu")
+        module = None if device.type in ("cpu", "meta") else torch.get_device_module(device)
+        self._module: Any = module if hasattr(module, "get_rng_state") else None
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """Its state, under the device's type."""
+        return {self._device.type: self._module.get_rng_state(self._device)} if self._module else {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state, if it is of this type of device."""
+        if self._module and self._device.type in state:
+            self._module.set_rng_state(state[self._device.type].cpu(), self._device)
+
+    def seed(self, seed: int) -> None:
+        """Seed it, whichever device is the current one."""
+        if self._module:
+            (getattr(self._module, "manual_seed_all", None) or self._module.manual_seed)(seed)
+
+
 class _Generators:
     """torch's, numpy's and Python's global random state as this replica's own code sees it.
 
@@ -71,7 +94,10 @@ class _Generators:
     process of its own. Only the generators that the task says it uses are swapped.
     """
 
-    def __init__(self, seed: int, uses: Sequence[str]):
+    def __init__(self, seed: int, uses: Sequence[str], device: torch.device | None = None):
+        self._seed = seed
+        self._device = DeviceGenerator(device if "torch" in uses else None)
+        self.on_device: dict[str, torch.Tensor] = {}
         self._uses = tuple(uses)
         self._torch: Any = None
         self._numpy: Any = None
@@ -101,9 +127,16 @@ class _Generators:
     @contextlib.contextmanager
     def _swapped(self) -> Iterator[None]:
         outer = self._swap((self._torch, self._numpy, self._python))
+        outer_device = self._device.state_dict()
+        if self.on_device.keys() == outer_device.keys():
+            self._device.load_state_dict(self.on_device)
+        else:
+            self._device.seed(self._seed)
         try:
             yield
         finally:
+            self.on_device = self._device.state_dict()
+            self._device.load_state_dict(outer_device)
             self._torch, self._numpy, self._python = self._swap(outer)
 
     def _swap(self, new: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
@@ -169,16 +202,17 @@ class Replica:
         self.updates = self.done = 0
         self.loss = math.nan
         self._log = log
-        self._generators = _Generators(seed_for(plan.seed, "replica", comm.rank), learner.uses_rngs)
+        seed = seed_for(plan.seed, "replica", comm.rank)
+        self._generators = _Generators(seed, learner.uses_rngs, device)
         # All replicas begin with the same model: it is drawn from the run's seed, not the rank's.
         drawn = () if learner.timing_only else ("torch", "numpy", "random")
         with _Generators(seed_for(plan.seed, "model"), drawn).active():
-            self.model = learner.model()
+            self._model = learner.model()
             self._flops = float(learner.flops_per_sample)  # counting may draw, too
         self._device = device
         if device is not None:
-            self.model.to(device)
-        self.flat = Flat(self.model)
+            self._model.to(device)
+        self.flat = Flat(self._model, keep_layout=True)
         self.optimizer = plan.optimizer.build(self.flat.params_P, self.flat.layers)
         self._last_eval = 0
         self._tested = ""
@@ -187,6 +221,13 @@ class Replica:
         self._shares: Sequence[float] = ()
         self._late: _Late | None = None
         self._by_layer: list[tuple[nn.Parameter, torch.optim.Optimizer]] = []
+
+    @property
+    def model(self) -> nn.Module:
+        """The module, with the weights that `params` holds now. Ask again after writing those."""
+        self.flat.attach(pull=False)  # an RNN's `flatten_parameters` gives them other memory
+        self.flat.push()
+        return self._model
 
     @property
     def params(self) -> torch.Tensor:
@@ -261,7 +302,14 @@ class Replica:
                 begin(layer)
             begin = None
         order: list[int] = []
-        notify = order.append if simulated or on_layer is None else self._notify(on_layer, order)
+        finite = None if simulated or on_layer is None else self._checked(on_layer)
+
+        def notify(layer: int) -> None:
+            order.append(layer)
+            if finite is not None:
+                self.flat.collect_layer(layer)
+                finite.add(layer)
+
         first = simulated and self._order is None
         stops: list[Callable[[], None]] = []
         if on_layer is not None and (first or not simulated):
@@ -278,7 +326,8 @@ class Replica:
                 stop()
         if simulated:
             self._spend_backward(2 * forward, on_layer, order)
-        elif on_layer is not None:
+        elif on_layer is not None and finite is not None:
+            finite.finish()
             for layer in sorted(set(range(num_layers)) - set(order), reverse=True):
                 on_layer(layer, self._layer_grad(layer))  # unused: its gradient is zero
         due = self.comm.step % self.plan.log_every == 0 or self.comm.step == 1
@@ -298,42 +347,40 @@ class Replica:
             in_hooks: the gradients are looked at there, before they are given away.
             begin: called before the forward pass uses a layer.
         """
+        model = self.model
         if begin is None:
             self.flat.clear_grad()
         with self._generators.active(), torch.enable_grad():
             if begin is None:
-                loss = self.learner.loss(self.model, batch.x, batch.y)
+                loss = self.learner.loss(model, batch.x, batch.y)
             else:
-                with self.flat.before_use(self.model, begin):
-                    loss = self.learner.loss(self.model, batch.x, batch.y)
+                with self.flat.before_use(model, begin):
+                    loss = self.learner.loss(model, batch.x, batch.y)
                 self.flat.clear_grad()  # until here, an update may have waited in it
+            self.flat.pull()  # a forward pass may write weights, as `max_norm` does
             if in_hooks:
                 self._check_loss(float(loss.detach()))
             loss.backward()
         value = float(loss.detach())
         if not in_hooks:
             self._check_loss(value)
+            self.flat.collect_apart()
             bad = self.flat.non_finite_layer()
             if bad is not None:
-                raise self._non_finite(f"the gradient of {bad!r} is not finite")
+                raise self._bad_gradient(bad)
         return value
 
     def _check_loss(self, value: float) -> None:
         if not math.isfinite(value):
             raise self._non_finite(f"the loss is {value}")
 
-    def _notify(
-        self, on_layer: Callable[[int, torch.Tensor], None], order: list[int]
-    ) -> Callable[[int], None]:
-        def notify(layer: int) -> None:
-            order.append(layer)
-            grad = self._layer_grad(layer)
-            if not is_finite(grad):
-                name = self.flat.layers[layer].name
-                raise self._non_finite(f"the gradient of {name!r} is not finite")
-            on_layer(layer, grad)
+    def _checked(self, on_layer: Callable[[int, torch.Tensor], None]) -> FiniteLayers:
+        return FiniteLayers(
+            self.flat, lambda layer: on_layer(layer, self._layer_grad(layer)), self._bad_gradient
+        )
 
-        return notify
+    def _bad_gradient(self, name: str) -> NonFiniteError:
+        return self._non_finite(f"the gradient of {name!r} is not finite")
 
     def _layer_grad(self, layer: int) -> torch.Tensor:
         place = self.flat.layers[layer]
@@ -354,6 +401,7 @@ class Replica:
             self._catch_up(layer)
             if before_layer is not None:
                 before_layer(layer)
+            self.flat.push(layer)
             self.comm.spend(Work(flops=total * shares[layer]))
 
         return begin
@@ -544,8 +592,9 @@ class Replica:
                 "late": bool(late),
                 "updates": self.updates,
                 "evaluated": (self._last_eval, self._tested),
-                "buffers": dict(self.model.named_buffers()),
+                "buffers": dict(self._model.named_buffers()),
                 "draws": self._generators.states,
+                "device_draws": self._generators.on_device,
             },
         }
 
@@ -560,6 +609,7 @@ class Replica:
             optimizer.load_state_dict(saved)
         self.updates = own["updates"]
         self._last_eval, self._tested = own["evaluated"]
-        for name, buffer in self.model.named_buffers():
+        for name, buffer in self._model.named_buffers():
             buffer.copy_(own["buffers"][name])
         self._generators.states = own["draws"]
+        self._generators.on_device = own.get("device_draws", {})

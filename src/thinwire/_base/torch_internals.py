@@ -1,0 +1,276 @@
+"""thinwire's patches of torch, and the private names of torch that it uses; see docs/torch.md.
+
+torch may rename any of them. This module then still imports. Public functions stand in where they
+can; otherwise one feature is lost, with a warning or an error when it is first needed.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+import pkgutil
+import warnings
+import weakref
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from thinwire.errors import InputError
+
+CLIP = "nn.utils.clip_grad._group_tensors_by_device_and_dtype"
+UNSCALE = "GradScaler._unscale_grads_"
+
+PATCHES = (
+    # While a loop of several ranks runs.
+    CLIP,
+    UNSCALE,
+    "GradScaler.scale",
+    "GradScaler.step",
+    "GradScaler.update",
+    # While any loop runs.
+    "utils.data.DataLoader.__iter__",
+    "utils.data.DistributedSampler.__iter__",
+    # In the ranks of `thinwire compare SCRIPT`.
+    "nn.parallel.DistributedDataParallel.__call__",
+    "Tensor.backward",
+)
+"""All that `patch` may wrap, as paths below `torch`."""
+
+SIMULATED_DDP = (
+    "distributed.Reducer",
+    "distributed.Logger",
+    "distributed._broadcast_coalesced",
+    "distributed._register_comm_hook",
+    "distributed._compute_bucket_assignment_by_size",
+    "nn.parallel.distributed._get_default_group",
+    "nn.parallel.distributed._verify_param_shape_across_processes",
+)
+"""What `run/_ddp.py` replaces or calls in the processes of simulated ranks."""
+
+SIMULATED_DEVICE = (
+    "_C._acc.create_empty_tensor",
+    "_C._construct_storage_from_data_pointer",
+    "_C.DispatchKeySet",
+    "_C.DispatchKey.CPU",
+    "utils.backend_registration._setup_privateuseone_for_python_backend",
+)
+"""What `testing/accelerator.py` builds its device from."""
+
+# Attributes that are set, or read with a default.
+STEP_UNSCALES = "_step_supports_amp_scaling"
+STEP_SCHEDULED = "_wrapped_by_lr_sched"
+DDP_HOOKS = "_comm_hooks"
+DDP_IGNORED = "_ddp_params_and_buffers_to_ignore"
+NOT_COMPILED = "_torchdynamo_disable"
+
+
+def find(path: str) -> Any:
+    """What a path below `torch` names, or None."""
+    try:
+        return operator.attrgetter(path)(torch)
+    except AttributeError:
+        try:
+            return pkgutil.resolve_name(f"torch.{path}")
+        except (ImportError, AttributeError):
+            return None
+
+
+def lacks(path: str, consequence: str) -> str:
+    """The message for a name that is gone."""
+    return (
+        f"torch {torch.__version__} has no torch.{path}, so {consequence}. Update thinwire, or "
+        "install torch 2.14"
+    )
+
+
+def require(path: str, feature: str) -> Any:
+    """What a path names; raises an InputError that names the feature if it is gone."""
+    found = find(path)
+    if found is None:
+        raise InputError(lacks(path, f"thinwire can't {feature}"))
+    return found
+
+
+def _substitute(path: str, consequence: str, answer: Any = None) -> Callable[..., Any]:
+    """A function that warns once and always gives the same answer."""
+    warn = functools.cache(lambda: warnings.warn(lacks(path, consequence), stacklevel=3))
+    return lambda *_: warn() or answer
+
+
+def _function(path: str, consequence: str, answer: Any = None) -> Callable[..., Any]:
+    return find(path) or _substitute(path, consequence, answer)
+
+
+# Patches.
+
+_undone: weakref.WeakSet[Callable[..., Any]] = weakref.WeakSet()
+
+
+def patch(path: str, around: Callable[..., Any]) -> Callable[[], None]:
+    """Make a function of torch call `around(plain, *args, **kwargs)`; returns how to undo that.
+
+    Patches may be undone in any order. One that another library has wrapped since stays in place
+    and only calls the plain function.
+    """
+    assert path in PATCHES, path
+    home, _, name = path.rpartition(".")
+    owner, plain = find(home), find(path)
+
+    @functools.wraps(plain)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return plain(*args, **kwargs) if wrapper in _undone else around(plain, *args, **kwargs)
+
+    def undo() -> None:
+        _undone.add(wrapper)
+        while (top := getattr(owner, name)) in _undone:
+            setattr(owner, name, top.__wrapped__)
+
+    setattr(owner, name, wrapper)
+    return undo
+
+
+# Autograd.
+
+graph_task_id: Callable[[], int] = _function(
+    "_C._current_graph_task_id", "a wait inside a backward pass may hang instead of raising", -1
+)
+queue_callback: Callable[[Callable[[], None]], None] = _function(
+    "autograd.Variable._execution_engine.queue_callback",
+    "a failed exchange of DDP's buckets is raised one step late",
+)
+any_autocast: Callable[[], bool] = find("_C._is_any_autocast_enabled") or (lambda: True)
+set_grad_enabled: Callable[[bool], Any] = find("_C._set_grad_enabled") or torch.set_grad_enabled
+
+OWN_CLIPPING = "clipping sees only this rank's gradient unless tw.exchange() is called before it"
+
+version: Callable[[torch.Tensor], int] = (
+    operator.attrgetter("_version")
+    if find("Tensor._version")
+    else _substitute("Tensor._version", OWN_CLIPPING, 0)
+)
+"""How often a tensor was written in place."""
+
+
+# Modules and optimizers.
+
+if TYPE_CHECKING:
+    from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+
+    BatchNorm = _BatchNorm
+    NormBase = _NormBase
+else:
+    BatchNorm = next(c for c in nn.BatchNorm1d.__mro__ if issubclass(nn.SyncBatchNorm, c))
+    NormBase = next(c for c in nn.BatchNorm1d.__mro__ if issubclass(nn.InstanceNorm1d, c))
+
+HOOK_TABLES = tuple(k for k, v in vars(nn.Module()).items() if "hook" in k and isinstance(v, dict))
+"""A module's dicts of hooks and their options, by the hook's number."""
+
+_no_active_ddp = _substitute(
+    "nn.parallel.DistributedDataParallel._active_ddp_module",
+    "wrapping a model in DDP after distribute() isn't noticed",
+    False,
+)
+
+
+def in_ddp_forward() -> bool:
+    """Whether the caller runs inside a forward pass of DistributedDataParallel."""
+    try:
+        return nn.parallel.DistributedDataParallel._active_ddp_module is not None
+    except AttributeError:
+        return _no_active_ddp()
+
+
+def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
+    """A module's own table of parameters, which shows later assignments."""
+    found = getattr(module, "_parameters", None)
+    return dict(module.named_parameters(recurse=False)) if found is None else found
+
+
+def may_be_compiled(module: nn.Module) -> bool:
+    """Whether a module is compiled or scripted, or that can't be told."""
+    wrapper = type(module).__name__ == "OptimizedModule"
+    in_place = getattr(module, "_compiled_call_impl", True) is not None
+    return wrapper or in_place or isinstance(module, torch.jit.ScriptModule)
+
+
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Keep schedulers from warning that they are stepped before their optimizer."""
+    vars(optimizer)["_opt_called"] = True
+
+
+def inner_schedulers(scheduler: Any) -> list[Any]:
+    """The schedulers that a `SequentialLR` or `ChainedScheduler` steps."""
+    lists = [each for each in vars(scheduler).values() if isinstance(each, list | tuple)]
+    return [x for xs in lists for x in xs if isinstance(x, torch.optim.lr_scheduler.LRScheduler)]
+
+
+def group_options(backend: str, **settings: Any) -> Any:
+    """Options of a "Gloo" or "NCCL" process group."""
+    path = f"distributed.ProcessGroup{backend}.{'_Options' if backend == 'Gloo' else 'Options'}"
+    feature = f'set up {backend}; leave out "wire.collectives"'
+    options = require(path, feature)()
+    for name, value in settings.items():
+        require(f"{path}._{name}", feature)
+        setattr(options, f"_{name}", value)
+    return options
+
+
+# Counting operations.
+
+_COUNT = "count a model's operations"
+
+if TYPE_CHECKING:
+    from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+else:
+    _MODE = "utils._python_dispatch.TorchDispatchMode"
+
+    class _NoMode:
+        def __init__(self) -> NoReturn:
+            require(_MODE, _COUNT)
+
+    TorchDispatchMode = find(_MODE) or _NoMode
+
+
+def operator_name(func: Any) -> str:
+    """An operator's name with its namespace and without its overload, such as "aten::mm"."""
+    return func.name().partition(".")[0]
+
+
+def operator_packet(func: Any) -> Any:
+    """All overloads of an operator: the key of torch's table of formulas."""
+    return getattr(func, "overloadpacket", func)
+
+
+def storage_id(tensor: torch.Tensor) -> int:
+    """Equal for tensors that share a storage, also without data."""
+    require("UntypedStorage._cdata", _COUNT)
+    return tensor.untyped_storage()._cdata
+
+
+# Nested containers.
+
+
+def _map(function: Callable[[Any], Any], tree: Any) -> Any:
+    if isinstance(tree, dict):
+        return {key: _map(function, value) for key, value in tree.items()}
+    if isinstance(tree, list | tuple):
+        return getattr(tree, "_make", type(tree))([_map(function, value) for value in tree])
+    return function(tree)
+
+
+def _leaves(tree: Any) -> list[Any]:
+    found: list[Any] = []
+    _map(found.append, tree)
+    return found
+
+
+tree_map: Callable[[Callable[[Any], Any], Any], Any] = find("utils._pytree.tree_map") or _map
+tree_leaves: Callable[[Any], list[Any]] = find("utils._pytree.tree_leaves") or _leaves
+
+
+def tree_map_only(kind: type, function: Callable[[Any], Any], tree: Any) -> Any:
+    """The same containers, with a function applied to the leaves of one type."""
+    return tree_map(lambda x: function(x) if isinstance(x, kind) else x, tree)
