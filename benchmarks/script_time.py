@@ -22,7 +22,7 @@ from torch import nn
 
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.operations import FlopCount
-from thinwire.run.probe.operations import measure_operations
+from thinwire.measure.kernels import measure_operations
 
 REPEATS = 3
 Loss = Callable[[Any], torch.Tensor]

@@ -9,9 +9,8 @@ import sys
 
 import pytest
 
-from thinwire.run import doctor
-from thinwire.run.doctor import Examination, Finding
-from thinwire.run.doctor.start import start_processes
+from thinwire.measure import doctor
+from thinwire.run.doctor import Examination, Finding, start_processes
 
 MOONS = "thinwire.testing.toys:Moons"
 HOSTS = '[[hosts]]\nname = "alice"\n[[hosts]]\nname = "bob"\naddress = "10.0.0.2"\n'

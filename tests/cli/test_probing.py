@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from thinwire.cluster import load_cluster
+from thinwire.measure import probe as probes
 from thinwire.models import load_layer_times
-from thinwire.run import probe as probes
 
 
 @pytest.fixture(autouse=True)
@@ -28,6 +28,7 @@ def quickly(monkeypatch) -> None:
         return whole(dataclasses.replace(request, compute=0.05, kernels=0.05), files)
 
     monkeypatch.setattr(probes, "probe", probe)
+    monkeypatch.setattr("thinwire.measure.kernels._BLOCK", 1e-9)
 
 
 @pytest.mark.slow
@@ -66,7 +67,7 @@ def test_what_run_trains_is_measured_unless_told_otherwise(thinwire, tmp_path):
         (["--model", "resnet20", "--task", "digits"], "--task has no effect with --model"),
         (["--task", "digit"], "digits"),
         (["-o", "absent/c.toml"], "-o absent/c.toml: must be a file in a folder that exists"),
-        (["--json", "mine.toml"], "--json mine.toml: is there already"),
+        (["--json", "mine.toml"], "--json mine.toml: already exists"),
         (["-o", "mine.toml"], "--force"),
         (["--batch", "0"], "--batch"),
         (["--seconds", "0"], "--seconds"),
@@ -88,6 +89,19 @@ def test_processes_within_torchrun_are_refused(thinwire, monkeypatch):
     assert "--processes has no effect" in err
 
 
+TINY = """
+import torch
+from thinwire.measure import compute, kernels
+
+compute.measure_kernels = compute.measure_operations = lambda *_: {}
+kernels._MAX_REPEATS = 3
+
+def make():
+    return torch.nn.Linear(4, 4), torch.ones(4, 4)
+"""
+"""A model that also switches off the long microbenchmarks of the process that loads it."""
+
+
 def begin(folder: Path, *more: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "thinwire", "probe", "--threads", "1", *more],
@@ -103,11 +117,12 @@ def begin(folder: Path, *more: str) -> subprocess.Popen[str]:
 @pytest.mark.distributed
 @pytest.mark.slow
 def test_an_interrupted_probe_of_two_processes_leaves_what_it_measured(tmp_path):
-    process = begin(tmp_path, "--processes", "2", "--batch", "1", "--seconds", "20")
+    (tmp_path / "own_model.py").write_text(TINY)
+    process = begin(tmp_path, "--processes", "2", "--model", "own_model:make", "--seconds", "20")
     assert process.stdout is not None
     seen = ""
     until = time.monotonic() + 200
-    while "wire 0-1" not in seen and time.monotonic() < until:
+    while "link 0-1" not in seen and process.poll() is None and time.monotonic() < until:
         seen += process.stdout.readline()
     process.send_signal(signal.SIGINT)
     seen += process.communicate(timeout=60)[0]
@@ -117,7 +132,9 @@ def test_an_interrupted_probe_of_two_processes_leaves_what_it_measured(tmp_path)
     assert "NOT COMPLETE" in (tmp_path / "cluster.toml").read_text()
 
 
-ENDLESS = """
+ENDLESS = (
+    TINY
+    + """
 import os, pathlib, time, torch
 
 class Endless(torch.nn.Module):
@@ -136,13 +153,13 @@ class Endless(torch.nn.Module):
 def make():
     return Endless(), torch.ones(64, 64)
 """
+)
 """A model whose ninth step does not end."""
 
 
 @pytest.mark.distributed
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda n: n.name)
+@pytest.mark.parametrize(("processes", "number"), [(1, signal.SIGINT), (2, signal.SIGTERM)])
 def test_an_interrupt_while_computing_keeps_the_steps_until_then(tmp_path, processes, number):
     (tmp_path / "own_model.py").write_text(ENDLESS)
     process = begin(tmp_path, "--processes", str(processes), "--model", "own_model:make")

@@ -11,6 +11,7 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from thinwire._base.files import check_file
 from thinwire.cli.everyday import PANEL, DataOption, TaskOption
 from thinwire.errors import InputError
 
@@ -65,18 +66,13 @@ def doctor(
 
     Exit codes: 0 nothing must be fixed, 1 something must, 2 bad input.
     """
-    from thinwire.run import doctor as doctors
-    from thinwire.run.doctor.render import check_json
+    from thinwire.measure import doctor as doctors
 
     if model and task != "digits":
         raise InputError("--task has no effect with --model, which is timed instead")
-    if json_ is not None:
-        check_json(json_)
-    if processes:
-        if "RANK" in os.environ:
-            raise InputError("--processes has no effect in a process that torchrun has started")
-        if processes > 1:
-            return doctors.start_processes(processes, _without_processes(sys.argv[1:]))
+    check_file("--json", json_)
+    if (code := _run_in_processes(processes)) is not None:
+        return code
     examination = doctors.examine(
         doctors.Request(
             task=task,
@@ -87,16 +83,12 @@ def doctor(
             deadline=deadline,
         )
     )
-    code = 0
-    if examination is not None:
-        doctors.show(examination)
-        if json_ is not None:
-            doctors.write_json(examination, json_)
-        code = examination.exit_code
-    if doctors.stuck():  # something that hangs would keep the process from ending
-        sys.stdout.flush()
-        os._exit(code)
-    return code
+    if examination is None:
+        return _exit(0)
+    doctors.show(examination)
+    if json_ is not None:
+        doctors.write_json(examination, json_)
+    return _exit(examination.exit_code)
 
 
 def probe(
@@ -183,11 +175,11 @@ def probe(
     Exit codes: 0 all was measured, 1 something could not be (the rest is written), 2 bad input,
     130 interrupted.
     """
+    from thinwire.measure import probe as probes
+    from thinwire.measure.links import WireLimits
+    from thinwire.measure.request import Request
     from thinwire.models.times import layers_beside
-    from thinwire.run import doctor as doctors
-    from thinwire.run import probe as probes
     from thinwire.run.pilot import own_batch
-    from thinwire.run.probe.wires import WireLimits
 
     if model and (task or data):
         raise InputError(f"--{'task' if task else 'data'} has no effect with --model")
@@ -196,14 +188,10 @@ def probe(
         if card and value:
             raise InputError(f"{option} has no effect with --card: no step is timed")
     task = task or "digits"
-    if processes:
-        if "RANK" in os.environ:
-            raise InputError("--processes has no effect in a process that torchrun has started")
-        if processes > 1:
-            words = _without_processes(sys.argv[1:])
-            return doctors.start_processes(processes, words, farewell=20.0)
+    if (code := _run_in_processes(processes, farewell=20.0)) is not None:
+        return code
     files = probes.Files(cluster=out, layers=layers or layers_beside(out), json=json_, name=name)
-    request = probes.Request(
+    request = Request(
         model=model,
         task=task,
         data=data,
@@ -216,16 +204,29 @@ def probe(
         refusal=probes.refusal_of(files, force),
         card=card,
     )
-    interrupted = False
     try:
-        code = probes.probe(request, files)
+        return _exit(probes.probe(request, files))
     except KeyboardInterrupt:
-        interrupted, code = True, 130
-    # A step in a thread cannot be interrupted, and torch aborts when Python ends around it.
-    if interrupted or doctors.stuck():  # something that hangs would keep the process from ending
+        return _exit(130, force=True)
+
+
+def _exit(code: int, force: bool = False) -> int:
+    """Exit at once if a step still runs in a thread: torch aborts when Python shuts down then."""
+    from thinwire.measure.host import stuck
+
+    if force or stuck():
         sys.stdout.flush()
         os._exit(code)
     return code
+
+
+def _run_in_processes(count: int, farewell: float = 0.0) -> int | None:
+    """Repeat this command line in `count` local ranks. None if this process is to do the work."""
+    from thinwire.measure.group import start_processes
+
+    if count and "RANK" in os.environ:
+        raise InputError("--processes has no effect in a process that torchrun has started")
+    return start_processes(count, _without_processes(sys.argv[1:]), farewell) if count > 1 else None
 
 
 def _without_processes(arguments: list[str]) -> list[str]:

@@ -1,9 +1,10 @@
-"""`thinwire probe`: measure the real machines, and describe them as a cluster."""
+"""Forwards to `thinwire.measure`."""
 
+from thinwire.measure.probe import Files, probe, refusal_of
+from thinwire.measure.request import Request
+from thinwire.measure.results import Survey
+from thinwire.measure.survey import Watcher, survey
 from thinwire.run.probe.fit import Fitted, fit
-from thinwire.run.probe.report import Survey
-from thinwire.run.probe.run import Files, probe, refusal_of
-from thinwire.run.probe.survey import Request, Watcher, survey
 
 __all__ = [
     "Files",

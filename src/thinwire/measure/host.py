@@ -1,4 +1,4 @@
-"""What a process can learn about itself and its machine, in a few seconds at most."""
+"""Facts about this process and its machine, gathered within a few seconds."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
 from thinwire._base.cores import has_own_cores, num_cores, num_processors
 from thinwire._version import __version__
 from thinwire.errors import RendezvousError
-from thinwire.run.doctor.report import Facts, Interface, Lookup, MeterState
+from thinwire.measure.results import Facts, Interface, Lookup, MeterState
 from thinwire.wire._address import (
     PORTS,
     choose_address,
@@ -29,15 +29,6 @@ from thinwire.wire._address import (
     is_loopback,
 )
 from thinwire.wire.rendezvous import Place
-
-__all__ = [
-    "gather_facts",
-    "in_time",
-    "interface_facts",
-    "memory_facts",
-    "meter_states",
-    "stuck",
-]
 
 T = TypeVar("T")
 TORCHRUN_PORT = 29500
@@ -49,19 +40,20 @@ _MEMORY_FILES = (
 )
 """Limit and use, by version 2 and version 1 of cgroups."""
 _FILES = ("active_file", "inactive_file")
-_SLOW = 5.0
-_given_up: list[threading.Thread] = []
+_RAPL = "CPU energy (RAPL)"
+_TIMEOUT = 5.0
+_abandoned: list[threading.Thread] = []
 
 
 def stuck() -> bool:
-    """Whether something given up still goes on: the process must then end without waiting."""
-    return any(thread.is_alive() for thread in _given_up)
+    """Whether a call that timed out is still running. The process must then exit by force."""
+    return any(thread.is_alive() for thread in _abandoned)
 
 
-def in_time(do: Callable[[], T], seconds: float) -> T:
-    """What `do` returns or raises; a TimeoutError where that takes longer.
+def with_timeout(do: Callable[[], T], seconds: float) -> T:
+    """Call `do` in a thread, and raise TimeoutError if it takes too long.
 
-    It then goes on in a thread of its own: a name server or driver that hangs cannot be stopped.
+    The thread is then abandoned: a hanging name server or driver can't be interrupted.
     """
     outcome: list[tuple[bool, Any]] = []
 
@@ -76,10 +68,10 @@ def in_time(do: Callable[[], T], seconds: float) -> T:
     try:
         thread.join(seconds)
     except KeyboardInterrupt:
-        _given_up.append(thread)
+        _abandoned.append(thread)
         raise
     if not outcome:
-        _given_up.append(thread)
+        _abandoned.append(thread)
         raise TimeoutError(f"no answer within {seconds:g} s")
     good, value = outcome[0]
     if not good:
@@ -87,18 +79,21 @@ def in_time(do: Callable[[], T], seconds: float) -> T:
     return value
 
 
-def gather_facts(place: Place | None, wanted: str | None) -> Facts:
+def gather_facts(place: Place | None, wanted: str | None, one_host: bool = False) -> Facts:
     """The facts of this process.
 
     Args:
-        place: in a group of processes; None alone.
-        wanted: interface or address to use; None is the one that leads to the master.
+        place: in its group; None without one.
+        wanted: the interface or address to use; by default the one that leads to the master.
+        one_host: all ranks are on this machine, so the default is the loopback interface.
     """
-    interface = interface_facts(place.master if place else None, wanted)
-    if place and not place.one_host and interface.kind == "loopback":
-        # Debian gives a host's own name a loopback address; a run across hosts leaves it, too.
-        way_out = interface_facts(None, wanted)
-        interface = way_out if way_out.address else interface
+    interface = interface_facts(
+        "127.0.0.1" if one_host else place.master if place else None, wanted
+    )
+    if place and not one_host and interface.kind == "loopback":
+        # Debian maps a host's own name to a loopback address, which a run across hosts avoids too.
+        outward = interface_facts(None, wanted)
+        interface = outward if outward.address else interface
     total, available = memory_facts()
     hostname = socket.gethostname()
     return Facts(
@@ -138,7 +133,9 @@ def _versions() -> dict[str, str]:
 
 def _look_up(name: str) -> Lookup:
     try:
-        found = in_time(lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM), _SLOW)
+        found = with_timeout(
+            lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM), _TIMEOUT
+        )
     except OSError as error:  # a TimeoutError is one
         return Lookup(name=name, problem=str(error))
     return Lookup(name=name, addresses=list(dict.fromkeys(str(entry[4][0]) for entry in found)))
@@ -164,20 +161,16 @@ def _port_range() -> str:
 
 
 def interface_facts(master: str | None, wanted: str | None, root: Path = ROOT) -> Interface:
-    """The interface a run would use from here, and the others.
-
-    Args:
-        master: the meeting point; None: the way out of this machine.
-        wanted: an interface or address instead.
-        root: where /sys lies.
-    """
+    """The `wanted` interface, or the one that leads to `master`, or that of the default route."""
     here = interface_addresses()
     wanted = wanted or os.environ.get("THINWIRE_INTERFACE") or None
     try:
         address = choose_address(wanted, master or _ELSEWHERE)
     except RendezvousError as error:
         if master is None and wanted is None:
-            return Interface(problem="no way out of this machine", others=_listed(here, ""))
+            return Interface(
+                problem="no network route out of this machine", others=_listed(here, "")
+            )
         return Interface(problem=str(error), others=_listed(here, ""))
     name = wanted if wanted in here else next((n for n, a in here.items() if a == address), "")
     if not name and is_loopback(address):
@@ -214,8 +207,7 @@ def _number(file: Path) -> int:
 
 
 def memory_facts(root: Path = ROOT) -> tuple[int, int]:
-    """Total and available bytes: the machine's, or less where a container, a batch job or a scope
-    of systemd has a limit."""
+    """Total and available bytes, within the limits of a container or batch job."""
     sizes = {}
     with contextlib.suppress(OSError):
         for line in (root / "proc/meminfo").read_text().splitlines():
@@ -232,7 +224,7 @@ def memory_facts(root: Path = ROOT) -> tuple[int, int]:
 
 
 def _page_cache(folder: Path) -> int:
-    """Bytes of files, which the system gives up when a process of the group needs memory."""
+    """Bytes of cached files, which the system frees on demand."""
     found: dict[str, int] = {}
     with contextlib.suppress(OSError):
         for line in (folder / "memory.stat").read_text().splitlines():
@@ -256,17 +248,12 @@ def _gpus() -> list[str]:
         return [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
 
     with contextlib.suppress(Exception):  # a broken driver is no reason to stop
-        return in_time(names, 2 * _SLOW)
+        return with_timeout(names, 2 * _TIMEOUT)
     return []
 
 
 def meter_states(interface: str, root: Path = ROOT) -> list[MeterState]:
-    """Which meters of energy and traffic can be read from this process.
-
-    Args:
-        interface: whose byte counters; may be empty.
-        root: where /sys lies.
-    """
+    """Which energy meters and traffic counters this process can read."""
     states = [_rapl(root / "sys/class/powercap"), _nvml()]
     if interface:
         states.append(_counters(interface, root / "sys/class/net" / interface / "statistics"))
@@ -276,26 +263,24 @@ def meter_states(interface: str, root: Path = ROOT) -> list[MeterState]:
 def _rapl(folder: Path) -> MeterState:
     files = sorted(folder.glob("intel-rapl:*/energy_uj"))
     if not files:
-        return MeterState(
-            name="CPU energy (RAPL)", readable=False, detail="this machine or container has none"
-        )
+        return MeterState(name=_RAPL, readable=False, detail="this machine or container has none")
     try:
         for file in files:
             int(file.read_text())
     except (OSError, ValueError) as error:
         return MeterState(
-            name="CPU energy (RAPL)",
+            name=_RAPL,
             readable=False,
             detail=f"{files[0]}: {error}",
             todo=f"sudo chmod o+r {files[0].parent.parent}/intel-rapl:*/energy_uj (until reboot)",
         )
     counters = f"{len(files)} counter{'s' if len(files) > 1 else ''}"
-    return MeterState(name="CPU energy (RAPL)", readable=True, detail=counters)
+    return MeterState(name=_RAPL, readable=True, detail=counters)
 
 
 def _nvml() -> MeterState:
     try:
-        detail = in_time(_nvml_energy, _SLOW)
+        detail = with_timeout(_nvml_energy, _TIMEOUT)
     except OSError as error:
         why = "no NVIDIA driver" if "libnvidia-ml" in str(error) else str(error)
         return MeterState(name="GPU energy (NVML)", readable=False, detail=why)
@@ -312,7 +297,7 @@ def _nvml_energy() -> str:
         device, energy = ctypes.c_void_p(), ctypes.c_ulonglong()
         library.nvmlDeviceGetHandleByIndex_v2(i, ctypes.byref(device))
         if code := library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(energy)):
-            raise OSError(f"device {i} does not tell its energy (code {code})")
+            raise OSError(f"device {i} does not report its energy (code {code})")
     return f"{count.value} device{'s' if count.value != 1 else ''}"
 
 

@@ -13,17 +13,27 @@ import torch
 from thinwire._base.passes import KERNELS
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, load_cluster
 from thinwire.errors import ThinwireError
+from thinwire.measure.fit import Fitted, commented, fit
+from thinwire.measure.links import flow_of, ramp_of
+from thinwire.measure.probe import Files, refusal_of, show
+from thinwire.measure.results import (
+    AllToAll,
+    Computing,
+    Facts,
+    Flow,
+    Interface,
+    Kernel,
+    Lookup,
+    Spread,
+    Survey,
+    Wire,
+    drift_of,
+    spread_of,
+)
+from thinwire.measure.sharing import Capacities, find_capacities, near_and_far, shares
 from thinwire.models import LayerTimes
 from thinwire.planner import make_workload, plan
 from thinwire.planner.measured import cautions
-from thinwire.run.doctor.report import Facts, Interface, Lookup
-from thinwire.run.probe.fit import Fitted, fit
-from thinwire.run.probe.report import Computing, Crowd, Flow, Kernel, Survey, Wire
-from thinwire.run.probe.sharing import Lines, find_lines, near_and_far, shares
-from thinwire.run.probe.show import lines
-from thinwire.run.probe.stats import Spread, drift_of, spread_of
-from thinwire.run.probe.streams import flow_of, ramp_of
-from thinwire.run.probe.write import check_target, commented
 from thinwire.wire import ANY, Comm, Packet
 from thinwire.wire.virtual import World
 
@@ -100,7 +110,7 @@ def test_a_few_disturbed_steps_change_neither_median_nor_spread_much():
     assert drift_of([1.0] * 9) == 0.0
 
 
-# Lines.
+# Capacities.
 
 
 def measured(cluster: Cluster) -> tuple[dict[Any, float], dict[Any, float], dict[Any, float]]:
@@ -150,9 +160,9 @@ def made_of(*rates: float, **changes: Any) -> Cluster:
     return Cluster(**{"name": "c", "nodes": nodes, "default_latency": 1e-4, **changes})
 
 
-def lines_of(cluster: Cluster) -> Lines:
+def lines_of(cluster: Cluster) -> Capacities:
     alone, together, latencies = measured(cluster)
-    return find_lines(alone, together, latencies, {i: f"h{i}" for i in range(cluster.size)})
+    return find_capacities(alone, together, latencies, {i: f"h{i}" for i in range(cluster.size)})
 
 
 def test_like_lines_and_a_slow_one_are_found_and_nothing_else():
@@ -175,7 +185,7 @@ def test_a_machine_that_sends_more_to_all_than_to_any_one_has_the_larger_rate():
     alone = dict.fromkeys(itertools.permutations(range(3), 2), 100 * MBIT)
     together = {**alone, (0, 1): 90 * MBIT, (0, 2): 90 * MBIT, (1, 2): 10 * MBIT, (2, 1): 10 * MBIT}
     together |= {(1, 0): 50 * MBIT, (2, 0): 50 * MBIT}
-    found = find_lines(alone, together, {}, {i: f"h{i}" for i in range(3)})
+    found = find_capacities(alone, together, {}, {i: f"h{i}" for i in range(3)})
     assert found.egress == {0: 180 * MBIT, 1: 100 * MBIT, 2: 100 * MBIT}
     assert not found.under_load
 
@@ -210,7 +220,7 @@ def test_ranks_of_one_host_share_its_line():
     sites = (Site(name="a", uplink=100 * MBIT, downlink=100 * MBIT), Site(name="b"))
     cluster = made_of(*[1000 * MBIT] * 4, sites=sites, site_of=["a", "a", "b", "b"])
     alone, together, latencies = measured(cluster)
-    found = find_lines(alone, together, latencies, {0: "h0", 1: "h0", 2: "h1", 3: "h1"})
+    found = find_capacities(alone, together, latencies, {0: "h0", 1: "h0", 2: "h1", 3: "h1"})
     assert found.groups == [[0, 1], [2, 3]]
     assert "host" in found.why_groups
     assert found.uplink[0] == pytest.approx(100 * MBIT, rel=0.03)
@@ -219,16 +229,16 @@ def test_ranks_of_one_host_share_its_line():
 def test_a_half_duplex_wire_shows_only_when_both_talk():
     alone = {(0, 1): 50 * MBIT, (1, 0): 50 * MBIT}
     together = {(0, 1): 25 * MBIT, (1, 0): 26 * MBIT}
-    found = find_lines(alone, together, {(0, 1): 1e-3}, {0: "a", 1: "b"})
+    found = find_capacities(alone, together, {(0, 1): 1e-3}, {0: "a", 1: "b"})
     assert found.under_load
     assert found.egress[0] == pytest.approx(25 * MBIT, rel=0.03)
-    assert find_lines(alone, {}, {(0, 1): 1e-3}, {0: "a", 1: "b"}).egress[0] == 50 * MBIT
+    assert find_capacities(alone, {}, {(0, 1): 1e-3}, {0: "a", 1: "b"}).egress[0] == 50 * MBIT
 
 
 def test_a_line_carries_what_passes_while_both_directions_are_in_use():
     alone = dict.fromkeys(itertools.permutations(range(3), 2), 100 * MBIT)
     together = {pair: (48 if 0 in pair else 49.5) * MBIT for pair in alone}
-    found = find_lines(alone, together, {}, {i: f"h{i}" for i in range(3)})
+    found = find_capacities(alone, together, {}, {i: f"h{i}" for i in range(3)})
     passed = (4 * 48 + 2 * 49.5) / 300
     assert found.passed == pytest.approx(passed)
     # Of all alike: which of them had a little less at that moment is chance.
@@ -240,7 +250,7 @@ def test_a_line_carries_what_passes_while_both_directions_are_in_use():
 def test_rates_alone_stand_where_more_is_missing_than_both_directions_explain():
     alone = dict.fromkeys(itertools.permutations(range(3), 2), 100 * MBIT)
     together = dict.fromkeys(alone, 46.5 * MBIT)
-    found = find_lines(alone, together, {}, {i: f"h{i}" for i in range(3)})
+    found = find_capacities(alone, together, {}, {i: f"h{i}" for i in range(3)})
     assert found.passed == pytest.approx(0.93)
     assert found.egress == found.ingress == dict.fromkeys(range(3), 100 * MBIT)
     assert (found.in_use, found.under_load) == (1.0, False)
@@ -306,7 +316,7 @@ def surveyed(size: int = 3, rate: float = 100 * MBIT, **changes: Any) -> Survey:
         "ranks": [facts(rank, size) for rank in range(size)],
         "computing": {rank: computing() for rank in range(size)},
         "wires": wires,
-        "crowd": Crowd(received=received, seconds=3.0) if size > 1 else None,
+        "crowd": AllToAll(received=received, seconds=3.0) if size > 1 else None,
         "finished": True,
         "began": "2026-01-01",
     }
@@ -372,11 +382,11 @@ def test_a_shared_switch_is_written_as_node_rates_and_said():
     survey = surveyed(4)
     assert survey.crowd is not None
     half = {i: {j: r / 2 for j, r in got.items()} for i, got in survey.crowd.received.items()}
-    survey.crowd = Crowd(received=half, seconds=3.0)
+    survey.crowd = AllToAll(received=half, seconds=3.0)
     fitted = fit(survey)
     assert fitted.cluster.nodes[0].egress == pytest.approx(50 * MBIT, rel=0.01)
     assert "something is shared" in " ".join(commented(fitted).split())
-    assert "of that alone" not in commented(fitted)
+    assert "scaled to" not in commented(fitted)
 
 
 def test_a_line_in_use_both_ways_is_written_as_what_passes_then_and_said():
@@ -384,14 +394,14 @@ def test_a_line_in_use_both_ways_is_written_as_what_passes_then_and_said():
     assert survey.crowd is not None
     less = {i: {j: 0.97 * r for j, r in got.items()} for i, got in survey.crowd.received.items()}
     before = fit(survey)
-    survey.crowd = Crowd(received=less, seconds=3.0)
+    survey.crowd = AllToAll(received=less, seconds=3.0)
     fitted = fit(survey)
     assert before.lines is not None
     assert fitted.lines is not None
     assert fitted.lines.in_use == pytest.approx(0.97 * before.lines.passed)
     alone = before.cluster.nodes[0].egress / before.lines.in_use
     assert fitted.cluster.nodes[0].egress == pytest.approx(fitted.lines.in_use * alone, rel=1e-3)
-    assert f"here: {fitted.lines.in_use:.1%} of that alone" in " ".join(commented(fitted).split())
+    assert f"scaled to {fitted.lines.in_use:.1%}" in " ".join(commented(fitted).split())
 
 
 def test_a_lost_machine_is_left_out_and_named():
@@ -428,12 +438,13 @@ def test_kernels_that_were_not_measured_are_named():
 def test_a_busy_machine_is_said_to_have_been_busy():
     survey = surveyed(ranks=[facts(0, 3), facts(1, 3, load=9.0), facts(2, 3)])
     text = " ".join(commented(fit(survey)).replace("#", " ").split())
-    assert "BUSY: runnable processes before the probe: rank 1 had 9.0 on 4 cores." in text
+    assert "BUSY: load average before the probe: rank 1 had 9.0 on 4 cores." in text
 
 
-def test_a_machine_alone_has_no_wire_to_speak_of():
+def test_a_machine_alone_has_no_wire_to_speak_of(capsys):
     survey = surveyed(1)
-    told = list(lines(survey, fit(survey)))
+    show(survey, fit(survey))
+    told = capsys.readouterr().out.splitlines()
     assert "one machine: no wire to measure" in told
     assert not any("sends" in line or "?" in line for line in told)
 
@@ -469,9 +480,10 @@ def test_the_sites_of_a_preset_are_found_again():
 
 
 def test_a_file_that_is_there_is_not_written_over(tmp_path):
-    path = tmp_path / "cluster.toml"
-    assert check_target("-o", path, force=False) == ""
-    path.write_text("mine")
-    assert "is there already" in check_target("-o", path, force=False)
-    assert check_target("-o", path, force=True) == ""
-    assert "folder that exists" in check_target("-o", tmp_path / "absent" / "c.toml", force=True)
+    files = Files(cluster=tmp_path / "cluster.toml", layers=tmp_path / "layers.toml")
+    assert refusal_of(files, force=False) == ""
+    files.cluster.write_text("mine")
+    assert "already exists" in refusal_of(files, force=False)
+    assert refusal_of(files, force=True) == ""
+    files = Files(cluster=tmp_path / "absent" / "c.toml", layers=files.layers)
+    assert "folder that exists" in refusal_of(files, force=True)

@@ -27,7 +27,7 @@ PROGRAM = """
 import sys
 from pathlib import Path
 from thinwire.run.probe import Files, Request, probe
-from thinwire.run.probe.wires import WireLimits
+from thinwire.measure.links import WireLimits
 
 out = Path(sys.argv[1])
 request = Request(

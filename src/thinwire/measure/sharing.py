@@ -1,33 +1,29 @@
-"""What lines share: node rates, pairs' own rates and sites' lines, from streams alone and together.
+"""Inferring the capacities of nodes, pairs and sites from measured stream rates.
 
-The rules, in this order; rates are bytes per second from i to j, `alone` with nobody else talking,
-`together` with all talking to all:
+Rates are bytes per second from i to j: `alone` on an idle network, `together` while all ranks send
+to all. The rules, in order:
 
-1. A node sends as much as its best stream alone, or as all its streams together if that is more;
-   likewise it receives. Rates within 3 % of each other are taken as equal.
-2. Machines form sites where several ranks are on one host, or where pairs fall into near and far:
-   a gap of 3 in latency (and half a millisecond), or of 2 in rate, with two sites of two at least.
-3. Where together less leaves (or enters) a site than max-min sharing of 1 gives, below 85 %, what
-   left is the site's uplink (or downlink).
-4. Where together less than 85 % passes and no site explains it, what a node sent and received
-   together is taken for its rate: a shared switch, a processor, or a half-duplex wire. Where 96 %
-   passes or more, but not all, every rate becomes that part of what it is alone: the rest is what
-   acknowledgements and the other direction's queue take from a line that both use, as they do in
-   collectives. What lies between has other reasons, and the rates alone stand.
-5. A pair has a rate of its own where, alone, it stays below 90 % of what its two ends allow, and
-   of what its sites' lines allow.
+1. A node's egress is its best stream alone, or the sum of its streams together if that is more.
+   So is its ingress. Rates within 3 % of each other are made equal.
+2. Ranks form sites if they share hosts, or if pairs split into near and far: by a factor of 3 in
+   latency (and 0.5 ms) or of 2 in rate, with at least two sites of two ranks.
+3. If a site sends or receives together less than 85 % of its max-min fair share under rule 1, that
+   amount is its uplink or downlink.
+4. Without such a site, the total throughput decides. Below 85 % of the expected one, nodes get
+   their rates under load: a switch, processor or half-duplex medium is shared. From 96 % to 100 %,
+   all rates are scaled by that share, the cost of acknowledgements in two-way traffic. In between
+   the cause is unknown, and the rates of rule 1 stay.
+5. A pair gets its own rate if it stays below 90 % of what its nodes and sites allow.
 """
 
 from __future__ import annotations
 
 import itertools
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-__all__ = ["Lines", "Pair", "find_lines", "near_and_far", "shares"]
-
-Pair = tuple[int, int]
+Edge = tuple[int, int]
 
 _EQUAL = 0.03
 _PLATEAU = 0.95
@@ -38,25 +34,20 @@ _FAR_LATENCY, _FAR_BY, _FAR_RATE = 3.0, 0.5e-3, 2.0
 
 
 @dataclass
-class Lines:
-    """What was found; rates in bytes per second.
+class Capacities:
+    """Rates in bytes per second: `egress` and `ingress` by rank, `own` by pair (rule 5).
 
     Attributes:
-        egress: by rank.
-        ingress: by rank.
-        own: by pair, rates below what the ends allow.
-        groups: ranks by site; fewer than two groups are no sites.
-        uplink: by index of the group.
-        downlink: by index of the group.
-        why_groups: how the sites were told apart.
-        under_load: rates of the nodes are those with all talking (rule 4).
-        passed: part of the expected traffic that passed with all talking; 0 where not measured.
-        in_use: part of the rates alone that stands here, for lines in use both ways (rule 4).
+        groups: the ranks of each site. `uplink` and `downlink` are keyed by index in this list.
+        why_groups: how the sites were recognized.
+        passed: measured over expected all-to-all throughput; 0 if it was not measured.
+        under_load: the nodes' rates are those of the all-to-all test (rule 4).
+        in_use: the factor for two-way traffic that the rates include (rule 4).
     """
 
     egress: dict[int, float]
     ingress: dict[int, float]
-    own: dict[Pair, float] = field(default_factory=dict)
+    own: dict[Edge, float] = field(default_factory=dict)
     groups: list[list[int]] = field(default_factory=list)
     uplink: dict[int, float] = field(default_factory=dict)
     downlink: dict[int, float] = field(default_factory=dict)
@@ -66,22 +57,19 @@ class Lines:
     in_use: float = 1.0
 
 
-def find_lines(
-    alone: Mapping[Pair, float],
-    together: Mapping[Pair, float],
-    latencies: Mapping[Pair, float],
+def find_capacities(
+    alone: Mapping[Edge, float],
+    together: Mapping[Edge, float],
+    latencies: Mapping[Edge, float],
     hosts: Mapping[int, str],
-) -> Lines:
-    """Apply the rules above.
+) -> Capacities:
+    """Apply the rules above to the ranks in `hosts`.
 
-    Args:
-        alone: by (from, to); at least one stream from and one to each rank.
-        together: the same, with all talking; may be empty.
-        latencies: by (low, high), seconds.
-        hosts: of each rank that is wanted.
+    `alone` needs a stream from and to each rank, and `together` may be empty. `latencies` are
+    keyed by (low, high).
     """
     ranks = sorted(hosts)
-    lines = Lines(
+    lines = Capacities(
         egress={r: _rate(r, 0, alone, together) for r in ranks},
         ingress={r: _rate(r, 1, alone, together) for r in ranks},
     )
@@ -94,7 +82,7 @@ def find_lines(
         _find_sites(lines, together, expected)
         if not (lines.uplink or lines.downlink):
             if lines.passed < _SHORT:
-                _take_load(lines, together, expected)
+                _use_loaded_rates(lines, together, expected)
                 _make_equal(lines)
             elif _IN_USE <= lines.passed < 1:
                 lines.in_use = lines.passed
@@ -103,13 +91,13 @@ def find_lines(
     lines.own = {
         pair: rate
         for pair, rate in _own_rates(lines, alone).items()
-        if not _sited(lines, *pair, rate)
+        if not _explained_by_site(lines, *pair, rate)
     }
     return lines
 
 
 def _rate(
-    rank: int, end: int, alone: Mapping[Pair, float], together: Mapping[Pair, float]
+    rank: int, end: int, alone: Mapping[Edge, float], together: Mapping[Edge, float]
 ) -> float:
     rates = [rate for pair, rate in alone.items() if pair[end] == rank]
     best = max(rates)
@@ -118,7 +106,7 @@ def _rate(
     return total if total > plateau * (1 + _EQUAL) else plateau
 
 
-def _make_equal(lines: Lines) -> None:
+def _make_equal(lines: Capacities) -> None:
     """Rates close to each other become their median, so that like machines are alike."""
     every = sorted([*lines.egress.values(), *lines.ingress.values()])
     runs: list[list[float]] = []
@@ -133,7 +121,7 @@ def _make_equal(lines: Lines) -> None:
             rates[rank] = common[rate]
 
 
-def _own_rates(lines: Lines, alone: Mapping[Pair, float]) -> dict[Pair, float]:
+def _own_rates(lines: Capacities, alone: Mapping[Edge, float]) -> dict[Edge, float]:
     return {
         (i, j): rate
         for (i, j), rate in alone.items()
@@ -141,8 +129,7 @@ def _own_rates(lines: Lines, alone: Mapping[Pair, float]) -> dict[Pair, float]:
     }
 
 
-def _sited(lines: Lines, src: int, dst: int, rate: float) -> bool:
-    """Whether a site's line explains a pair's rate."""
+def _explained_by_site(lines: Capacities, src: int, dst: int, rate: float) -> bool:
     limits = [
         line[g]
         for g, group in enumerate(lines.groups)
@@ -154,13 +141,13 @@ def _sited(lines: Lines, src: int, dst: int, rate: float) -> bool:
 
 def _groups(
     ranks: Sequence[int],
-    latencies: Mapping[Pair, float],
-    alone: Mapping[Pair, float],
+    latencies: Mapping[Edge, float],
+    alone: Mapping[Edge, float],
     hosts: Mapping[int, str],
 ) -> tuple[list[list[int]], str]:
     on_host = [[r for r in ranks if hosts[r] == host] for host in dict.fromkeys(hosts.values())]
     if len(on_host) > 1 and max(map(len, on_host)) > 1:
-        return on_host, "the ranks of a host share its line"
+        return on_host, "the ranks of a host share its link"
     found = near_and_far(ranks, latencies, _FAR_LATENCY, _FAR_BY)
     if found:
         return found, "the latencies between them are far above those within"
@@ -170,19 +157,12 @@ def _groups(
 
 
 def near_and_far(
-    ranks: Sequence[int], distances: Mapping[Pair, float], ratio: float, least: float
+    ranks: Sequence[int], distances: Mapping[Edge, float], ratio: float, least: float
 ) -> list[list[int]]:
-    """The ranks by nearness, where the largest gap in their distances tells near from far.
+    """Group ranks at the largest gap in their distances, which are keyed by (low, high).
 
-    Args:
-        ranks: to be grouped.
-        distances: by (low, high).
-        ratio: of the distances on both sides of the gap, at least.
-        least: difference of them, at least.
-
-    Returns:
-        At least two groups, two or more of them with two members or more, all far from each other;
-        otherwise none.
+    The gap must be a factor of `ratio` and a difference of `least`. The result is empty unless all
+    groups are far from each other and two of them have several members.
     """
     ordered = sorted(distances.values())
     gaps = [(b / a, a) for a, b in itertools.pairwise(ordered) if a > 0 and b - a >= least]
@@ -201,29 +181,24 @@ def near_and_far(
 
 
 def _find_sites(
-    lines: Lines, together: Mapping[Pair, float], expected: Mapping[Pair, float]
+    lines: Capacities, together: Mapping[Edge, float], expected: Mapping[Edge, float]
 ) -> None:
     if len(lines.groups) < 2:
         return
     for g, group in enumerate(lines.groups):
-
-        def leaves(i: int, j: int, group: list[int] = group) -> bool:
-            return i in group and j not in group
-
-        def enters(i: int, j: int, group: list[int] = group) -> bool:
-            return j in group and i not in group
-
-        directions: tuple[tuple[dict[int, float], Callable[[int, int], bool]], ...]
-        directions = ((lines.uplink, leaves), (lines.downlink, enters))
-        for line, crosses in directions:
-            measured = sum(rate for pair, rate in together.items() if crosses(*pair))
-            due = sum(rate for pair, rate in expected.items() if crosses(*pair))
+        for end, line in enumerate((lines.uplink, lines.downlink)):
+            measured, due = (
+                sum(
+                    rate for p, rate in rates.items() if p[end] in group and p[1 - end] not in group
+                )
+                for rates in (together, expected)
+            )
             if 0 < measured < _SHORT * due:
                 line[g] = measured
 
 
-def _take_load(
-    lines: Lines, together: Mapping[Pair, float], expected: Mapping[Pair, float]
+def _use_loaded_rates(
+    lines: Capacities, together: Mapping[Edge, float], expected: Mapping[Edge, float]
 ) -> None:
     lines.under_load = True
     for end, rates in ((0, lines.egress), (1, lines.ingress)):
@@ -235,17 +210,17 @@ def _take_load(
 
 
 def shares(
-    flows: Mapping[Pair, object],
+    flows: Mapping[Edge, object],
     egress: Mapping[int, float],
     ingress: Mapping[int, float],
-    own: Mapping[Pair, float],
-) -> dict[Pair, float]:
+    own: Mapping[Edge, float],
+) -> dict[Edge, float]:
     """Max-min fair rates of streams between these pairs, as the virtual network shares lines.
 
     >>> shares({(0, 1): 1, (2, 1): 1}, {0: 9.0, 2: 3.0}, {1: 10.0}, {})
     {(2, 1): 3.0, (0, 1): 7.0}
     """
-    users: dict[tuple[str, object], list[Pair]] = {}
+    users: dict[tuple[str, object], list[Edge]] = {}
     left: dict[tuple[str, object], float] = {}
     for i, j in flows:
         parts: list[tuple[tuple[str, object], float]] = [
@@ -257,7 +232,7 @@ def shares(
         for line, rate in parts:
             users.setdefault(line, []).append((i, j))
             left[line] = rate
-    rates: dict[Pair, float] = {}
+    rates: dict[Edge, float] = {}
     while users:
         tightest = min(users, key=lambda line: left[line] / len(users[line]))
         rate = left[tightest] / len(users[tightest])
