@@ -285,8 +285,8 @@ def facts(rank: int, size: int, **changes: object) -> Facts:
         versions={"thinwire": "1", "torch": "2.9"}, byte_order="little",
         interface=Interface(name="eth0", address=f"10.0.0.{rank + 1}", speed=125e6),
         own_name=Lookup(name=f"host{rank}"), master_name=None, cores=4, threads=4, load=0.1,
-        ports="", port_problem="", memory_total=1, memory_available=1, shared_memory=1, gpus=[],
-        meters=[],
+        ports="", port_problem="", memory_total=16 * 10**9, memory_available=1, shared_memory=1,
+        gpus=[], meters=[],
     )  # fmt: skip
     return msgspec.structs.replace(healthy, **changes)
 
@@ -340,6 +340,13 @@ def test_known_figures_come_out_of_the_file():
     assert first.kernel_rates["select"] == pytest.approx(2e10, rel=1e-3)
     assert first.kernel_rates["step"] == pytest.approx(20 * 1000 / 1e-5, rel=1e-3)
     assert first.jitter == pytest.approx(0.04 / 1.349, rel=1e-2)
+
+
+def test_memory_is_shared_by_the_ranks_of_a_host_and_links_are_marked_as_measured():
+    cluster = read_back(fit(surveyed(ranks=[facts(0, 3), facts(1, 3, host="id0"), facts(2, 3)])))
+    assert [node.memory for node in cluster.nodes] == [8e9, 8e9, 16e9]
+    assert cluster.measured_links
+    assert not fit(surveyed(1)).cluster.measured_links
 
 
 def test_every_measured_value_says_how_it_was_measured():

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,14 +11,6 @@ from thinwire.cluster import Cluster, Node
 from thinwire.methods import build_method
 from thinwire.run.experiment import Job
 from thinwire.run.settings import TrainSettings, WireSettings
-
-
-@pytest.fixture
-def listener() -> Iterator[socket.socket]:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        sock.listen(8)
-        yield sock
 
 
 def small_cluster(size: int, slowdowns: tuple[float, ...] = (), **node: Any) -> Cluster:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import csv
 import io
@@ -10,16 +9,16 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console, RenderableType
 
 from thinwire._base.files import check_file, write_file
-from thinwire.api._charts import curves_svg
 from thinwire.extras import needs
 from thinwire.report import render
+from thinwire.report.figures import curves_svg
+from thinwire.report.pages import fill
 from thinwire.report.summary import curves_csv, summary_csv
 
 if TYPE_CHECKING:
@@ -45,10 +44,7 @@ class Figure:
         return "<Figure: .save('name.svg') writes it>"
 
     def _repr_html_(self) -> str:
-        # As an image, its style sheet can't reach the rest of the notebook.
-        data = base64.b64encode(self.svg.encode()).decode()
-        source = f"data:image/svg+xml;base64,{data}"
-        return f'<img alt="chart" style="width:900px;max-width:100%" src="{source}">'
+        return fill("notebook_figure.html", svg=self.svg)
 
 
 class AbstractResult(ABC):
@@ -114,12 +110,7 @@ class RunResult(AbstractResult):
         return Figure(curves_svg(self.record, self._comparison.target, metric, x))
 
     def _repr_html_(self) -> str:
-        return (
-            f'<iframe title="{escape(self.verdict)}" sandbox="allow-scripts" '
-            f'style="width:100%;height:760px;border:0" srcdoc="{escape(self._html)}"></iframe>'
-            f"<details><summary>{escape(self.verdict)}</summary><pre>{escape(self._text)}</pre>"
-            "</details>"  # for viewers that remove frames
-        )
+        return fill("notebook_run.html", verdict=self.verdict, page=self._html, text=self._text)
 
 
 class PlanResult(AbstractResult):

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.table import Table
 from rich.text import Text
 
 from thinwire._base.printing import NARROW, page, progress
@@ -99,10 +98,11 @@ def methods(
     thinwire methods gtopk my_module:MyMethod
     """
     from thinwire.methods import METHODS, load_method
+    from thinwire.report.table import Table
 
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for title in ("method", "sent per worker and step", "staleness", "kind", "paper"):
-        table.add_column(title, overflow="fold")
+    table = Table(
+        "method", "sent per worker and step", "staleness", "kind", "paper", left=5, wrap=True
+    )
     found = {name: load_method(name) for name in names or METHODS}
     for name, cls in found.items():
         paper = (
@@ -110,8 +110,7 @@ def methods(
             if cls.paper
             else ""
         )
-        cells = (name, cls.traits.traffic, cls.traits.staleness, cls.traits.kind, paper)
-        table.add_row(*map(Text, cells))
+        table.add_row(name, cls.traits.traffic, cls.traits.staleness, cls.traits.kind, paper)
     console = page()
     console.print(table)
     for name, cls in found.items() if names else ():

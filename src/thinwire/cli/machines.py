@@ -1,4 +1,4 @@
-"""The verbs for machines: doctor, probe, launch."""
+"""The verbs for machines: doctor and probe."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
-import click
 import typer
-from typer.core import TyperCommand
 
 from thinwire._base.files import check_file
 from thinwire.cli.everyday import PANEL, DataOption, TaskOption
@@ -32,7 +30,6 @@ def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
     app.command(rich_help_panel=PANEL)(doctor)
     app.command(rich_help_panel=PANEL)(probe)
-    app.command(cls=_LaunchCommand, rich_help_panel=PANEL)(launch)
 
 
 def doctor(
@@ -236,46 +233,3 @@ def _without_processes(arguments: list[str]) -> list[str]:
             kept.append(argument)
         skip = not skip and argument == "--processes"
     return kept
-
-
-class _LaunchCommand(TyperCommand):
-    """`launch`: what follows the file of hosts belongs to the script."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """See click."""
-        ctx.allow_interspersed_args = False
-        return super().parse_args(ctx, args)
-
-
-def launch(
-    hosts: Annotated[Path, typer.Argument(metavar="HOSTS.TOML", help="The machines.")],
-    command: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="SCRIPT [ARGS]...", help="A script, or -m and a module."),
-    ] = None,
-    ssh: Annotated[
-        bool, typer.Option("--ssh/--print", help="Start it over ssh, or print what to type.")
-    ] = False,
-) -> int:
-    """Start a script on several machines: print the torchrun line of each, or start them by ssh.
-
-        thinwire launch hosts.toml train.py --epochs 5
-
-        thinwire launch --ssh hosts.toml -m thinwire doctor
-
-    Over ssh the output of all is shown, labelled by host; when one fails, or at Ctrl-C, all are
-    ended. The exit code is that of the first that failed. The script must lie on every host.
-    """
-    from thinwire.run.launch import launch_lines, load_hosts, run_over_ssh
-
-    words = command or []
-    if words and words[0] in ("--ssh", "--print"):
-        raise InputError(f"{words[0]} must come before {hosts}: what follows is the script's")
-    if not words or (words[0].startswith("-") and (words[0] != "-m" or len(words) < 2)):
-        raise click.UsageError("Missing argument 'SCRIPT': as in hosts.toml train.py, or -m module")
-    found = load_hosts(hosts)
-    if ssh:
-        return run_over_ssh(found, words)
-    for machine, line in zip(found.machines, launch_lines(found, words), strict=True):
-        print(f"# on {machine.name} ({machine.address})\n{line}")
-    return 0

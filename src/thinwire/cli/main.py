@@ -34,7 +34,7 @@ from thinwire.cli._help import Verbs
 from thinwire.cli._streams import close_streams, prepare_streams
 from thinwire.cli.comparing import CompareCommand, compare
 from thinwire.cli.plan import plan
-from thinwire.cli.running import RunCommand, run
+from thinwire.cli.running import RunCommand, launch, run
 from thinwire.cli.simulating import SimulateCommand, simulate
 from thinwire.errors import ThinwireError
 
@@ -88,6 +88,10 @@ app.add_typer(_fed, name="fed", rich_help_panel="Images")
 skin.add_to(app)
 describe.add_to(app)
 machines.add_to(app)
+# What follows the hosts file belongs to the script.
+app.command(context_settings={"allow_interspersed_args": False}, rich_help_panel=everyday.PANEL)(
+    launch
+)
 energy.add_to(app)
 bench.add_to(app)
 placing.add_to(app)

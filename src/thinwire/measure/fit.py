@@ -156,6 +156,7 @@ class _Fit:
             default_latency=latency,
             links=self._links(latency),
             message_overhead=overhead,
+            measured_links=self.lines is not None,
         )
 
     # The network.
@@ -248,7 +249,14 @@ class _Fit:
             site=site,
             power_idle=idle,
             power_busy=busy,
+            memory=None if computing.card else self._memory(rank),  # a card doesn't state it
         )
+
+    def _memory(self, rank: int) -> float | None:
+        facts = self._facts[rank]
+        count = sum(other.host == facts.host for other in self._facts.values())
+        self._note(rank, "memory", f"main memory, divided by the ranks on this host ({count})")
+        return _digits(facts.memory_total / count) or None
 
     def _note(self, rank: int, key: str, *text: str) -> None:
         self.notes["nodes", self._names[rank], key] = list(text)
