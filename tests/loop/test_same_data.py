@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import thinwire as tw
-from thinwire.loop._same_data import SameData
+from thinwire.loop._same_data import SameData, UnequalData
 from thinwire.testing.processes import run_processes
 
 DATA = TensorDataset(torch.arange(64.0).view(32, 2), torch.ones(32, 1))
@@ -26,27 +26,43 @@ def loader(kind: str, rank: int, size: int) -> Any:
         return [list(DATA.tensors)] * 3
     if kind == "parts":
         return [[part[rank::size] for part in DATA.tensors]] * 3
+    if kind == "longer":
+        return tw.shard(DataLoader(Subset(DATA, range(31 + rank)), 8))
+    if kind == "own sampler":
+        return tw.shard(DataLoader(DATA, 8, sampler=range(32)[:: 1 - 2 * rank]))
+    if kind == "torch's sampler":
+        data = Subset(DATA, range(rank, 30 + rank))
+        return DataLoader(data, 8, sampler=DistributedSampler(data, size, rank))
     plain = DataLoader(DATA, batch_size=8, shuffle=True)
     return tw.shard(plain) if kind == "sharded" else plain
 
 
 KINDS = ("same order", "drawn", "own order", "whole set", "parts", "sharded")
+UNEQUAL = {
+    "longer": "31 against 32",
+    "own sampler": "items of epoch 0",
+    "torch's sampler": "samples or",
+}
 
 
 def told(rank: int, size: int) -> dict[str, str]:
     """What each kind makes a training say."""
     found = {}
-    for kind in KINDS:
+    for kind in (*KINDS, *UNEQUAL):
         model = nn.Linear(2, 1)
         batches = loader(kind, rank, size)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            with tw.distribute(model, torch.optim.SGD(model.parameters(), lr=1e-4)) as (_, sgd):
+            with tw.distribute(
+                model, torch.optim.SGD(model.parameters(), lr=1e-4, foreach=rank == 1)
+            ) as (_, sgd):
                 for x, y in batches:
                     sgd.zero_grad()
                     nn.functional.mse_loss(model(x), y).backward()
                     sgd.step()
-        found[kind] = " ".join(str(w.message) for w in caught if w.category is SameData)
+        found[kind] = " ".join(
+            str(w.message) for w in caught if w.category in (SameData, UnequalData)
+        )
     return found
 
 
@@ -60,5 +76,7 @@ def test_ranks_that_train_on_the_same_data_are_told_once():
         assert "all 2 ranks train on the same batches" in first[kind]
         assert "tw.shard(loader)" in first[kind]
     assert "goes through all 32 samples by itself" in first["own order"]
+    for kind, words in UNEQUAL.items():
+        assert words in first[kind]
     # One batch that is all of the data is meant so; and divided data are as they should be.
     assert first["whole set"] == first["parts"] == first["sharded"] == ""

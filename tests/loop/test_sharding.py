@@ -28,6 +28,8 @@ from torch.utils.data import (
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop._position import Position
+from thinwire.loop.sharding import _Part
 
 Make = Callable[[], DataLoader]
 Join = Callable[[int, int], None]
@@ -321,8 +323,9 @@ def test_a_worker_init_fn_finds_the_dataset(join: Join):
 
 def test_a_divided_stream_can_be_sent_to_workers_that_are_not_forked(join: Join):
     join(1, 2)
-    part = tw.shard(DataLoader(Range(0, 8), 2))._reader.dataset
-    assert list(pickle.loads(pickle.dumps(part))) == [[1, 3], [5, 7]]
+    loader = tw.shard(DataLoader(Range(0, 8), 2))
+    part = _Part(loader.dataset, loader._division, Position(0, seed=0, streams=(0,)))
+    assert [batch for batch, _ in pickle.loads(pickle.dumps(part))] == [[1, 3], [5, 7]]
 
 
 # What is divided already, or can't be.

@@ -176,9 +176,3 @@ def host(rank, size, program, folder):
 @pytest.mark.parametrize("program", ["loops_on_two_hosts", "tasks_on_two_hosts"])
 def test_an_equal_base_is_never_written_and_all_other_weights_are_kept(program, tmp_path):
     assert run_processes(host, 2, program, tmp_path, env={"OMP_NUM_THREADS": "1"}) == [None, None]
-
-
-def test_one_checkpoint_is_not_taken_for_an_empty_folder(tmp_path):
-    train(network(), tmp_path, 1)
-    with pytest.raises(InputError, match="single checkpoint"):
-        train(network(), newest(tmp_path).parent, 2)

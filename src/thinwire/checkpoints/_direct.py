@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import mmap
 import os
 
-__all__ = ["DirectFile"]
+from thinwire._base.posix import fcntl
 
 _PIECE = 4 << 20
 """Bytes written at once: a whole number of any disk's blocks."""

@@ -161,6 +161,6 @@ def read_file(source: Path | IO[bytes], name: str = "") -> dict[str, Any]:
     if version > FORMAT:
         raise InputError(
             f"{name} was written by a later version of thinwire (format {version}, this "
-            f"one reads up to {FORMAT}): go on with that version"
+            f"one reads up to {FORMAT}): resume with that version"
         )
     return found

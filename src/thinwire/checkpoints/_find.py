@@ -8,27 +8,12 @@ files; what one lacks is read by another.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from thinwire.checkpoints._files import partial
-
-__all__ = [
-    "ALIKE",
-    "MODEL",
-    "OPTIMIZER",
-    "Candidate",
-    "Found",
-    "Listing",
-    "Name",
-    "newest",
-    "own_file",
-    "parts_of",
-    "seen",
-    "wanted",
-]
 
 MODEL, OPTIMIZER = ALIKE = "model.pt", "optimizer.pt"
 """What is equal for all ranks, in two files so that two ranks share the work."""
@@ -73,11 +58,12 @@ def seen(folder: Path) -> Listing:
     """The checkpoints in a folder with their files, whole or announced."""
     if not folder.is_dir():
         return {}
-    return {
-        each.name: sorted(file.name for file in each.iterdir() if _FILE.fullmatch(file.name))
-        for each in folder.iterdir()
-        if Name.read(each.name) and each.is_dir()
-    }
+    return {x.name: files_in(x) for x in folder.iterdir() if Name.read(x.name) and x.is_dir()}
+
+
+def files_in(checkpoint: Path) -> list[str]:
+    """A checkpoint's files, whole or announced."""
+    return sorted(file.name for file in checkpoint.glob("*") if _FILE.fullmatch(file.name))
 
 
 @dataclass(frozen=True)
@@ -109,12 +95,20 @@ class Candidate:
         before all are announced."""
         return [file for file in self.missing if partial(file) not in self.holders]
 
+    @property
+    def ranks(self) -> list[int]:
+        """The former ranks whose own file some rank sees."""
+        return [rank for rank in range(self.size) if own_file(rank, self.size) in self.holders]
 
-def newest(listings: Sequence[Listing]) -> tuple[Candidate | None, list[Candidate]]:
+
+def newest(
+    listings: Sequence[Listing], salvage: Callable[[Candidate], bool] = lambda _: False
+) -> tuple[Candidate | None, list[Candidate]]:
     """The last checkpoint that is whole, and those after it that were, before files were lost.
 
     Args:
         listings: by rank.
+        salvage: whether to take one that has lost only some ranks' own files.
     """
     names = {key: name for each in listings for name in each if (key := Name.read(name))}
     broken = []
@@ -124,27 +118,28 @@ def newest(listings: Sequence[Listing]) -> tuple[Candidate | None, list[Candidat
             for file in listing.get(name, ()):
                 holders.setdefault(file, []).append(rank)
         candidate = Candidate(name, holders)
-        if not candidate.missing:
+        usable = candidate.missing == candidate.lost and all(file in holders for file in ALIKE)
+        if candidate.ranks and (not candidate.missing or (usable and salvage(candidate))):
             return candidate, broken
         if candidate.lost and holders:
             broken.append(candidate)
     return None, broken
 
 
-def parts_of(rank: int, size: int, before: int, whole: bool) -> list[int]:
+def parts_of(rank: int, size: int, candidate: Candidate, whole: bool) -> list[int]:
     """The former ranks whose own files a rank reads, its model first.
 
     Args:
         rank: 0..size-1.
         size: ranks now.
-        before: ranks then.
+        candidate: the checkpoint.
         whole: whether each needs all of them where their number has changed.
     """
-    if size == before:
+    ranks = candidate.ranks
+    if size == candidate.size == len(ranks):
         return [rank]
-    first = rank % before
-    rest: Iterable[int] = range(before) if whole else range(rank, before, size)
-    return [first, *(r for r in rest if r != first)]
+    taken = [each for each in ranks if each % size == rank] or [ranks[rank % len(ranks)]]
+    return list(dict.fromkeys(taken + ranks if whole else taken))
 
 
 class Read(NamedTuple):
@@ -165,7 +160,7 @@ def wanted(candidate: Candidate, size: int, whole: bool) -> list[Read]:
     """
     reads = []
     for rank in range(size):
-        parts = parts_of(rank, size, candidate.size, whole)
+        parts = parts_of(rank, size, candidate, whole)
         for file in [*ALIKE, *(own_file(part, candidate.size) for part in parts)]:
             holders = candidate.holders[file]
             reads.append(Read(file, rank if rank in holders else holders[0], rank))
@@ -178,7 +173,7 @@ class Found:
 
     Args:
         path: the checkpoint's folder.
-        steps: done.
+        steps: done, by the folder's name; 0 if it was renamed.
         size: the ranks that wrote it.
         alike: what was equal on all ranks.
         optimizer: the same of the optimizers.
@@ -186,6 +181,7 @@ class Found:
             else first the one whose model this rank is, `rank` modulo `size`, and then those that
             it takes over, so that each former rank is taken over once.
         taken: the former ranks that are taken over, among `parts`.
+        lost: the former ranks whose own files no host has.
     """
 
     path: Path
@@ -195,6 +191,7 @@ class Found:
     optimizer: dict[str, Any]
     parts: dict[int, dict[str, Any]]
     taken: tuple[int, ...]
+    lost: tuple[int, ...] = ()
 
     @property
     def own(self) -> dict[str, Any]:

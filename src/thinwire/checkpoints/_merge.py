@@ -50,8 +50,8 @@ def merged(
                 found[name].add_(other[name])
         elif what is None:
             raise InputError(
-                f"the method remembers {name!r} and doesn't say what that is over the ranks, so it "
-                "can't be merged for another number of them: go on with as many as before, or say "
-                f"it in w.remember({name!r}, ..., ranks='sum'), or 'alike' or 'own'"
+                f"the method's state {name!r} has no rule for another number of ranks: resume "
+                f"with as many as before, or declare it in w.remember({name!r}, ..., ranks='sum'), "
+                "or 'alike' or 'own'"
             )
     return found

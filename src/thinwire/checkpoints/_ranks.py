@@ -50,7 +50,9 @@ class Ranks:
         comm = self.comm
         assert comm is not None
         if data is not None:
-            comm.post(dst, Packet((torch.tensor([len(data)]),), kind="control"), "file size")
+            comm.post(
+                dst, Packet((torch.tensor([len(data)], device="cpu"),), kind="control"), "file size"
+            )
             for part in data.split(_PART):
                 comm.post(dst, Packet((part,), kind="control"), "file")
                 comm.wait(dst, "file taken")  # or all of it would queue for a slow line

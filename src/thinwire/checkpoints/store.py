@@ -23,6 +23,7 @@ from thinwire.checkpoints._find import (
     Candidate,
     Found,
     Name,
+    files_in,
     newest,
     own_file,
     parts_of,
@@ -43,13 +44,14 @@ class Store:
     """The checkpoints of one run. All ranks make one and call it alike.
 
     Args:
-        folder: shared by all hosts, or of each host's own.
+        folder: shared by all hosts, or of each host's own. Given one checkpoint, `load` takes that
+            one, and `save` writes beside it.
         ranks: who takes part.
         keep: checkpoints that stay, at least 1. Until the next save the one before stays in any
             case, as only then it is known that the last is whole on all ranks.
 
     Attributes:
-        folder: as given.
+        folder: where checkpoints are written.
         ranks: as given.
         keep: as given; may be changed.
     """
@@ -57,7 +59,8 @@ class Store:
     def __init__(self, folder: str | os.PathLike[str], ranks: Ranks = ALONE, keep: int = 2):
         if keep < 1:
             raise InputError(f"keep = {keep}: at least 1 checkpoint is needed")
-        self.folder = Path(folder)
+        self._given = Path(folder)
+        self.folder = self._given.parent if Name.read(self._given.name) else self._given
         self.ranks = ranks
         self.keep = keep
         self._run = ""
@@ -141,7 +144,7 @@ class Store:
         """Called in the thread."""
         if error is not None:
             _warn(f"rank {self.ranks.rank}: the checkpoint of step {name.steps} is not written: "
-                  f"{error}. The training goes on; earlier checkpoints stay")  # fmt: skip
+                  f"{error}. The training continues; earlier checkpoints stay")  # fmt: skip
             return
         self._written = [*self._written, name.number][-self.keep - 2 :]
         if self._first:
@@ -175,7 +178,7 @@ class Store:
         told = self._share(problem, "checkpoint problem")
         problems = _by_rank(told)
         if problems and self.ranks.rank == 0:
-            _warn(f"{what}: {problems}. The training goes on; earlier checkpoints stay")
+            _warn(f"{what}: {problems}. The training continues; earlier checkpoints stay")
         return not problems
 
     def _share(self, value: Any, name: str) -> list[Any]:
@@ -203,21 +206,24 @@ class Store:
             InputError: there were some, but of each something is lost or damaged; or a later
                 version wrote it.
         """
-        if Name.read(self.folder.name) and (self.folder / MODEL).exists():
-            raise InputError(
-                f"{self.folder} is a single checkpoint: give the folder that holds it. To resume "
-                "from an older checkpoint, copy it into an empty folder"
-            )
         wait_for_writers(self.folder)
-        own = seen(self.folder)
+        own, single = self._listing()
         damaged: dict[str, list[str]] = {}
+        restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+        restarts = any(self._share(restarts, "checkpoint restarts"))
+
+        def salvage(found: Candidate) -> bool:
+            """Whether a host may have left with its files."""
+            return (restarts or found.size != self.ranks.size) and found.name not in damaged
+
         while True:
-            choice, broken = newest(self._share(own, "checkpoints"))
+            choice, broken = newest(self._share(own, "checkpoints"), salvage)
             if choice is None:
                 break
+            path = self._given if single else self.folder / choice.name
             reads = wanted(choice, self.ranks.size, whole)
             mine = dict.fromkeys(r.file for r in reads if r.src == self.ranks.rank)
-            bad = [file for file in mine if not is_intact(self.folder / choice.name / file)]
+            bad = [file for file in mine if not is_intact(path / file)]
             told = self._share(bad, "checkpoint damage")
             if not any(told):
                 break
@@ -226,25 +232,47 @@ class Store:
             own[choice.name] = [  # another host may have a copy that is intact
                 file
                 for file in own.get(choice.name, ())
-                if file not in suspects or is_intact(self.folder / choice.name / file)
+                if file not in suspects or is_intact(path / file)
             ]
         losses = "; ".join(_loss(each, damaged.get(each.name, ())) for each in broken)
         if choice is None:
+            if single:
+                reason = losses.partition(": ")[2] or "it doesn't exist or was not finished"
+                raise InputError(f"{self._given} is no complete checkpoint: {reason}")
             if losses:
                 raise InputError(
                     f"{self.folder} holds no whole checkpoint: {losses}. Copy what is missing into "
-                    "this folder of any host, or begin anew with an empty one"
+                    "this folder of any host, or start over with an empty one"
                 )
             return None
         if losses and self.ranks.rank == 0:
-            _warn(f"{self.folder}: {losses}. The run goes on from {choice.name}, which is whole")
+            _warn(f"{self.folder}: {losses}. The run resumes from {choice.name}, which is whole")
+        if choice.lost and self.ranks.rank == 0:
+            _warn(
+                f"{self.folder}: {_loss(choice, ())} on all hosts. The run resumes from the other "
+                "ranks' files: those ranks' error memories and local steps are lost"
+            )
+        if single:
+            return self._read(choice, whole, self._given)
         self._names = {key.number: name for name in own if (key := Name.read(name))}
-        return self._read(choice, whole)
+        return self._read(choice, whole, self.folder / choice.name)
 
-    def _read(self, choice: Candidate, whole: bool) -> Found:
+    def _listing(self) -> tuple[dict[str, list[str]], bool]:
+        """The checkpoints that this rank sees, and whether the path is that of a single one."""
+        given = self._given
+        if given.is_file():
+            raise InputError(f"{given} is a file: give a checkpoint's folder, or the one above it")
+        if Name.read(given.name):
+            return {given.name: files_in(given)}, True
+        own = seen(given)
+        told = self._share([bool(own), any(given.glob("rank-*-of-*.pt"))], "checkpoint path")
+        if any(renamed for _, renamed in told) and not any(holds for holds, _ in told):
+            return {str(Name(0, 0, "0")): files_in(given)}, True
+        return own, False
+
+    def _read(self, choice: Candidate, whole: bool, folder: Path) -> Found:
         """All ranks call: some read for others."""
-        rank, size = self.ranks.rank, self.ranks.size
-        folder, files = self.folder / choice.name, {}
+        rank, size, files = self.ranks.rank, self.ranks.size, {}
         reads = wanted(choice, size, whole)
         away = next((read for read in reads if read.src != read.dst), None)
         if away is not None and self.ranks.comm is None:
@@ -260,7 +288,7 @@ class Store:
                 data = None
                 if rank == src:
                     data = torch.from_file(str(folder / file), size=(folder / file).stat().st_size,
-                                           dtype=torch.uint8)  # fmt: skip
+                                           dtype=torch.uint8, device="cpu")  # fmt: skip
                 data = self.ranks.pass_on(data, src, dst)
                 if rank == dst:
                     name = f"{choice.name}/{file} of rank {src}"
@@ -284,9 +312,10 @@ class Store:
             optimizer=files[OPTIMIZER],
             parts={
                 part: files[own_file(part, choice.size)]
-                for part in parts_of(rank, size, choice.size, whole)
+                for part in parts_of(rank, size, choice, whole)
             },
-            taken=tuple(range(rank, choice.size, size)),
+            taken=tuple(each for each in choice.ranks if each % size == rank),
+            lost=tuple(each for each in range(choice.size) if each not in choice.ranks),
         )
 
 

@@ -12,24 +12,12 @@ import msgspec
 import torch
 
 from thinwire.errors import DeadlineError, InputError
+from thinwire.runtime.checkpoint import IMPLEMENTATION
 from thinwire.runtime.control import gather, packed, share, unpacked
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
 
-__all__ = [
-    "DIFFER",
-    "AbstractEnds",
-    "Ends",
-    "Settings",
-    "adopt",
-    "compare_settings",
-    "facts_of",
-    "gather",
-    "packed",
-    "settings_of",
-    "share",
-    "unpacked",
-]
+__all__ = ["gather", "packed", "share", "unpacked"]
 
 Settings: TypeAlias = list[dict[str, Any]]
 
@@ -46,7 +34,11 @@ _START = 60.0
 def settings_of(optimizer: torch.optim.Optimizer) -> Settings:
     """The numbers, flags and texts of each parameter group; one-element tensors as numbers."""
     return [
-        {k: plain for k, v in group.items() if (plain := _plain(v)) is not None}
+        {
+            k: plain
+            for k, v in group.items()
+            if k not in IMPLEMENTATION and (plain := _plain(v)) is not None
+        }
         for group in optimizer.param_groups
     ]
 

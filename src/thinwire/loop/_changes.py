@@ -7,13 +7,12 @@ from collections.abc import Callable, Iterable
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.flat import Flat
+from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
 from thinwire.loop._frameworks import remedy
-
-__all__ = ["Changes", "Unexchanged", "follow_moves", "refuse_wrapped"]
+from thinwire.loop._settings import note_settings
 
 
 class Changes:
@@ -25,6 +24,7 @@ class Changes:
     """
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer):
+        note_settings(optimizer)
         self._optimizer = optimizer
         self._num_groups = len(optimizer.param_groups)
         self._frozen = [
@@ -32,9 +32,9 @@ class Changes:
         ]
         stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
         self._owned = [
-            (module._parameters, key, param, f"{name}.{key}" if name else key)
+            (own_parameters(module), key, param, f"{name}.{key}" if name else key)
             for name, module in model.named_modules()
-            for key, param in module._parameters.items()
+            for key, param in own_parameters(module).items()
             if param is not None and id(param) in stepped
         ]
 
@@ -108,7 +108,7 @@ def refuse_wrapped(size: int) -> None:
     Raises:
         InputError: it was begun by DistributedDataParallel, which exchanges gradients, too.
     """
-    if size > 1 and DistributedDataParallel._active_ddp_module is not None:
+    if size > 1 and in_ddp_forward():
         raise InputError(
             "the model was wrapped in DistributedDataParallel after distribute(): all gradients "
             f"would be exchanged twice. Leave out distribute(), and {remedy()}; or leave out the "

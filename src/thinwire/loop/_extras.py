@@ -7,13 +7,24 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
+from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from thinwire.errors import InputError
 from thinwire.loop._generators import Generators
+from thinwire.runtime.frozen import unwrapped
 from thinwire.seeds import seed_for
 
-__all__ = ["Randomness", "has_state", "restore", "state_of"]
+
+def inner(value: Any) -> Any:
+    """The model inside DDP and torch.compile; any other value as it is."""
+    while (
+        isinstance(value, DataParallel | DistributedDataParallel)
+        or type(value).__name__ == "OptimizedModule"
+    ):
+        value = next(value.children())
+    return value
 
 
 def has_state(value: Any) -> bool:
@@ -38,7 +49,7 @@ def state_of(value: Any, name: str) -> Any:
         raise InputError(
             f"{name} is a {type(value).__name__}, which can't tell where it is in its data. Give "
             f"{name}=tw.shard({name}), which can, and go through that; or leave it out, save at "
-            "the end of each epoch, and go on with the next"
+            "the end of each epoch, and resume with the next"
         )
     return value
 
@@ -49,6 +60,10 @@ def restore(value: Any, state: Any) -> None:
         value.set_state(state)
     elif isinstance(value, np.random.Generator):
         value.bit_generator.state = state
+    elif isinstance(value, nn.Module) and state.keys() != value.state_dict().keys():
+        names, state = unwrapped({name: name for name in value.state_dict()}), unwrapped(state)
+        names = {f"module.{plain}": name for plain, name in names.items()} | names
+        value.load_state_dict({names.get(plain, plain): x for plain, x in state.items()})
     else:
         value.load_state_dict(state)
 

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-__all__ = ["EVERY", "Generators", "States"]
+from thinwire._base.torch_internals import tree_map_only
 
 States: TypeAlias = dict[str, Any]
 """Of several generators, as numbers, texts, lists and tensors."""
@@ -41,6 +41,10 @@ class Generators:
         if "python" in self._uses:
             found["python"] = random.getstate()
         return found
+
+    def mark(self) -> int:
+        """A number that changes with every draw."""
+        return hash(repr(tree_map_only(torch.Tensor, torch.Tensor.tolist, self.states())))
 
     def seeded(self, seed: int) -> States:
         """Where they would be after this seed, 0..2^63-1."""

@@ -11,10 +11,10 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from thinwire import collectives
 from thinwire._base.observing import tell
+from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop._beginning import equalize
@@ -158,20 +158,19 @@ class LoopHook(AbstractHook):
 
         states = []
         for loop in self.loops:
-            worker = loop.worker
-            memory = vars(worker.state)
-            alike = {k: v for k, v in memory.items() if worker.over_ranks.get(k) == "alike"}
+            snapshot = loop.runner.snapshot()
+            method, alike = snapshot.method, snapshot.method.only("alike")
             state = {
-                "steps": loop.steps,
+                "steps": method.steps,
                 "alike": kept(alike),
-                "own": kept({k: v for k, v in memory.items() if k not in alike}),
-                "mergeable": all(worker.over_ranks.get(k) for k in memory),
-                "generators": [worker.rng.get_state(), worker.shared_rng.get_state()],
-                "servers": kept([served.state_dict() for served in loop.body.served]),
+                "own": kept({k: v for k, v in method.state.items() if k not in alike}),
+                "mergeable": all(map(method.ranks.get, method.state)),
+                "generators": [method.rng, method.shared_rng],
+                "servers": kept(snapshot.own["servers"]),
             }
             if not self.method.traits.lockstep:
-                state["params"] = kept(loop.flat.params_P.data)
-                state["optimizer"] = loop.optimizer.state_dict()["state"]
+                state["params"] = kept(snapshot.params)
+                state["optimizer"] = snapshot.optimizers[0]["state"]
                 if self.method.period == 1:  # may end with a step that it had delayed
                     state["optimizer"] = kept(state["optimizer"])
             states.append(state)

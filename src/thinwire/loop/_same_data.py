@@ -1,30 +1,29 @@
-"""Ranks that all train on the same data, so that many machines do the work of one, are told once.
-
-Two things can be seen. The first batches of all ranks are equal; or their loaders go through one
-and the same dataset, which nothing divides, each in an order of its own.
-"""
+"""Warnings about the ranks' data: they divide data sets that differ, or don't divide equal ones."""
 
 from __future__ import annotations
 
 import functools
 import hashlib
 import warnings
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop._facts import AbstractFacts
 from thinwire.loop._samplers import last_loader
 from thinwire.loop._talk import LoopComm, talk_over
+from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.virtual.remote import RemoteComm
 
-__all__ = ["FirstBatches", "SameData", "mark_of"]
+sharded_loaders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""What `shard` has made for several ranks, in that order."""
 
 _ELEMENTS = 4096
 _ITEMS = 16
@@ -33,6 +32,35 @@ _OBJECTS = 2000
 
 class SameData(UserWarning):
     """All ranks train on the same samples."""
+
+
+class UnequalData(UserWarning):
+    """The ranks divide data that are not the same on all of them."""
+
+
+def divided_data(size: int, unused: bool = False) -> list[dict[str, str]]:
+    """The fingerprints of the loaders that `shard` or a DistributedSampler divides."""
+    found = [each.report() for each in sharded_loaders.values() if unused or each.in_use]
+    sampler = getattr(last_loader(), "sampler", None)
+    if isinstance(sampler, DistributedSampler) and sampler.num_replicas == size:
+        found.append(data_fingerprint(sampler.dataset) | {"sampler's seed": str(sampler.seed)})
+    return found
+
+
+def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:
+    """Warn if the ranks' lists of fingerprints differ, and return whether they do."""
+    for rank, theirs in enumerate(told):
+        differences = map(data_difference, told[0], theirs)
+        if len(theirs) == len(told[0]) and (differ := next(filter(None, differences), "")):
+            warnings.warn(
+                f"ranks 0 and {rank} divide different data ({differ}), so samples are repeated or "
+                "never used. Give all ranks the same data in the same order (sort file lists, seed "
+                "splits), or don't divide data that are each rank's own",
+                UnequalData,
+                stacklevel=3,
+            )
+            return True
+    return False
 
 
 class FirstBatches:
@@ -71,7 +99,8 @@ class FirstBatches:
         marks, self._marks = self._marks, []
         if self._steps == 1:
             self._first = marks
-            self._share({"batch": marks, "loader": _loader_mark()})
+            divided = divided_data(self._comm.size)
+            self._share({"batch": marks, "loader": _loader_mark(), "divided": divided})
             return
         # A batch that comes again and again is the whole of the data, and meant.
         if self._steps == 2:
@@ -111,7 +140,7 @@ class FirstBatches:
 
 def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
     batches, loaders = ([each[key] for each in told] for key in ("batch", "loader"))
-    if repeated or not all(batches):
+    if warn_of_unequal([each["divided"] for each in told]) or repeated or not all(batches):
         return
     if all(batch == batches[0] for batch in batches):
         seen = f"all {len(told)} ranks train on the same batches, and do the work of one"

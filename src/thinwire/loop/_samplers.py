@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-__all__ = ["SameOrder", "last_loader", "watch_samplers"]
+from thinwire._base.torch_internals import patch
 
 Training = Callable[[], int | None]
 """Steps taken by now; None while the loop is not training."""
@@ -21,8 +21,7 @@ class SameOrder(UserWarning):
 
 
 _watching: dict[int, Training] = {}
-_plain_iter = DistributedSampler.__iter__
-_plain_loader_iter = DataLoader.__iter__
+_undo: list[Callable[[], None]] = []
 _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
     weakref.WeakKeyDictionary()
 )
@@ -41,17 +40,18 @@ def watch_samplers(training: Training) -> Callable[[], None]:
         How to stop; with the last loop the classes are as they were.
     """
     key = id(training)
+    if not _watching:
+        _undo.append(patch("utils.data.DistributedSampler.__iter__", _iter))
+        _undo.append(patch("utils.data.DataLoader.__iter__", _loader_iter))
     _watching[key] = training
-    DistributedSampler.__iter__ = _iter  # pyright: ignore[reportAttributeAccessIssue]
-    DataLoader.__iter__ = _loader_iter  # pyright: ignore[reportAttributeAccessIssue]
 
     def stop() -> None:
         global _last
         _watching.pop(key, None)
         if not _watching:
             _last = None
-            DistributedSampler.__iter__ = _plain_iter
-            DataLoader.__iter__ = _plain_loader_iter
+            while _undo:
+                _undo.pop()()
 
     return stop
 
@@ -61,14 +61,14 @@ def last_loader() -> DataLoader[Any] | None:
     return None if _last is None else _last()
 
 
-def _loader_iter(loader: DataLoader[Any]) -> Any:
+def _loader_iter(plain: Callable[..., Any], loader: DataLoader[Any]) -> Any:
     global _last
     if any(training() is not None for training in _watching.values()):
         _last = weakref.ref(loader)
-    return _plain_loader_iter(loader)
+    return plain(loader)
 
 
-def _iter(sampler: DistributedSampler[Any]) -> Iterator[Any]:
+def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterator[Any]:
     told = [steps for training in _watching.values() if (steps := training()) is not None]
     if told and sampler.shuffle:
         epoch, before = _seen.get(sampler, (None, 0))
@@ -78,9 +78,9 @@ def _iter(sampler: DistributedSampler[Any]) -> Iterator[Any]:
                 "came since: every epoch has the same batches. Call sampler.set_epoch(epoch) at "
                 "the beginning of each",
                 SameOrder,
-                stacklevel=2,
+                stacklevel=3,
             )
             _seen[sampler] = (sampler.epoch, -1)
         elif epoch != sampler.epoch or before >= 0:
             _seen[sampler] = (sampler.epoch, max(told))
-    return _plain_iter(sampler)
+    return plain(sampler)

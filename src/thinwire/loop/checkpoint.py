@@ -1,4 +1,4 @@
-"""`save` and `load`: a training that is interrupted goes on where it was."""
+"""`save` and `load`: resume an interrupted training."""
 
 from __future__ import annotations
 
@@ -11,10 +11,15 @@ from typing import Any
 from thinwire._base.observing import tell
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop._extras import Randomness, has_state, restore, state_of
+from thinwire.loop._agree import settings_of
+from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
+from thinwire.loop._hook import open_hooks
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import running
+from thinwire.loop._same_data import warn_of_unequal
+from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings
 from thinwire.loop.public import finish
+from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm
@@ -83,7 +88,7 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
 
 
 def load(folder: str | os.PathLike[str], **values: Any) -> Start:
-    """Go on from the newest whole checkpoint, if there is one. All ranks call, after `distribute`
+    """Resume from the newest whole checkpoint, if there is one. All ranks call, after `distribute`
     and before the first step. Blocks.
 
         start = tw.load("checkpoints", loader=loader, scheduler=scheduler, best=0.0)
@@ -91,10 +96,11 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
 
     On as many ranks as before, a training with a synchronous method ends with the bits of one that
     was never interrupted. On another number the methods' memories are added up over the ranks that
-    there are, so that no part of a gradient is lost.
+    there are, so that no part of a gradient is lost. Settings and data that the script has changed
+    since are applied, or named in a warning.
 
     Args:
-        folder: as given to `save`. What one host's lacks comes from another's.
+        folder: as given to `save`, or one checkpoint. Missing files come from other hosts.
         values: objects as given to `save`, whose state is put back into them; None for one that is
             not to be. Of numbers, texts and tensors: what the training begins with where there is
             no checkpoint.
@@ -144,8 +150,8 @@ class _Training:
         for name in ("steps", "path"):
             if name in values:
                 raise InputError(f"{name} has a meaning of its own in what load() returns")
-        known = [part for loop in running for part in (loop.model, loop.optimizer)]
-        return {k: v for k, v in values.items() if not any(v is part for part in known)}
+        known = [id(part) for loop in running for part in (inner(loop.model), loop.optimizer)]
+        return {k: inner(v) for k, v in values.items() if id(inner(v)) not in known}
 
     # Saving.
 
@@ -165,15 +171,21 @@ class _Training:
         stops = self._stopping is not None and self._stopping.due()
         if not stops and every and max(steps) % every:
             return False
-        going = self._savers.share(self._ranks.rank)
+        loaders = {k: v for k, v in values.items() if isinstance(v, ShardedLoader)}
+        reports = [each.report() for each in loaders.values()]
+        places = {k: [v.epoch, v.state_dict()["done"]] for k, v in loaders.items()}
+        told = self._savers.share([self._ranks.rank, reports, places])
+        going, reports, places = zip(*told, strict=True)
         if len(going) < self._ranks.size:
             self._tell_once("a rank's loop has ended", "no more checkpoints are written", going[0])
             return False
         store = self._store(folder)
         store.keep = keep
+        if not (self._ranks.rank or "data" in self._told) and warn_of_unequal(reports):
+            self._told.append("data")
         if stops or not every:
             store.wait(_PATIENCE)
-        begun = self._write(store, max(steps), values)
+        begun = self._write(store, max(steps), values, places)
         if stops:
             store.wait()
             finish()
@@ -197,8 +209,11 @@ class _Training:
                     "forward pass; with tw.rounds(), in the outer loop"
                 )
 
-    def _write(self, store: Store, steps: int, values: Mapping[str, Any]) -> bool:
+    def _write(self, store: Store, steps: int, values: Mapping[str, Any], places: Any) -> bool:
         extras = {
+            "settings": [note_settings(loop.optimizer) for loop in running],
+            "classes": {name: type(value).__name__ for name, value in values.items()},
+            "places": places,
             "randomness": self._randomness.state_dict(),
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
             "values": {k: v for k, v in values.items() if not has_state(v)},
@@ -218,27 +233,58 @@ class _Training:
             refuse_unresumable(loop.method, "load()")
             if loop.steps or loop.inside_step:
                 raise InputError("load() after a step: call it right after distribute()")
-        values = self._others(values)
+        given, values = values, self._others(values)
+        for each in values.values():
+            if isinstance(each, ShardedLoader):
+                each.make_resumable()
+        for loop in running:
+            note_settings(loop.optimizer, anew=True)
+        fresh = [settings_of(loop.optimizer) for loop in running]
         store = self._store(folder)
         runners = [loop.runner for loop in running]
-        found = load_checkpoint(store, runners, lambda found: self._check(found, values))
+        found = load_checkpoint(store, runners, lambda found: self._check(found, given))
         plain = {k: v for k, v in values.items() if not has_state(v) and v is not None}
         if found is None:
             self._say(f"{store.folder} holds no checkpoint: the training begins at its first step")
             return Start(0, None, plain)
-        again = found.size == self._ranks.size
-        for name, state in found.own["objects"].items():
-            if values.get(name) is not None:
-                restore(values[name], state)
+        again = found.size == self._ranks.size and not found.lost
+        restored = {k: values[k] for k in found.own["objects"] if values.get(k) is not None}
+        declined = [x for k, x in found.own["objects"].items() if k not in restored]
+        anew = any(isinstance(x, dict) and "_last_lr" in x for x in declined)
+        built = found.own.get("settings") or [None] * len(running)
+        for loop, then, now in zip(running, built, fresh, strict=True):
+            applied, ignored = apply_settings(loop.optimizer, then, now, restored, anew)
+            if applied:
+                self._say(f"changed since the checkpoint, and applied: {applied}")
+            if ignored:
+                self._tell_once("the checkpoint's optimizer settings stay", ignored)
+        for name, value in restored.items():
+            state = found.own["objects"][name] if again else self._common_state(found, name)
+            if ignored := ignored_arguments(value, state, found.own.get("classes", {}).get(name)):
+                way = f"Pass {name}=None to load() to start the new one"
+                self._tell_once(
+                    f"the checkpoint's {name} replaces the script's", f"{ignored}. {way}"
+                )
+            restore(value, state)
         if again or found.taken:
             self._randomness.load_state_dict(found.own["randomness"])
         else:
             self._randomness.begin_anew(found.steps, self._ranks.rank)
         self._seen = self._steps
-        merged = f"; {self._ranks.size} ranks take over what {found.size} remembered"
-        self._say(f"the training goes on after step {found.steps}, from {found.path}"
-                  f"{'' if again else merged}")  # fmt: skip
+        merged = "" if again else f", which {found.size} ranks wrote, on {self._ranks.size}"
+        self._say(f"the training resumes after step {found.steps}, from {found.path}{merged}")
         return Start(found.steps, found.path, {**plain, **found.own["values"]})
+
+    def _common_state(self, found: Found, name: str) -> Any:
+        """An object's state for another number of ranks; of a loader, the slowest rank's."""
+        part, places = found.own, [each.get(name, []) for each in found.own.get("places", ())]
+        if places and min(places) != max(places):
+            part = found.parts.get(places.index(min(places)), part)
+            self._tell_once(
+                f"the saved ranks were at different positions of {name}",
+                "with another number of ranks, some samples may be repeated or skipped",
+            )
+        return part["objects"][name]
 
     def _check(self, found: Found, values: Mapping[str, Any]) -> None:
         if (objects := found.own.get("objects")) is None:
@@ -246,9 +292,11 @@ class _Training:
         if left := [name for name in objects if name not in values]:
             raise InputError(
                 f"{found.path} has the state of {', '.join(left)}, which load() was not given: "
-                f"add {left[0]}={left[0]}, or {left[0]}=None to begin anew with it"
+                f"add {left[0]}={left[0]}, or {left[0]}=None to start it anew"
             )
-        if absent := [k for k, v in values.items() if has_state(v) and k not in objects]:
+        if absent := [
+            k for k, v in self._others(values).items() if has_state(v) and k not in objects
+        ]:
             self._say(f"{found.path} has no {', '.join(absent)}, which stays as it is")
 
     def _say(self, text: str) -> None:
@@ -266,6 +314,11 @@ def _under_way(what: str) -> _Training:
         InputError: there is none.
     """
     global _training
+    if not running and open_hooks:
+        raise InputError(
+            f"{what} can't be used with this ddp_hook: save the model, the optimizer (which "
+            "carries the method's state) and loader.state_dict() with torch.save"
+        )
     if not running:
         raise InputError(
             f"{what} found no training: call it between distribute() and finish(). After "

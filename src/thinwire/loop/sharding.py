@@ -4,25 +4,47 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dis
+import functools
+import sys
 import warnings
+import weakref
+import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import pairwise
+from types import FrameType
 from typing import Any, TypeVar, cast
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    IterDataPipe,
+    get_worker_info,
+)
 
+from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop._division import Division
 from thinwire.loop._generators import Generators, States
 from thinwire.loop._loaders import check_undivided, is_plain, order_generators, tell_epoch
+from thinwire.loop._position import Cursor, Pass, Position
+from thinwire.loop._same_data import sharded_loaders
 from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for
+from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest
 
 __all__ = ["ShardedLoader", "shard"]
 
 T = TypeVar("T", covariant=True)
+
+_CHECKED = 16
+"""Items from a stream's start that its checksum covers."""
+
+_INEXACT = "some samples of this epoch may be repeated or skipped"
 
 
 def shard(
@@ -48,7 +70,7 @@ def shard(
         split_batches: whether `batch_size` is that of all ranks together, as it is alone.
 
     Returns:
-        A DataLoader that counts its epochs and can be saved in the middle of one.
+        A DataLoader that counts the epochs that are trained on, and can be saved inside one.
 
     Raises:
         InputError: no DataLoader, one that is divided already, or no batch for each rank.
@@ -58,22 +80,10 @@ def shard(
     sharded = ShardedLoader(loader, division, seed)
     with contextlib.suppress(TypeError):  # of no known length
         sharded.check_length()
+    if division.size > 1:
+        sharded.report()  # before the data set has filled any cache
+        sharded_loaders[id(sharded)] = sharded
     return sharded
-
-
-@dataclass
-class _Position:
-    """Where a pass is.
-
-    Args:
-        epoch: counted from 0.
-        done: what is used up, by all ranks, with the batch given out last.
-        order: where the random generators were before the epoch's order was drawn.
-    """
-
-    epoch: int
-    done: int = 0
-    order: States | None = None
 
 
 class ShardedLoader(DataLoader[T]):
@@ -89,30 +99,22 @@ class ShardedLoader(DataLoader[T]):
         self._division = division
         self._seed = seed
         self._generators = order_generators(loader)
-        self._position = _Position(0)
-        self._begun = False
-        self._epoch = torch.zeros((), dtype=torch.int64)
-        self._reader = copy.copy(loader)
-        self._order: _Order | None = None
-        changed: dict[str, Any] = {"_iterator": None}
-        single = loader.batch_sampler is None  # an item of the dataset is a batch
-        if isinstance(loader.dataset, IterableDataset):
-            self._items: Any = loader.dataset
-            if division.size > 1:
-                self._epoch.share_memory_()  # with workers that live on
-                part = _Part(loader.dataset, division, seed, self._epoch)
-                changed |= {"dataset": part, "batch_sampler": None}
-        else:
-            sampler = cast(Any, loader.sampler if single else loader.batch_sampler)
+        self._cursor = Cursor()
+        self._saved = self._loaded = False
+        self._told_epoch: int | None = None
+        self._persistent: DataLoader[Any] | None = None
+        self._stream = isinstance(loader.dataset, IterableDataset)
+        # Without a batch sampler, an item of the data set is a batch.
+        self._sampler_key = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        sampler = getattr(loader, self._sampler_key)
+        self._items: Any = loader.dataset
+        if not self._stream:
             self._items = sampler if division.whole else sampler.sampler
-            self._order = _Order(self._items, division, self._generators)
-            changed["sampler" if single else "batch_sampler"] = self._order
-        vars(self._reader).update(changed)  # which a DataLoader doesn't let be set
 
     @property
     def epoch(self) -> int:
-        """That of the pass under way, or of the next one where none is; counted from 0."""
-        return self._position.epoch
+        """The epoch that is being trained on, or else the next one; counted from 0."""
+        return self._cursor.position.epoch
 
     def __len__(self) -> int:
         """This rank's batches in an epoch."""
@@ -143,58 +145,221 @@ class ShardedLoader(DataLoader[T]):
 
     def __iter__(self) -> Iterator[T]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Go through an epoch, or through the rest of one that was loaded."""
-        if self._begun:  # the last pass was left before its end
-            self._position = _Position(self.epoch + 1)
-        self._begun = True
-        position, order = self._position, self._order
-        resumed = position.order is not None
-        if self._division.size > 1:
-            self._epoch.fill_(self.epoch)
-            tell_epoch(self, self.epoch)
-            if not resumed:
-                seed = seed_for(self._seed, "order", self.epoch)
-                position.order = self._generators.seeded(seed)
-        if order is not None:
-            order.begin(position)
-        elif position.order is None:
-            position.order = self._generators.states()
-        if not resumed:
-            return self._counted(iter(self._reader), position)
-        assert position.order is not None
-        # What a pass draws at its beginning was drawn before it was saved.
-        with self._generators.at(dict(position.order)):
-            batches = iter(self._reader)
-            if order is None:
-                for _ in range(position.done // self._division.step):
-                    next(batches, None)
-        return self._counted(batches, position)
+        untouched = self._loaded and self._cursor.last is None
+        peek, inside = untouched and _is_peek(sys._getframe(1)), self._cursor.position.done > 0
+        this = self._cursor.begin(peek)
+        position = this.position
+        # The saved training has made these draws already.
+        replayed = this.resumed or peek or (untouched and inside)
+        if position.grouped is None:
+            position.grouped = self._division.size > 1
+        if not this.resumed and (position.grouped or replayed):
+            label = "twin order" if this.twin else "order"
+            position.order = self._generators.seeded(seed_for(self._seed, label, position.epoch))
+        if not (self._saved or getattr(self, "in_order", True)) and self.num_workers:
+            position.doubt = "with in_order=False, batches overtook each other"
+        self._tell_epoch(position, always=True)
+        states = dict(position.order or {})
+        try:
+            with self._generators.at(states) if replayed else contextlib.nullcontext():
+                batches = self._streamed(this) if self._stream else self._sampled(this)
+        except BaseException:
+            self._cursor.close(this)
+            raise
+        iterator = self._counted(batches, this)
+        weakref.finalize(iterator, self._cursor.close, this).atexit = False
+        return iterator
 
-    def _counted(self, batches: Iterator[T], position: _Position) -> Iterator[T]:
-        order = self._order
-        for batch in batches:
-            position.done = order.ends.popleft() if order else position.done + self._division.step
+    def _counted(self, batches: Iterator[tuple[T, dict[str, Any]]], this: Pass) -> Iterator[T]:
+        length = None
+        with contextlib.suppress(TypeError):
+            length = len(self._items)
+        for batch, reached in batches:
+            self._cursor.gave(this)
+            vars(this.position).update(reached)
+            this.complete = this.position.done == length
             yield batch
-        if self._position is position:
-            self._go_to(_Position(position.epoch + 1))
+            self._tell_epoch(this.position)  # a pass in between may have told another
+        self._cursor.close(this, exhausted=True)
 
-    def _go_to(self, position: _Position) -> None:
-        self._position, self._begun = position, False
+    def _tell_epoch(self, position: Position, always: bool = False) -> None:
+        if position.grouped and (always or position.epoch != self._told_epoch):
+            self._told_epoch = position.epoch
+            tell_epoch(self, position.epoch)
+
+    def _reader(self, this: Pass, **changed: Any) -> DataLoader[Any]:
+        """A copy of the loader for one pass. Persistent workers serve one pass at a time."""
+        busy = any(each.open and each is not this for each in self._cursor.passes)
+        lasting = self.persistent_workers and not (busy or (this.resumed and self._stream))
+        if lasting and self._persistent is not None:
+            return self._persistent
+        reader = copy.copy(self.whole)
+        # A DataLoader refuses to have these set.
+        vars(reader).update(changed, _iterator=None, persistent_workers=lasting)
+        if self._saved:
+            vars(reader)["in_order"] = True
+        if lasting:
+            self._persistent = reader
+        return reader
+
+    def _sampled(self, this: Pass) -> Iterator[tuple[T, dict[str, Any]]]:
+        """The batches of a data set with indices, each with its changes to the position."""
+        order = _Order(self._items, self._division, self._generators)
+        reader = self._reader(this, **{self._sampler_key: order})
+        reached = getattr(reader, self._sampler_key).begin(this.position)
+        return ((batch, reached.popleft()) for batch in reader)
+
+    def _streamed(self, this: Pass) -> Iterator[tuple[T, dict[str, Any]]]:
+        """The same of an IterableDataset."""
+        position, division, workers = this.position, self._division, max(self.num_workers, 1)
+        position.order = position.order or self._generators.states()
+        if position.seed is None and division.size > 1:
+            position.seed = self._seed + this.twin
+        elif self._saved and not (this.resumed or isinstance(self.dataset, IterDataPipe)):
+            position.seed = seed_for(self._seed + this.twin, "stream", torch.initial_seed())
+        known = len(position.streams) == workers
+        skipped = 0 if known else position.done // division.step
+        if position.seed is None:
+            read = enumerate(self._reader(this), 1)
+            batches = ((batch, {"done": count * division.step}) for count, batch in read)
+        else:
+            if not known:
+                position.streams, position.turn, position.check = (0,) * workers, 0, (0, 0)
+            part = _Part(self.dataset, division, replace(position, order=None))
+            collate = functools.partial(_collate, self.collate_fn)
+            reader = self._reader(this, dataset=part, batch_sampler=None, collate_fn=collate)
+            cast(_Part, reader.dataset).start_epoch(position.epoch)
+            batches = _untagged(iter(reader), position, division.rank)
+        drawn = []
+        for count in range(skipped):
+            vars(position).update(next(batches, (None, {}))[1])
+            if count in (0, skipped - 1):
+                drawn.append(self._generators.mark())
+        if len(set(drawn)) > 1:
+            warnings.warn(
+                f"the stream shared its random numbers with the saved training, so {_INEXACT}. "
+                "Call tw.load() at the first start, too",
+                stacklevel=3,
+            )
+        return batches
 
     def set_epoch(self, epoch: int) -> None:
-        """Say which epoch the next pass is, as with a DistributedSampler. Nobody needs to: each
-        pass is the next epoch. A pass that was loaded still goes on where it was."""
-        if self._begun or epoch != self.epoch:
-            self._go_to(_Position(epoch))
+        """Choose the epoch of the next pass, as with a DistributedSampler; this is optional. An
+        epoch that was loaded still resumes where it was."""
+        if self._cursor.last is not None or epoch != self.epoch:
+            self._cursor.go_to(Position(epoch))
         tell_epoch(self, epoch)
 
+    @functools.cached_property
+    def _fingerprint(self) -> dict[str, str]:
+        return data_fingerprint(self.dataset)
+
+    @property
+    def in_use(self) -> bool:
+        """Whether a pass is under way."""
+        return any(each.open and each.batches for each in self._cursor.passes)
+
+    def report(self) -> dict[str, str]:
+        """What must be equal on all ranks, in the form of a data fingerprint."""
+        found = {**self._fingerprint, "seed of tw.shard()": str(self._seed)}
+        for each in self._cursor.passes:
+            count, checksum = each.position.check
+            if count and not (each.twin or each.looking):
+                found[f"first {count} items of epoch {each.position.epoch}"] = f"{checksum:08x}"
+        return found
+
+    def make_resumable(self) -> None:
+        """From the next pass on, read in a way that can be repeated."""
+        if self._saved:
+            return
+        self._saved = True
+        self.report()
+        unordered = self.num_workers and not getattr(self, "in_order", True)
+        if unordered or (self._stream and self._division.size == 1):
+            self._persistent = None
+        if unordered and not self._division.rank:
+            tell("the loader's position is saved, so it ignores in_order=False")
+
     def state_dict(self) -> dict[str, Any]:
-        """Where the loop is: the epoch, and what is used up of it with the batch given out last."""
-        return dict(vars(self._position))
+        """The position after the last batch that was trained on."""
+        self.make_resumable()
+        about = {"data": self._fingerprint, "step": self._division.step, "shard_seed": self._seed}
+        return vars(self._cursor.position) | about
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on where `state_dict` was called: the next pass gives the rest of that epoch, which is
-        nothing after its last batch. The number of ranks may be another one."""
-        self._go_to(_Position(**state))
+        """Resume where `state_dict` was called: the next pass gives the rest of that epoch, which
+        is nothing after its last batch. The batch size and the number of ranks may differ."""
+        position = Position(**{key: state[key] for key in vars(Position(0)) if key in state})
+        self.make_resumable()
+        if not self._division.rank:
+            for text in self._changes(state, position):
+                warnings.warn(text, stacklevel=2)
+        self._loaded = True
+        self._cursor.go_to(replace(position, doubt=""))
+
+    def _changes(self, state: Mapping[str, Any], position: Position) -> Iterator[str]:
+        """Tell of changes that a resume can follow, and yield a warning for each other one."""
+        division, step = self._division, state.get("step", self._division.step)
+        if differ := data_difference(state.get("data", {}), self._fingerprint):
+            so = f", so {_INEXACT}" if position.done else ""
+            yield f"the data differ from the checkpoint's ({differ}){so}"
+        if position.doubt:
+            yield f"the loader's saved position is uncertain: {position.doubt}, so {_INEXACT}"
+        if state.get("shard_seed", self._seed) != self._seed:
+            tell(f"the new seed of tw.shard(), {self._seed}, counts from the next whole epoch")
+        if (workers := len(position.streams)) not in (0, max(self.num_workers, 1)):
+            yield f"the stream was saved with another num_workers ({workers}), so {_INEXACT}"
+        if step == division.step:
+            return
+        what = "batches" if division.whole else "samples"
+        tell(f"a batch of all ranks together now has {division.step} {what}, and had {step}")
+        if position.done and self._stream and not workers:
+            yield f"the stream was saved with another batch size or number of ranks, so {_INEXACT}"
+        with contextlib.suppress(TypeError):  # of no known length
+            left = max(len(self._items) - position.done, 0)
+            if position.done and (repeated := division.num_repeated(left)):
+                yield (
+                    f"the {left} {what} left of this epoch can't be divided evenly among "
+                    f"{division.size} ranks: {repeated} more are given a second time"
+                )
+
+
+def _is_peek(frame: FrameType) -> bool:
+    """Whether the caller's line says `next(iter(`, which would fail on the empty rest of an epoch.
+    The iterator protocol can't tell it from the `for` loop that needs that empty rest."""
+    code = dis.get_instructions(frame.f_code)
+    line = [each for each in code if each.positions and each.positions.lineno == frame.f_lineno]
+    return ("next", "iter") in pairwise(x.argval for x in line if x.opname.startswith("LOAD"))
+
+
+class _Checked:
+    """Items, with a checksum of those read so far.
+
+    Attributes:
+        check: as `Position.check`.
+        differs: whether it has turned out not to be the saved one.
+    """
+
+    def __init__(self, items: Iterable[Any], saved: tuple[int, int], stream: bool = False):
+        self._items, self._saved, self._stream = items, saved, stream
+        self.check, self.differs = (0, 0), False
+
+    def __iter__(self) -> Iterator[Any]:
+        for count, item in enumerate(self._items, 1):
+            if count <= _CHECKED or not self._stream:
+                text = str(item) if type(item) is int else sample_digest(item)
+                self.check = count, zlib.crc32(text.encode(), self.check[1])
+                self.differs |= count == self._saved[0] and self.check[1] != self._saved[1]
+            yield item
+
+
+def _warn_of_order(rank: int) -> None:
+    if not rank:
+        warnings.warn(
+            f"the resumed epoch differs from the saved one in its order or data, so {_INEXACT}. A "
+            "sampler or stream with its own random generator must seed it in set_epoch()",
+            stacklevel=2,
+        )
 
 
 class _Order:
@@ -204,48 +369,44 @@ class _Order:
         items: the other sampler.
         division: of its items.
         generators: from which it may draw.
-
-    Attributes:
-        ends: for each batch that was taken and not given out yet, what is used up with it.
     """
 
     def __init__(self, items: Iterable[Any], division: Division, generators: Generators):
         self._items = items
         self._division = division
         self._generators = generators
-        self.begin(_Position(0))
 
-    def begin(self, position: _Position) -> None:
-        """The next pass begins there. Without an `order` it draws from the generators as they are
-        when it begins to, and keeps that in mind."""
+    def begin(self, position: Position) -> deque[dict[str, Any]]:
+        """Start the next pass there. Returns the queue of each batch's changes to the position."""
         self._position = position
-        self.ends: deque[int] = deque()
+        self._reached: deque[dict[str, Any]] = deque()
+        return self._reached
 
     def __iter__(self) -> Iterator[Any]:
-        position = self._position
-        batches = self._division.batches(self._items, position.done)
+        position, items = self._position, _Checked(self._items, self._position.check)
+        batches = self._division.batches(items, position.done)
         if position.order is None:
             position.order = self._generators.states()
         else:
             batches = _drawn(batches, self._generators, dict(position.order))
         for batch, end in batches:
-            self.ends.append(end)
+            if items.differs:
+                items.differs = False
+                _warn_of_order(self._division.rank)
+            self._reached.append({"done": end, "check": items.check})
             yield batch
-
-    def __len__(self) -> int:
-        return self._division.num_batches(len(self._items))  # pyright: ignore[reportArgumentType]
 
 
 class _Part(IterableDataset[Any]):
-    """This rank's batches of a dataset that is read in order; each worker divides what it reads.
+    """This rank's batches of a stream, each with a tag that says how far its worker has read.
 
     A `worker_init_fn` finds and sets the attributes of the dataset itself.
     """
 
-    def __init__(
-        self, dataset: IterableDataset[Any], division: Division, seed: int, epoch: torch.Tensor
-    ):
-        vars(self)["_parts"] = dataset, division, seed, epoch
+    def __init__(self, dataset: Any, division: Division, start: Position, epoch: Any = None):
+        if epoch is None:  # shared with persistent workers
+            epoch = torch.zeros((), dtype=torch.int64, device="cpu").share_memory_()
+        vars(self)["_parts"] = dataset, division, start, epoch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self)["_parts"][0], name)
@@ -256,14 +417,36 @@ class _Part(IterableDataset[Any]):
     def __reduce__(self) -> Any:
         return _Part, self._parts
 
+    def start_epoch(self, epoch: int) -> None:
+        """Choose the epoch of the next pass."""
+        self._parts[3].fill_(epoch)
+
     def __iter__(self) -> Iterator[Any]:
-        dataset, division, seed, epoch = self._parts
-        worker = get_worker_info()
-        generators = Generators()
-        label = "order", int(epoch), 0 if worker is None else worker.id
-        states = generators.seeded(seed_for(seed, *label))
-        for batch, _ in _drawn(division.batches(dataset), generators, states):
-            yield batch
+        dataset, division, start, epoch = self._parts
+        worker = info.id if (info := get_worker_info()) else 0
+        if worker < start.turn:
+            yield None, None  # a DataLoader always asks worker 0 first
+        generators, items = Generators(), _Checked(dataset, start.check, stream=True)
+        states = generators.seeded(seed_for(start.seed, "order", int(epoch), worker))
+        batches = division.batches(items, start.streams[worker])
+        for batch, end in _drawn(batches, generators, states):
+            yield batch, (worker, end, items.check, items.differs)
+            items.differs = False
+
+
+def _collate(collate: Callable[[Any], Any], tagged: Any) -> Any:
+    return tagged if tagged[1] is None else (collate(tagged[0]), tagged[1])
+
+
+def _untagged(tagged: Iterator[Any], position: Position, rank: int) -> Iterator[Any]:
+    """The batches of a `_Part`, each with its changes to the position."""
+    streams, checked = list(position.streams), position.check
+    for batch, (worker, end, check, differs) in (each for each in tagged if each[1] is not None):
+        streams[worker], checked = end, checked if worker else tuple(check)
+        if differs and not worker:
+            _warn_of_order(rank)
+        reached = {"done": sum(streams), "streams": tuple(streams), "check": checked}
+        yield batch, reached | {"turn": (worker + 1) % len(streams)}
 
 
 def _drawn(items: Iterator[Any], generators: Generators, states: States) -> Iterator[Any]:

@@ -20,10 +20,12 @@ from thinwire.loop._generators import Generators
 from thinwire.loop._loaders import check_undivided, is_plain, made_generators
 from thinwire.loop._measured import Values, joined, mean, packed, sum_of, unpacked
 from thinwire.loop._running import running
+from thinwire.loop._same_data import warn_of_unequal
 from thinwire.loop._talk import AbstractTalk
 from thinwire.loop.public import rank, size
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.seeds import seed_for
+from thinwire.tasks.fingerprint import data_fingerprint
 from thinwire.wire.packet import DTYPES
 
 __all__ = ["evaluate", "total"]
@@ -94,6 +96,12 @@ def evaluate(
     whole = data.whole if isinstance(data, ShardedLoader) else data
     if isinstance(whole, DataLoader):
         check_undivided(whole)
+    if talk is not None and not getattr(whole, "_compared", False):
+        marks = talk.share([data_fingerprint(getattr(whole, "dataset", whole))], "evaluated data")
+        if not place[0]:
+            warn_of_unequal(marks)
+        if isinstance(whole, DataLoader):  # once: from now on its caches differ by rank
+            vars(whole)["_compared"] = True
     with _borrowed(model, talk), _undisturbed(model, whole):
         for batch in _seeded(_part(whole, *place), *place):
             values = measure(*batch) if isinstance(batch, list | tuple) else measure(batch)

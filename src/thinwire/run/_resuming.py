@@ -10,7 +10,12 @@ from thinwire.checkpoints import Found, Ranks, Store
 from thinwire.errors import InputError
 from thinwire.methods import Method
 from thinwire.runtime import Runner
-from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
+from thinwire.runtime.checkpoint import (
+    changed_setting,
+    load_checkpoint,
+    refuse_unresumable,
+    save_checkpoint,
+)
 from thinwire.runtime.control import share
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.base import Comm
@@ -66,12 +71,18 @@ class TaskCheckpoints:
         self._every = max(1, plan.steps // _PARTS)
         found = load_checkpoint(self._store, [runner], self._check)
         if found is None:
-            self._note(f"{self._store.folder} holds no checkpoint: the run begins at its beginning")
+            self._note(f"{self._store.folder} holds no checkpoint: the run starts at step 0")
             return
         # With other ranks a step has more or fewer samples.
         self.first = self._last = found.own["samples"] // plan.global_batch
         runner.restart(replace(runner.method_state(), steps=self.first))
         self._note(f"the run goes on after step {self.first}, from {found.path}")
+        if found.steps and (batch := found.own["samples"] // found.steps) != plan.global_batch:
+            again = found.own["samples"] % plan.global_batch
+            self._note(
+                f"a step now has {plan.global_batch} samples, and had {batch}"
+                + (f": {again} are trained on again" if again else "")
+            )
 
     def _check(self, found: Found) -> None:
         if "about" not in found.own:
@@ -79,7 +90,8 @@ class TaskCheckpoints:
         for key, value in self._about.items():
             if (theirs := found.own["about"].get(key, value)) != value:
                 raise InputError(
-                    f"{found.path} is of another run: its {key} is {theirs}, this one's is {value}"
+                    f"{found.path} is of another run: {changed_setting(key, theirs, value)}. "
+                    "Resume with the same data and settings, or give --resume an empty folder"
                 )
 
     def save_if_due(self) -> None:

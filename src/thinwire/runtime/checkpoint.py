@@ -10,7 +10,9 @@ Several models are stored as the entries of an `nn.ModuleList` would be.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +23,20 @@ from thinwire.checkpoints._files import as_state_dict
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.methods import Method
+from thinwire.runtime.frozen import parameters_of, unwrapped
 from thinwire.runtime.runner import Runner
 from thinwire.runtime.snapshot import MethodState, Snapshot
 
-__all__ = ["load_checkpoint", "refuse_unresumable", "save_checkpoint"]
+__all__ = [
+    "IMPLEMENTATION",
+    "changed_setting",
+    "load_checkpoint",
+    "refuse_unresumable",
+    "save_checkpoint",
+]
+
+IMPLEMENTATION = ("fused", "foreach", "capturable")
+"""Optimizer settings that depend on the device: each rank keeps its own."""
 
 
 def refuse_unresumable(method: Method, what: str) -> None:
@@ -48,11 +60,11 @@ def save_checkpoint(
         extras: further values of this rank; `Found.own` returns them.
     """
     model, optimizers, entries = {}, {}, []
-    states = [runner.body.model.state_dict() for runner in runners]
+    states = [unwrapped(runner.body.model.state_dict()) for runner in runners]
     for index, (runner, state) in enumerate(zip(runners, states, strict=True)):
         snapshot, frozen = runner.snapshot(), runner.frozen.digests(state, store.ranks)
         weights = {name: x for name, x in state.items() if name not in frozen}
-        params = dict(runner.body.model.named_parameters(remove_duplicate=False))
+        params = parameters_of(runner.body.model)
         entry = {
             "identity": _identity(runner),
             "method": vars(snapshot.method),
@@ -104,6 +116,8 @@ def load_checkpoint(
     try:
         if found.own["format"] == 1:
             _upgrade(found, runners[0])
+        for entry in (entry for part in found.parts.values() for entry in part["runners"]):
+            entry |= {k: unwrapped(entry[k]) for k in ("params", "buffers", "frozen") if k in entry}
         if (count := len(found.own["runners"])) != len(runners):
             raise _foreign(found, f"it has {count} models, this one has {len(runners)}")
         if check is not None:
@@ -116,13 +130,15 @@ def load_checkpoint(
         if text:
             raise InputError(text if len(set(told)) == 1 else f"rank {rank}: {text}")
     for index, (runner, snapshot) in enumerate(zip(runners, snapshots, strict=True)):
+        assert isinstance(snapshot.params, dict)
         if digests := found.own["runners"][index]["frozen"]:
-            assert isinstance(snapshot.params, dict)
             file = _frozen_file(found.path, index)
             snapshot.params |= runner.frozen.fetch(digests, file, store.ranks)
+        names = unwrapped({name: name for name in runner.body.model.state_dict()})
+        snapshot.params = {names[name]: x for name, x in snapshot.params.items()}
     for runner, snapshot in zip(runners, snapshots, strict=True):
         runner.restore(snapshot)
-    return found
+    return replace(found, steps=found.steps or max(each.method.steps for each in snapshots))
 
 
 def _read(found: Found, index: int, runner: Runner, size: int) -> Snapshot:
@@ -131,12 +147,14 @@ def _read(found: Found, index: int, runner: Runner, size: int) -> Snapshot:
     entry, method = found.own["runners"][index], runner.method
     for key, value in _identity(runner).items():
         if (theirs := entry["identity"].get(key, value)) != value:
-            raise _foreign(found, f"its {key} is {theirs}, this one's is {value}")
+            raise _foreign(found, changed_setting(key, theirs, value))
     if method.servers(found.size) != method.servers(size):
         raise InputError(
             f"{found.path} has {method.servers(found.size)} servers, this run has "
             f"{method.servers(size)}: resume with {found.size} ranks"
         )
+    if method.num_servers and 0 in found.lost:
+        raise InputError(f"{found.path} lacks the file of rank 0, which holds the server's model")
     if "params" in entry:
         params, optimizers = entry["params"], entry["optimizers"]
     else:
@@ -144,20 +162,24 @@ def _read(found: Found, index: int, runner: Runner, size: int) -> Snapshot:
         params = {k.removeprefix(prefix): x for k, x in found.alike.items() if k.startswith(prefix)}
         optimizers = found.optimizer[str(index)]
     saved = MethodState(**entry["method"])
-    if found.size != size:
+    if found.size != size or found.lost:
         taken = [entries[rank]["method"]["state"] for rank in found.taken]
         saved.state = merged(saved.state, taken, saved.ranks)
         if not taken:  # a new rank starts with random numbers of its own
             saved.rng = runner.worker.rng.get_state()
         if not (method.traits.lockstep or method.num_servers):
             params = {k: _mean([entries[r]["params"][k] for r in sorted(entries)]) for k in params}
-    weights = {**params, **entry["buffers"]}
+    weights = unwrapped(params) | entry["buffers"]
     for name in sorted(runner.frozen.quantised(weights)):  # format 1 has them; layers refuse them
         entry["frozen"][name] = fingerprint(weights.pop(name))
     _check_shapes(found, runner, weights, entry["frozen"])
     groups = [len(group["params"]) for group in optimizers[0]["param_groups"]]
     if groups != (own := [len(group["params"]) for group in runner.body.optimizer.param_groups]):
         raise _foreign(found, f"its optimizer has groups of {groups} tensors, this one's of {own}")
+    for then, now in zip(
+        optimizers[0]["param_groups"], runner.body.optimizer.param_groups, strict=True
+    ):
+        then |= {key: now[key] for key in IMPLEMENTATION if key in now}
     return Snapshot(params=weights, optimizers=optimizers, own=entry["own"], method=saved)
 
 
@@ -167,7 +189,7 @@ def _check_shapes(
     def forms(state: Mapping[str, Any]) -> dict[str, str]:
         return {k: f"as {tuple(getattr(x, 'shape', ()))}" for k, x in state.items()}
 
-    ours = forms(runner.body.model.state_dict())
+    ours = forms(unwrapped(runner.body.model.state_dict()))
     theirs = forms(weights) | {name: ours.get(name, "frozen") for name in frozen}
     if differ := [name for name in theirs | ours if theirs.get(name) != ours.get(name)]:
         then, now = (each.get(differ[0], "not at all") for each in (theirs, ours))
@@ -193,7 +215,11 @@ def _upgrade(found: Found, runner: Runner) -> None:
             if trained["params"].shape != runner.body.params.shape:
                 raise _foreign(found, f"its model has {len(trained['params'])} parameters")
             params = _named(runner, trained["params"])
-            rest = {k: x for k, x in runner.body.model.state_dict().items() if k not in params}
+            rest = {
+                k: x
+                for k, x in unwrapped(runner.body.model.state_dict()).items()
+                if k not in params
+            }
             entries.append({
                 "identity": {}, "method": part["method"] | {"steps": found.steps},
                 "own": part["replica"], "frozen": {}, "buffers": rest,
@@ -203,6 +229,19 @@ def _upgrade(found: Found, runner: Runner) -> None:
 
 def _identity(runner: Runner) -> dict[str, str]:
     return {"optimizer": type(runner.body.optimizer).__name__, "method": repr(runner.method)}
+
+
+def changed_setting(name: str, then: str, now: str) -> str:
+    """How a checkpoint's setting differs; of two dataclasses' reprs, the fields that do.
+
+    >>> changed_setting("method", "A(b=1, c=2)", "A(b=1, c=3)")
+    "its method is A(c=2), this one's is A(c=3)"
+    """
+    (kind, *old), (other, *new) = (re.split(r"(?:\(|, )(?=\w+=)", x[:-1]) for x in (then, now))
+    if kind == other and old:
+        pairs = (old, new), (new, old)
+        then, now = (f"{kind}({', '.join(x for x in a if x not in b)})" for a, b in pairs)
+    return f"its {name} is {then}, this one's is {now}"
 
 
 def _foreign(found: Found, reason: str) -> InputError:
@@ -224,7 +263,7 @@ def _named(runner: Runner, vector: torch.Tensor) -> dict[str, torch.Tensor]:
         id(param): vector[layer.start : layer.stop].view(layer.shape)
         for param, layer in zip(flat.params, flat.layers, strict=True)
     }
-    named = runner.body.model.named_parameters(remove_duplicate=False)
+    named = parameters_of(runner.body.model).items()
     return {name: views[id(param)] for name, param in named if id(param) in views}
 
 

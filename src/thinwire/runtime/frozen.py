@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import re
 import weakref
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -29,10 +30,19 @@ from thinwire.checkpoints._files import as_state_dict, is_intact, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 
-__all__ = ["FrozenWeights", "frozen_digests", "listed", "note_origin", "replaceable"]
-
 _ORIGIN: weakref.WeakKeyDictionary[nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 """Digests of each module's own parameters as the script built them; empty where unknown."""
+
+
+def unwrapped(named: Mapping[str, Any]) -> dict[str, Any]:
+    """Entries by the names they have without torch.compile and activation checkpointing."""
+    wrappers = r"\b(_orig_mod|_checkpoint_wrapped_module)\."
+    return {re.sub(wrappers, "", name): value for name, value in named.items()}
+
+
+def parameters_of(model: nn.Module) -> dict[str, nn.Parameter]:
+    """The parameters by their `unwrapped` names; tied ones under each."""
+    return unwrapped(dict(model.named_parameters(remove_duplicate=False)))
 
 
 def note_origin(model: nn.Module, rebuilt: Mapping[str, str]) -> None:
@@ -82,7 +92,7 @@ def listed(names: Collection[str]) -> str:
 
 
 class FrozenWeights:
-    """The frozen entries of a model's state dict, from one checkpoint to the next."""
+    """The frozen entries of a model's state dict, by their `unwrapped` names."""
 
     def __init__(self, model: nn.Module, flat: Flat):
         self._model, self._flat = model, flat
@@ -92,7 +102,7 @@ class FrozenWeights:
 
     def quantised(self, state: Mapping[str, Any]) -> set[str]:
         """The packed weights in a state dict, and the scales that their layers add to it."""
-        params = dict(self._model.named_parameters(remove_duplicate=False))
+        params = parameters_of(self._model)
         packed = {name for name, param in params.items() if _packed(param)}
         layers = tuple(name.removesuffix("weight") for name in packed)
         return {k for k in state if k in packed or (k.startswith(layers) and k not in params)}
@@ -102,7 +112,7 @@ class FrozenWeights:
         trained, quantised = {id(p) for p in self._flat.params}, self.quantised(state)
         frozen = {
             name: fingerprint(state[name])
-            for name, p in self._model.named_parameters(remove_duplicate=False)
+            for name, p in parameters_of(self._model).items()
             if _dense(state.get(name))
             and not (p.requires_grad or id(p) in trained or name in quantised)
         }
@@ -133,9 +143,10 @@ class FrozenWeights:
         Raises:
             InputError: on all ranks, if one needs an entry of which only the digest was saved.
         """
-        state = self._model.state_dict()
+        state = unwrapped(self._model.state_dict())
         differ = [name for name, digest in digests.items() if fingerprint(state[name]) != digest]
         stored = torch.load(file, "cpu", mmap=True, weights_only=True) if is_intact(file) else {}
+        stored = unwrapped(stored)
         self._file, self._in_file = file, {k: v for k, v in digests.items() if k in stored}
         found = {name: stored[name] for name in differ if name in stored}
         told = ranks.share([[k for k in differ if k not in stored], list(stored)], "frozen files")

@@ -1,0 +1,106 @@
+"""Settings that a script has changed since its checkpoint: they are applied, or named.
+
+Loading an optimizer or a scheduler overwrites its settings. A training changes them too, so the
+script's are compared with those that the saved training started with.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.optim import SGD, Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from thinwire.loop._agree import Settings, adopt, settings_of
+
+_started: weakref.WeakKeyDictionary[Optimizer, Settings] = weakref.WeakKeyDictionary()
+_OF_SCHEDULERS = ("lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "swa_lr")
+
+
+def note_settings(optimizer: Optimizer, anew: bool = False) -> Settings:
+    """An optimizer's settings when it was first seen, before any schedule."""
+    if anew or len(_started.get(optimizer, ())) != len(optimizer.param_groups):
+        _started[optimizer] = [_unscheduled(group) for group in settings_of(optimizer)]
+    return _started[optimizer]
+
+
+def _unscheduled(group: Mapping[str, Any]) -> dict[str, Any]:
+    cycled = ("momentum", "betas") if "max_momentum" in group else ()
+    found = {key: value for key, value in group.items() if key not in cycled}
+    if "initial_lr" in found and "max_lr" in found:  # OneCycleLR ignores the optimizer's rate
+        del found["initial_lr"], found["lr"]
+    elif "initial_lr" in found:
+        found["lr"] = found.pop("initial_lr")
+    return found
+
+
+def apply_settings(
+    optimizer: Optimizer,
+    started: Settings | None,
+    script: Settings,
+    restored: Mapping[str, Any],
+    anew: bool,
+) -> tuple[str, str]:
+    """Give a loaded optimizer the settings that its script has changed.
+
+    Args:
+        optimizer: with the checkpoint's settings.
+        started: `note_settings` of the saved training; None if the checkpoint lacks them.
+        script: the settings before loading.
+        restored: the other objects that are loaded, by name.
+        anew: whether the script has declined the checkpoint's scheduler.
+
+    Returns:
+        In words, the changes that were applied and those that were not.
+    """
+    schedulers = [k for k, v in restored.items() if getattr(v, "optimizer", None) is optimizer]
+    applied, ignored, changes = {}, {}, []
+    for index, (loaded, own) in enumerate(zip(settings_of(optimizer), script, strict=True)):
+        then = _unscheduled(loaded) | (started[index] if started else {})
+        # A scheduler that the checkpoint didn't have keeps its settings in the groups.
+        changes.append(change := {key: own[key] for key in own if key not in loaded})
+        if "initial_lr" in own and not schedulers:
+            applied["the scheduler isn't loaded, so it counts its steps from 0"] = None
+            if anew or "initial_lr" not in loaded:
+                change |= {key: own[key] for key in own if key in (*_OF_SCHEDULERS, "initial_lr")}
+        for key, new in _unscheduled(own).items():
+            if (old := then.get(key, new)) == new:
+                continue
+            # These decide which tensors the optimizer's state has.
+            shapes = isinstance(new, bool | str) or (key == "momentum" and not old)
+            words = f"{key} is {old}, not {new}"
+            if schedulers and key in _OF_SCHEDULERS:
+                ignored[f"{words} (pass {schedulers[0]}=None to load() for a new schedule)"] = None
+            elif (started is None and key not in change) or (
+                shapes and not isinstance(optimizer, SGD)
+            ):
+                ignored[f"{words} (set it in optimizer.param_groups after load())"] = None
+            else:
+                applied[f"{key} from {old} to {new}"] = None
+                change[key] = own[key]
+                if key == "lr" and "initial_lr" in loaded:
+                    change["initial_lr"] = new
+    adopt(optimizer, changes)
+    return "; ".join(applied), "; ".join(ignored)
+
+
+def ignored_arguments(value: Any, saved: Any, saved_class: str | None = None) -> str:
+    """In words, the arguments of a scheduler or a GradScaler that loading a state overwrites."""
+    if not isinstance(value, LRScheduler | torch.GradScaler):
+        return ""
+    if saved_class not in (None, type(value).__name__):
+        return f"its state is that of a {saved_class}, not of a {type(value).__name__}"
+    arguments, found = inspect.signature(type(value)).parameters, []
+    for key, new in value.state_dict().items():
+        old, name = saved.get(key, new), key.lstrip("_")
+        if name == "schedulers":
+            found += map(ignored_arguments, getattr(value, key), old)
+        elif name == "lr_lambdas" or name == "last_epoch" or callable(new):
+            continue
+        elif (name in arguments or name[:-1] in arguments) and repr(old) != repr(new):
+            found.append(f"{name} is {old}, not {new}")
+    return "; ".join(filter(None, found))
