@@ -105,7 +105,7 @@ def test_a_damaged_one_is_passed_over(tmp_path: Path):
     assert weight in data
     file.write_bytes(data.replace(weight, bytes(len(weight))))
     with pytest.warns(
-        UserWarning, match=r"0002-step-2-\w+: model.pt is damaged.*goes on from 0001"
+        UserWarning, match=r"0002-step-2-\w+: model.pt is damaged.*resumes from 0001"
     ):
         found = Store(tmp_path).load()
     assert found is not None
@@ -170,7 +170,7 @@ def test_a_full_disk_warns_and_leaves_the_last_one(tmp_path: Path):
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
     try:
-        with pytest.warns(UserWarning, match="step 2 is not written.*too large.*goes on"):
+        with pytest.warns(UserWarning, match="step 2 is not written.*too large.*continues"):
             save()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)

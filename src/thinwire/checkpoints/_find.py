@@ -126,17 +126,18 @@ def newest(
     return None, broken
 
 
-def parts_of(rank: int, size: int, candidate: Candidate, whole: bool) -> list[int]:
+def parts_of(rank: int, size: int, before: int, whole: bool, left: Sequence[int] = ()) -> list[int]:
     """The former ranks whose own files a rank reads, its model first.
 
     Args:
         rank: 0..size-1.
         size: ranks now.
-        candidate: the checkpoint.
+        before: ranks then.
         whole: whether each needs all of them where their number has changed.
+        left: those whose files exist; by default all.
     """
-    ranks = candidate.ranks
-    if size == candidate.size == len(ranks):
+    ranks = list(left or range(before))
+    if size == before == len(ranks):
         return [rank]
     taken = [each for each in ranks if each % size == rank] or [ranks[rank % len(ranks)]]
     return list(dict.fromkeys(taken + ranks if whole else taken))
@@ -160,7 +161,7 @@ def wanted(candidate: Candidate, size: int, whole: bool) -> list[Read]:
     """
     reads = []
     for rank in range(size):
-        parts = parts_of(rank, size, candidate, whole)
+        parts = parts_of(rank, size, candidate.size, whole, candidate.ranks)
         for file in [*ALIKE, *(own_file(part, candidate.size) for part in parts)]:
             holders = candidate.holders[file]
             reads.append(Read(file, rank if rank in holders else holders[0], rank))

@@ -312,7 +312,7 @@ class Store:
             optimizer=files[OPTIMIZER],
             parts={
                 part: files[own_file(part, choice.size)]
-                for part in parts_of(rank, size, choice, whole)
+                for part in parts_of(rank, size, choice.size, whole, choice.ranks)
             },
             taken=tuple(each for each in choice.ranks if each % size == rank),
             lost=tuple(each for each in range(choice.size) if each not in choice.ranks),

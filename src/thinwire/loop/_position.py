@@ -145,6 +145,10 @@ class Cursor:
         if position.order is not None and (looking or peek or twin):
             position = Position(position.epoch + 1)
         new = Pass(self, position, looking, twin, position.order is not None, _gradient_mark())
+        fresh = [each for each in self.passes if each in _fresh]
+        if fresh and not any(p.open or p.ended or p.looking or p is self._owner for p in fresh):
+            backward = not new.resumed and new.gradients != fresh[-1].gradients
+            self._accumulated = fresh[-1] if backward else self._accumulated
         if self._accumulated is not None and not looking:
             _accumulate_into(new, self._accumulated.position.epoch + 1)
         if self._idle:
@@ -175,7 +179,7 @@ class Cursor:
             elif this.ended and self._owner is None and not self._idle:
                 self._end_rest(this, backward or not this.batches or this.zipped)
         if exhausted and this is self._owner:
-            for other in _open:
+            for other in list(_open):
                 other.zipped = True
 
     def _end_rest(self, this: Pass, trained: bool) -> None:
@@ -219,12 +223,14 @@ class Cursor:
         this = max(reversed(fresh), key=lambda p: (p.open, p is owner, not (p.twin or p.looking)))
         if this.open or this is owner:
             return this
-        if this is latest and not (this.looking or (owner and owner.open)):
+        beside = (owner and owner.open) or (this.ended and any(each.open for each in _fresh))
+        if this is latest and not (this.looking or beside):
             return this
         if this.ended:
             return None
         # One next(iter(loader)) beside other data is a look. Repeated, it needs new batches.
-        repeated, self._doubted = self._doubted or (owner and owner.batches == 1), True
+        repeated = self._doubted or (owner and owner.batches == 1 and not owner.open)
+        self._doubted = True
         return this if repeated else None
 
 

@@ -21,6 +21,8 @@ from thinwire.loop._hook import AbstractHook, close_hooks, open_hooks
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._hosted import LoopHook
 from thinwire.loop._refuse import optimized
+from thinwire.loop._same_data import divided_data, warn_of_unequal
+from thinwire.loop._talk import talk_over
 from thinwire.loop._wrappers import ddp_in, optimizers_of, ranks_of, release_frozen, unwrapped
 from thinwire.loop.public import choose_method, distribute, rank, size
 from thinwire.methods import Method
@@ -77,6 +79,10 @@ def ddp_hook(
     """
     asked = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
     hook = asked.attach(model)
+    if isinstance(hook, DDPHook) and hook.comm.size > 1:  # a loop compares at its first step
+        told = talk_over(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
+        if not hook.comm.rank:
+            warn_of_unequal(told)
     given = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []
 
     def find() -> list[Optimizer]:
