@@ -15,6 +15,7 @@ from thinwire.errors import InputError
 from thinwire.loop._generators import Generators
 from thinwire.runtime.frozen import unwrapped
 from thinwire.seeds import seed_for
+from thinwire.worker.replica import DeviceGenerator
 
 
 def inner(value: Any) -> Any:
@@ -77,34 +78,19 @@ class Randomness:
 
     def __init__(self, device: torch.device):
         self._host = Generators()
-        self._device = device
-        self._module: Any = None
-        if device.type not in ("cpu", "meta"):
-            module = torch.get_device_module(device)
-            if hasattr(module, "get_rng_state") and hasattr(module, "set_rng_state"):
-                self._module = module
-
-    @property
-    def _place(self) -> tuple[torch.device, ...]:
-        return () if self._device.type == "mps" else (self._device,)
+        self._device = DeviceGenerator(device)
 
     def state_dict(self) -> dict[str, Any]:
         """Where they are."""
-        found: dict[str, Any] = {"host": self._host.states()}
-        if self._module is not None:
-            found[self._device.type] = self._module.get_rng_state(*self._place)
-        return found
+        return {"host": self._host.states(), **self._device.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Bring them there; an accelerator's only where it is of the same kind."""
         self._host.restore(state["host"])
-        own = state.get(self._device.type)
-        if self._module is not None and own is not None:
-            self._module.set_rng_state(own, *self._place)
+        self._device.load_state_dict(state)
 
     def begin_anew(self, steps: int, rank: int) -> None:
         """For a rank that the run did not have before: draws that no other rank has."""
         seed = seed_for(steps, "resumed", rank)
         self._host.restore(self._host.seeded(seed))
-        if self._module is not None:
-            self._module.manual_seed(seed)
+        self._device.seed(seed)

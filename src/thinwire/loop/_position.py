@@ -174,9 +174,10 @@ class Cursor:
         _open.discard(this)
         if this is not self._owner and not this.looking:
             backward = this.batches > 0 and _gradient_mark() not in ("", this.gradients)
+            nested = this.batches > 0 and any(p.open and p.batches for p in self.passes)
             if not this.resumed:
                 self._accumulated = this if backward else self._accumulated
-            elif this.ended and self._owner is None and not self._idle:
+            elif this.ended and not (self._owner or self._idle or (nested and not backward)):
                 self._end_rest(this, backward or not this.batches or this.zipped)
         if exhausted and this is self._owner:
             for other in list(_open):
