@@ -9,27 +9,63 @@ import typer
 from click.core import ParameterSource
 
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
-from thinwire.errors import InputError
+from thinwire.errors import InputError, nearest
 from thinwire.serve.address import DEFAULT_PORT, Address, parse_addresses
 from thinwire.units import parse_size
 
 __all__ = ["add_to"]
 
 _DEVICES = "cpu (default), cuda, cuda:1, xpu, mps or auto."
+_GIVEN = ParameterSource.COMMANDLINE
+_Script = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[SCRIPT [-- ARGUMENTS]]",
+        help="With tw.distribute, or a Trainer with ThinwireCallback. Without it a task is trained.",
+        show_default=False,
+    ),
+]
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
     for verb in (serve, join):
-        app.command(rich_help_panel="Workers that come and go")(verb)
+        passes_on = {"ignore_unknown_options": True}
+        app.command(rich_help_panel="Workers that come and go", context_settings=passes_on)(verb)
+
+
+def _check_script(context: typer.Context, script: list[str] | None) -> None:
+    """Refuse a missing file, and options that have no effect with or without a script."""
+    given = [x for x in context.params if context.get_parameter_source(x) is _GIVEN]
+    if not script:
+        if "steps" in given:
+            raise InputError("--steps is for scripts; a task takes --set train.epochs=N")
+        return
+    if script[0].startswith("-"):
+        options = [name for param in context.command.params for name in param.opts]
+        raise InputError(f"no such option: {script[0]}; {nearest(script[0], options[1:])}")
+    if not Path(script[0]).is_file():
+        raise InputError(f"{script[0]}: no such file; give a Python script, or a task with --task")
+    for name in ("task", "data", "seed", "shards", "shard", "device"):
+        if name in given:
+            raise InputError(f"--{name} is for tasks; put the script's own options after --")
 
 
 def serve(
     context: typer.Context,
+    script: _Script = None,
     task: TaskOption = "digits",
     method: Annotated[
-        str, typer.Option(help="A parameter-server method, with settings after colons.")
-    ] = "asgd",
+        str | None,
+        typer.Option(
+            help="diloco, localsgd or a parameter-server method, with settings after colons. "
+            "Default: the script's, or asgd for a task."
+        ),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(min=1, max=10**9, help="End a script's loop after so many, of all workers."),
+    ] = None,
     data: DataOption = None,
     set_: SetOption = [],  # noqa: B006 - typer reads the default
     config: ConfigOption = None,
@@ -78,14 +114,16 @@ def serve(
 ) -> None:
     """Run a parameter server that workers may join and leave at any time.
 
+        thinwire serve train.py --out runs/lab
         thinwire serve --task digits --out runs/lab
 
-    It prints the `thinwire join` command for the workers. Under torchrun, rank 0 serves and every
-    rank works.
+    It prints the `thinwire join` command for the workers. Together they do the training that the
+    script would do alone. With a task under torchrun, rank 0 serves and every rank works.
     """
     if new_keys is not None:
         _write_keys(context, new_keys)
         return
+    _check_script(context, script)
     addresses = () if shards is None else parse_addresses(shards)
     shown = None if page == "off" else Address.parse(page, default_port=0)
     from thinwire.serve import launch
@@ -101,19 +139,21 @@ def serve(
         timeout=timeout,
         wait_for=wait_for,
     )
-    job = describe(task, method, given_settings(set_, config), seed)
-    launch.serve(
-        launch.Serving(
-            job=job, settings=settings, page=shown, data=data, out=out, keys=keys, device=device
-        )
-    )
+    request = launch.Serving(
+        script=script or (), settings=settings, page=shown, data=data, out=out, keys=keys,
+        device=device,
+    )  # fmt: skip
+    if script:
+        launch.serve_script(request, method, given_settings(set_, config), steps)
+    else:
+        launch.serve(request, describe(task, method or "asgd", given_settings(set_, config), seed))
 
 
 def _write_keys(context: typer.Context, folder: Path) -> None:
     from thinwire.serve.keys import new_keys
 
     sources = map(context.get_parameter_source, context.params)
-    if sum(source is ParameterSource.COMMANDLINE for source in sources) > 1:
+    if sum(source is _GIVEN for source in sources) > 1:
         raise InputError("--new-keys only writes keys and takes no other option")
     server, worker = new_keys(folder)
     print(f"keep on the server:  thinwire serve --listen 0.0.0.0 --keys {server}")
@@ -121,9 +161,11 @@ def _write_keys(context: typer.Context, folder: Path) -> None:
 
 
 def join(
+    context: typer.Context,
     address: Annotated[
         str, typer.Argument(help="The server's HOST[:PORT]; or all shards', with commas.")
     ],
+    script: _Script = None,
     keys: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="worker.key or the token file (or THINWIRE_TOKEN)."),
@@ -151,10 +193,14 @@ def join(
 ) -> None:
     """Work for a `thinwire serve` until its run is over. Stop and start it at any time.
 
-        thinwire join 127.0.0.1 --keys runs/lab/token
+        thinwire join 127.0.0.1 train.py --keys runs/lab/token
 
-    The settings come from the server. The worker opens every connection, so it works behind NAT.
+    The method comes from the server; code and data never travel. The worker opens every connection,
+    so it works behind NAT.
     """
+    if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
+        raise InputError(f"{address} is no address; the form is: thinwire join ADDRESS [SCRIPT]")
+    _check_script(context, script)
     addresses = parse_addresses(address)
     try:
         size = parse_size(hold)
@@ -173,4 +219,7 @@ def join(
         patience=patience,
         hold=size,
     )
-    launch.join(settings, keys, device)
+    if script:
+        launch.join_script(script, settings, keys)
+    else:
+        launch.join(settings, keys, device)

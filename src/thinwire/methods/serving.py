@@ -56,7 +56,7 @@ class Message:
 
 
 Replies: TypeAlias = dict[int, Message]
-"""By worker. Each has one tensor of the parameters' size."""
+"""By worker. Each has one tensor of the parameters' size, or the number "compressed"."""
 
 Commit: TypeAlias = Callable[[Message], Message | None]
 """Sends a commit and blocks until its reply has come; None says that the run is over."""
@@ -127,6 +127,25 @@ class Rule(ABC):
             The replies that are due now. A worker without one waits for a later call's; if it
             commits again meanwhile, it gets one reply for both.
         """
+
+    def fetched(self, worker: int) -> Mapping[str, float]:
+        """A worker of `thinwire serve` takes the model; it finds these in `w.state.fetched`."""
+        return {}
+
+    def due(self) -> float:
+        """When `thinwire serve` is to call `tick`, on the center's clock."""
+        return math.inf
+
+    def tick(self) -> Replies:
+        """The replies whose time has come."""
+        return {}
+
+    def finish(self) -> None:  # noqa: B027 - few rules hold anything back
+        """`thinwire serve` takes no more commits: put all of them into the model."""
+
+    def max_bytes(self) -> int:
+        """Of a commit's tensors."""
+        return self.center.params.nbytes
 
     def check(self, message: Message) -> None:
         """Raise an InputError for a commit of a form that `commit` can't take."""

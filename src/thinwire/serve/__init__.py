@@ -3,5 +3,6 @@
 transport   address keys protocol connection handshake listener
 server      center roster shard sessions peers log server status page
 worker      link client
-both        job launch
+both        job rounds launch
+scripts     script pacing trainer
 """

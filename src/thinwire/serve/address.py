@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from thinwire.errors import InputError
 
-__all__ = ["DEFAULT_PORT", "Address", "parse_addresses"]
-
 DEFAULT_PORT = 29600
 
 _FORM = re.compile(

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.serve.job import Setup
+from thinwire.serve.job import NO_BUFFERS, AbstractSetup
 from thinwire.wire.base import Work
-
-__all__ = ["ShardCenter"]
 
 
 class ShardCenter:
@@ -25,31 +22,34 @@ class ShardCenter:
         buffers: the model's, flat; empty on all shards but 0.
         samples: that the commits in the model were computed from.
         logged: the rule's latest numbers for the record.
+        rates: of the commit that is being applied.
     """
 
-    def __init__(self, setup: Setup, shard: int, num_shards: int):
-        self._plan = plan = setup.plan
+    def __init__(self, setup: AbstractSetup, shard: int, num_shards: int):
+        self._setup, plan = setup, setup.plan
         if num_shards > 1 and not setup.method.shardable:
             raise InputError(f"--method {setup.job.method} needs the whole model; drop --shards")
         if num_shards > 1 and plan.optimizer.name in ("lars", "lamb", "muon"):
             raise InputError(f"{plan.optimizer.name} needs whole layers; drop --shards")
-        first = setup.replica.params[setup.part(shard, num_shards)]
+        first = setup.params[setup.part(shard, num_shards)]
         memory = torch.from_numpy(np.empty(first.nbytes, np.uint8))  # numpy asks for huge pages
         self.params = memory.view(first.dtype).copy_(first)
-        self.buffers = torch.empty(0) if shard else setup.buffers()
+        self.buffers = NO_BUFFERS if shard else setup.buffers()
         self.samples = 0
         self.logged: dict[str, float] = {}
-        self._leaf = nn.Parameter(self.params)
-        self._optimizer = plan.optimizer.build(self._leaf, setup.replica.layers)
+        self.rates: Sequence[float] = ()
+        self._optimizer = setup.optimizer(self.params)
+        groups = self._optimizer.param_groups
+        self._leaves = [p for group in groups for p in group["params"] if p.requires_grad]
 
     def apply(self, direction: torch.Tensor) -> None:
         """See `Center`."""
-        steps = self.samples // self._plan.global_batch
-        progress = min(1.0, steps / self._plan.steps)
-        self._optimizer.param_groups[0]["lr"] = self._plan.optimizer.rate(steps, progress)
-        self._leaf.grad = direction
+        self._setup.schedule(self._optimizer, self.samples, self.rates)
+        for leaf in self._leaves:
+            leaf.grad = direction[leaf.storage_offset() :][: leaf.numel()].view_as(leaf)
         self._optimizer.step()
-        self._leaf.grad = None
+        for leaf in self._leaves:
+            leaf.grad = None
 
     def now(self) -> float:
         """See `Center`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import secrets
 import threading
@@ -9,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -18,13 +19,23 @@ from thinwire.methods.serving import Message
 from thinwire.runtime import Runner
 from thinwire.seeds import seed_for
 from thinwire.serve.address import Address
-from thinwire.serve.job import Setup, trusted
+from thinwire.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
 from thinwire.serve.keys import Keys
 from thinwire.serve.link import Dialer, Link, RunOver
-from thinwire.serve.protocol import DIVERGED, MAX_NAME, Commit, Join, pack_numbers, unpack_numbers
+from thinwire.serve.protocol import (
+    DIVERGED,
+    MAX_NAME,
+    Commit,
+    Join,
+    Offer,
+    pack_numbers,
+    printable,
+    unpack_numbers,
+)
+from thinwire.serve.rounds import Rounds
+from thinwire.tasks.fingerprint import VOCABULARY, data_difference
+from thinwire.worker import Worker
 from thinwire.worker.batches import SampleStream
-
-__all__ = ["Client", "ClientSettings"]
 
 T = TypeVar("T")
 
@@ -63,43 +74,71 @@ class ClientSettings:
 
 
 class Client:
-    """Waits for the server and builds its job here; `run` then trains.
+    """Waits for the server and builds its task here; `run` then trains.
+
+    A script passes `build`, which makes its setup from the server's offer, and runs `program`.
+
+    Attributes:
+        start_again: whether `program` has returned because a reply was lost.
 
     Raises:
-        InputError: wrong keys, task or data.
+        InputError: wrong keys, task, model or data.
         DeadlineError: the server can't be reached.
     """
 
-    def __init__(self, settings: ClientSettings, keys: Keys, say: Callable[[str], None]):
-        self._settings, self._say = settings, say
+    def __init__(
+        self,
+        settings: ClientSettings,
+        keys: Keys,
+        say: Callable[[str], None],
+        build: Callable[[Offer], AbstractSetup] | None = None,
+    ):
+        self.settings, self._say = settings, say
         closed = threading.Event()
         self._dialers = [
             Dialer(each, keys, settings.patience, say, closed) for each in settings.addresses
         ]
         self._offer = offer = self._dialers[0].offer()
-        job = trusted(offer.job, settings.task, settings.method)
-        self._setup = setup = Setup(job, settings.data, settings.device, offer.steps)
-        if setup.fingerprint.data != offer.fingerprint.data and not settings.own_data:
-            raise InputError(
-                f"the server has {offer.fingerprint.data!r}, this worker "
-                f"{setup.fingerprint.data!r}; give --data the same data, or --own-data"
-            )
-        if offer.fingerprint.base not in ("", setup.fingerprint.base):
-            # No error: unlike processors draw slightly different weights from one seed.
-            say(
-                "warning: this worker's frozen weights differ from the server's and are never "
-                "sent. Unless they are drawn from the seed, stop it and give it the same base model"
-            )
+        if bool(offer.job.train) == bool(build):
+            remedy = "join without a script" if build else "name your copy after the address"
+            raise InputError(f"the server trains {printable(offer.job.task)}: {remedy}")
+        if build is None:
+            job = trusted(offer.job, settings.task, settings.method)
+            self.setup: AbstractSetup = Setup(job, settings.data, settings.device, offer.steps)
+        else:
+            self.setup = build(offer)
+        if reason := self._objection():
+            self._dialers[0].refuse(printable(reason))
         count = len(self._dialers)
-        self._parts = [setup.part(shard, count) for shard in range(count)]
-        self._links: list[Link] = []
+        self._parts = [self.setup.part(shard, count) for shard in range(count)]
+        self.links: list[Link] = []
+        self.start_again = False
         self._pool = ThreadPoolExecutor(count)
 
+    def _objection(self) -> str:
+        theirs, own = self._offer.fingerprint, self.setup.fingerprint
+        differ = "the server and this worker differ in"
+        if difference := data_difference(without_samples(theirs.facts), own.facts):
+            text = "; the task text-bytes reads any alphabet" * (self.setup.job.task == "text")
+            return f"{differ} {difference}. Use the same on both{text}"
+        if theirs.model != own.model:
+            return f"{differ} the model's or adapter's shape: {theirs.model} against {own.model}"
+        if theirs.base != own.base:
+            return (
+                f"{differ} the frozen weights, which are never sent: load the same base model in "
+                "the same dtype, and frozen random layers from one file"
+            )
+        difference = data_difference({"data": theirs.data}, {"data": own.data})
+        difference = difference or data_difference(theirs.facts, own.facts)
+        if difference and not self.settings.own_data:
+            return f"{differ} {difference}. Give both the same data, or this worker --own-data"
+        return ""
+
     def run(self) -> int:
-        """Train until the run is over, and return the number of commits that were applied."""
+        """Train a task until the run is over, and return the number of applied commits."""
         reason = ""
         try:
-            self._connect()
+            self.connect()
             self._train()
         except RunOver:
             pass
@@ -110,46 +149,53 @@ class Client:
             reason = str(error) or type(error).__name__
             raise
         finally:
-            for link in self._links:
-                link.close(reason)
-            self._pool.shutdown()
-        return self._links[0].applied
+            self.close(reason)
+        return self.links[0].applied
 
-    def _connect(self) -> None:
-        setup, count = self._setup, len(self._dialers)
-        join = Join(secrets.token_hex(16), self._settings.name, setup.fingerprint.model)
-        hold = self._settings.hold // count
+    def connect(self, **about: Any) -> None:
+        """Join all shards; `about` has further fields of `Join`."""
+        setup, count = self.setup, len(self._dialers)
+        join = Join(secrets.token_hex(16), self.settings.name, setup.fingerprint.model, **about)
+        hold = self.settings.hold // count
         for shard, dialer in enumerate(self._dialers):
-            like = self._for_shard(shard, (setup.replica.params,))
-            self._links.append(Link(dialer, self._offer, join, (shard, count), like, hold))
+            like = self._for_shard(shard, (setup.params,))
+            self.links.append(Link(dialer, self._offer, join, (shard, count), like, hold))
+        rounds = f", in {setup.method}" if isinstance(setup.method, Rounds) else ""
+        number = self.links[0].worker
+        self._say(f"joined as worker {number}: {setup.job.method} on {setup.job.task}{rounds}")
+
+    def close(self, reason: str = "") -> None:
+        """Leave, with a reason for the server's log."""
+        for link in self.links:
+            link.close(reason)
+        self._pool.shutdown()
 
     def _train(self) -> None:
-        setup, number, seed = self._setup, self._links[0].worker, self._setup.job.seed
-        self._say(f"joined as worker {number}: {setup.job.method} on {setup.job.task}")
+        setup, number, seed = self.setup, self.links[0].worker, self.setup.job.seed
+        assert isinstance(setup, Setup)
         if number:  # worker 0 draws what one worker of the simulator draws
             setup.renew(number)
             seed = seed_for(seed, "worker", number)
         stream = SampleStream(setup.task.num_train, seed)
-        runner = Runner(
-            setup.method,
-            setup.replica,
-            stream,
-            program=lambda w: setup.method.work(w, self._commit),
-        )
+        runner = Runner(setup.method, setup.replica, stream, program=self.program)
         runner.worker.rng.manual_seed(seed_for(setup.job.seed, "rng", number))
         fresh = runner.method_state()
-        while True:
-            self._worker = w = runner.worker
-            answers = self._on_all(lambda shard: self._links[shard].fetch())
+        runner.run()
+        while self.start_again:
+            runner.restart(replace(fresh, steps=runner.steps + runner.worker.begun))
+            runner.run()
+
+    def program(self, w: Worker) -> None:
+        """Take the server's model and progress, then work until the run is over. Blocks."""
+        self._worker, self.start_again = w, False
+        with contextlib.suppress(RunOver):
+            answers = self._on_all(lambda shard: self.links[shard].fetch())
             state, (buffers, _) = answers[0]
-            setup.load(buffers, _joined([tensors[1] for _, tensors in answers]))
+            self.setup.load(buffers, _joined([tensors[1] for _, tensors in answers]))
+            w.state.fetched = unpack_numbers(state.numbers)
             w.progress(state.samples)
             self._counted, self._waited, self._since = 0, 0.0, time.monotonic()
-            self._start_again = False
-            runner.run()
-            if not self._start_again:
-                return
-            runner.restart(replace(fresh, steps=runner.steps + w.begun))
+            self.setup.method.work(w, self._commit)
 
     def _commit(self, message: Message) -> Message | None:
         w, began = self._worker, time.monotonic()
@@ -160,32 +206,42 @@ class Client:
             computed=began - self._since,
             waited=self._waited,
             numbers=pack_numbers(message.numbers),
+            rates=self.setup.rates(),
         )
         found = self._on_all(
-            lambda shard: self._links[shard].commit(commit, self._for_shard(shard, message.tensors))
+            lambda shard: self.links[shard].commit(commit, self._for_shard(shard, message.tensors))
         )
         self._counted, self._since = w.begun, time.monotonic()
         self._waited = self._since - began
         answers = [each for each in found if each is not None]
         if len(answers) < len(found):
-            self._start_again = True
+            self.start_again = True
             return None
         state = answers[0][0]
-        if self._setup.method.local_steps:
+        if not self.setup.job.train:  # a script's schedulers must not count the open step twice
+            w.progress(state.samples - (w.begun - w.steps) * w.plan.global_batch)
+        elif self.setup.method.local_steps:
             w.progress(state.samples)
+        if isinstance(self.setup.method, Rounds):  # may be compressed, and is used on the host
+            return Message(answers[0][1][1:], unpack_numbers(state.numbers))
         whole = _joined([tensors[1] for _, tensors in answers]).to(w.params.device)
         return Message((whole,), unpack_numbers(state.numbers))
 
     def _for_shard(self, shard: int, tensors: Sequence[torch.Tensor]) -> tuple[torch.Tensor, ...]:
-        buffers = torch.empty(0) if shard else self._setup.buffers()
+        buffers = NO_BUFFERS if shard else self.setup.buffers()
         if len(self._parts) == 1:
             return buffers, *tensors
         return buffers, *(x[self._parts[shard]] for x in tensors)
 
     def _on_all(self, request: Callable[[int], T]) -> list[T]:
         """Make a request to all shards at once."""
-        others = [self._pool.submit(request, shard) for shard in range(1, len(self._links))]
+        others = [self._pool.submit(request, shard) for shard in range(1, len(self.links))]
         return [request(0), *(future.result() for future in others)]
+
+
+def without_samples(facts: dict[str, str]) -> dict[str, str]:
+    """What must be equal even with `--own-data`."""
+    return {k: v for k, v in facts.items() if k == VOCABULARY or not k.startswith("data ")}
 
 
 def _joined(parts: list[torch.Tensor]) -> torch.Tensor:

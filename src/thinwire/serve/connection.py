@@ -4,7 +4,7 @@ A frame, little endian::
 
     offset  size  field
     0       3     "TWS"
-    3       1     version of the protocol, 1
+    3       1     version of the protocol, 2
     4       2     J, bytes of JSON
     6       1     n, number of tensors
     7       J     one message of `protocol`
@@ -33,14 +33,12 @@ from thinwire.errors import InputError
 from thinwire.serve.protocol import AnyMessage, ProtocolError, Refusal, RefusedError, printable
 from thinwire.wire.packet import Packet, header_nbytes
 
-__all__ = ["MIN_RATE", "Connection", "encode"]
-
 M = TypeVar("M", bound=AnyMessage)
 
 MIN_RATE = 1000
 """Bytes a second that a message must average, apart from one timeout."""
 
-_MAGIC, _VERSION = b"TWS", 1
+_MAGIC, _VERSION = b"TWS", 2
 _HEAD = struct.Struct("<3sBHB")
 _ALIVE = b"\0"
 _PIECE = 1 << 16

@@ -5,29 +5,34 @@ from __future__ import annotations
 import hashlib
 import re
 import time
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields
+from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
 import torch
 
-from thinwire._base.flat import digest, is_finite
+from thinwire._base.flat import Flat, digest, is_finite
+from thinwire.checkpoints._files import save_model
+from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.methods import METHODS, build_method
+from thinwire.methods import METHODS, load_method
 from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
 from thinwire.runtime.frozen import frozen_digests
 from thinwire.serve.protocol import Fingerprint, Job, printable
+from thinwire.serve.rounds import ROUNDS, Rounds
+from thinwire.tasks.fingerprint import data_fingerprint
 from thinwire.tasks.table import TASKS, load_task
 from thinwire.wire.base import Comm, Work
 from thinwire.worker.plan import Optimizer, Plan
 from thinwire.worker.replica import Replica
 
-__all__ = ["Setup", "describe", "trusted"]
-
+NO_BUFFERS = torch.empty(0)
 _NEED_RANKS = ("split", "parts", "lr_batch")
 
 
@@ -38,17 +43,40 @@ def describe(task: str, method: str, given: Mapping[str, Any], seed: int = 0) ->
         InputError: a method that can't be served, or a setting that has no effect here.
     """
     spec = MethodSpec.parse(method)
-    _served(spec.name, spec.settings)
+    served(spec.name, spec.settings)
     for key, value in given.items():
         *groups, name = key.split(".")
         if "wire" in groups or ("train" in groups and name in _NEED_RANKS):
             raise InputError(f"{key} = {value!r} has no effect on workers that come and go")
-    recipes = recipes_for(task, spec.name)
-    recipes["*"] = {"momentum": 0.0, **recipes["*"]}  # staleness already acts as momentum
-    (found,) = assign([spec], given, recipes, real=True)
-    values = {each: getattr(found.method, each.name) for each in fields(found.method)}
-    settings = {each.name: value for each, value in values.items() if value != each.default}
-    job = Job(task, spec.name, settings, asdict(found.train), seed)
+    recipes = recipes_for(task, "localsgd" if spec.name == "auto" else spec.name)
+    if spec.name in ROUNDS:
+        tuned = {**recipes["*"], **recipes.get(spec.name, {})}
+        settings, train = split_settings(spec.name, tuned)
+        own, given = split_settings(spec.name, given)
+        settings |= {**own, **spec.settings}
+        (found,) = assign([MethodSpec(name="localsgd")], given, {"*": train}, real=True)
+    else:
+        recipes["*"] = {"momentum": 0.0, **recipes["*"]}  # staleness already acts as momentum
+        (found,) = assign([spec], given, recipes, real=True)
+        settings = changed_settings(found.method)
+    return sendable(Job(task, spec.name, settings, asdict(found.train), seed))
+
+
+def split_settings(name: str, given: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The method's own settings among those of `--set`, and the others."""
+    given = {key.replace(f"{name}.train.", "train."): value for key, value in given.items()}
+    keys = [key for key in given if key.rpartition(".")[0] in ("method", name)]
+    return {key.rpartition(".")[2]: given.pop(key) for key in keys}, given
+
+
+def changed_settings(method: Any) -> dict[str, Any]:
+    """Those that differ from the method's defaults."""
+    values = {each: getattr(method, each.name) for each in fields(method)}
+    return {each.name: value for each, value in values.items() if value != each.default}
+
+
+def sendable(job: Job) -> Job:
+    """The job as workers will receive it."""
     try:
         return msgspec.json.decode(msgspec.json.encode(job), type=Job)
     except (msgspec.ValidationError, TypeError) as error:
@@ -68,7 +96,7 @@ def trusted(job: Job, task: str | None, method: str | None) -> Job:
     """
     for kind, named, own, table in (
         ("task", job.task, task, TASKS),
-        ("method", job.method, method, METHODS),
+        ("method", job.method, method, {*METHODS, *ROUNDS}),
     ):
         if own is None and named not in table:
             raise InputError(
@@ -86,18 +114,113 @@ def trusted(job: Job, task: str | None, method: str | None) -> Job:
     return msgspec.structs.replace(job, task=task or job.task, method=method or job.method)
 
 
-def _served(name: str, settings: Mapping[str, Any]) -> Served:
-    method = build_method(name, settings)
-    if not isinstance(method, Served):
-        valid = ", ".join(name for name, each in METHODS.items() if issubclass(each, Served))
-        raise InputError(
-            f"--method {name} needs a fixed set of workers: use thinwire run, or serve {valid}"
-        )
-    return method
+def served(name: str, settings: Mapping[str, Any]) -> Served:
+    """The method as a server runs it. Raises an InputError if it has no such form."""
+    if name in ROUNDS:
+        return convert_settings(Rounds, name, {**ROUNDS[name], **settings})
+    if issubclass(kind := load_method(name), Served):
+        return convert_settings(kind, name, settings)
+    valid = [*ROUNDS, *(name for name, each in METHODS.items() if issubclass(each, Served))]
+    raise InputError(
+        f"{name} needs a fixed set of workers: use torchrun or thinwire run, or serve with "
+        f"--method {', '.join(valid)}"
+    )
 
 
-class Setup:
-    """A job made ready on this machine.
+def short_digest(text: str) -> str:
+    """Eight hex digits."""
+    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+class AbstractSetup(ABC):
+    """What server and worker need of a task or a script.
+
+    Attributes:
+        flat: the model and its trained parameters.
+        plan: a step is one batch of any worker.
+        fingerprint: to be equal on server and workers.
+    """
+
+    job: Job
+    method: Served
+    flat: Flat
+    plan: Plan
+    fingerprint: Fingerprint
+
+    @abstractmethod
+    def optimizer(self, params: torch.Tensor) -> torch.optim.Optimizer:
+        """For the server; its parameters are views of that vector."""
+
+    @abstractmethod
+    def schedule(
+        self, optimizer: torch.optim.Optimizer, samples: int, rates: Sequence[float]
+    ) -> None:
+        """Prepare the server's step after so many samples, for a commit with these rates."""
+
+    @abstractmethod
+    def rates(self) -> list[float]:
+        """See `Commit`."""
+
+    @abstractmethod
+    def evaluate(self) -> tuple[float, float] | None:
+        """The model's accuracy and loss, if they can be known."""
+
+    def save(self, folder: Path) -> Path:
+        """Write the model, a script's from transformers or PEFT in their own format."""
+        model: Any = self.flat.model
+        if not self.job.train and hasattr(model, "save_pretrained"):
+            model.save_pretrained(path := folder / "model")
+        else:
+            save_model(path := folder / "model.pt", model.state_dict())
+        return path
+
+    @property
+    def params(self) -> torch.Tensor:
+        """The flat vector."""
+        return self.flat.params_P.data
+
+    def part(self, shard: int, num_shards: int) -> slice:
+        """Where a shard's parameters lie in the flat vector."""
+        numel = self.params.numel()
+        return slice(numel * shard // num_shards, numel * (shard + 1) // num_shards)
+
+    def buffers(self) -> torch.Tensor:
+        """A copy of the model's floating-point buffers, such as batch-norm statistics; 1-D."""
+        found = [self.flat.model.get_buffer(name) for name in self._buffer_names]
+        return torch.cat([NO_BUFFERS, *(x.detach().reshape(-1).cpu() for x in found)])
+
+    def load(self, buffers: torch.Tensor, params: torch.Tensor) -> None:
+        """Write flat buffers and parameters into the model."""
+        self.params.copy_(params)
+        self.flat.push()
+        own = [self.flat.model.get_buffer(name) for name in self._buffer_names]
+        for x, values in zip(own, buffers.split([x.numel() for x in own]), strict=True):
+            x.data.copy_(values.view(x.shape))
+
+    def base(self) -> str:
+        """The digest of the weights that are not trained; "" without any."""
+        trained = {id(param) for param in self.flat.params}
+        others = (p for p in self.flat.model.parameters() if id(p) not in trained)
+        idle = "".join(fingerprint(p) for p in others if p.requires_grad)
+        found = "".join(frozen_digests(self.flat.model).values()) + idle
+        return found and short_digest(found)
+
+    def _identify(self, data: str, facts: dict[str, str]) -> None:
+        # Constant masks may hold infinities; they aren't statistics and stay where they are.
+        stored = self.flat.model.state_dict()
+        self._buffer_names = [
+            name
+            for name, x in self.flat.model.named_buffers()
+            if name in stored and x.is_floating_point() and is_finite(x)
+        ]
+        layout = [(layer.name, layer.shape) for layer in self.flat.layers], len(self.buffers())
+        code = short_digest(repr(layout))
+        model = f"{self.params.numel()} parameters of {self.params.dtype}, layout {code}"
+        self.fingerprint = Fingerprint(model, data, self.base(), facts)
+
+
+class Setup(AbstractSetup):
+    """A task's job made ready on this machine.
 
     Args:
         job: what is trained.
@@ -107,7 +230,6 @@ class Setup:
 
     Attributes:
         replica: a model with the run's initial weights; see `renew`.
-        fingerprint: to be equal on server and workers.
     """
 
     def __init__(
@@ -118,7 +240,7 @@ class Setup:
         steps: int | None = None,
     ):
         self.job = job
-        self.method = _served(job.method, job.settings)
+        self.method = served(job.method, job.settings)
         self.train = convert_settings(TrainSettings, "train", job.train)
         self.task = load_task(job.task, data, train_limit=self.train.train_limit)
         if self.task.timing_only:
@@ -127,45 +249,34 @@ class Setup:
         self.plan = _plan(self.train, steps, job.seed)
         self._device = device
         self.renew(0)
-        # Constant masks may hold infinities; they aren't statistics and stay where they are.
-        stored = self.replica.model.state_dict()
-        self._buffer_names = [
-            name
-            for name, x in self.replica.model.named_buffers()
-            if name in stored and x.is_floating_point() and is_finite(x)
-        ]
-        frozen = "".join(frozen_digests(self.replica.model).values())
-        base = frozen and hashlib.blake2b(frozen.encode(), digest_size=4).hexdigest()
-        self.fingerprint = Fingerprint(self._describe_model(), self._describe_data(), base)
+        self._identify(self._describe_data(), data_fingerprint(self.task))
 
     def renew(self, worker: int) -> None:
         """Make `replica` anew, with that worker's random numbers for dropout and augmentation."""
         comm = _NoPeers(worker)
         self.replica = Replica(self.task, self.plan, comm, lambda *_: None, self._device)
         comm.rank = 0  # its place in the plan, which has one share
+        self.flat = self.replica.flat
 
-    def part(self, shard: int, num_shards: int) -> slice:
-        """Where a shard's parameters lie in the flat vector."""
-        numel = self.replica.params.numel()
-        return slice(numel * shard // num_shards, numel * (shard + 1) // num_shards)
+    def optimizer(self, params: torch.Tensor) -> torch.optim.Optimizer:
+        """See `AbstractSetup`."""
+        return self.plan.optimizer.build(torch.nn.Parameter(params), self.flat.layers)
 
-    def buffers(self) -> torch.Tensor:
-        """A copy of the model's floating-point buffers, such as batch-norm statistics; 1-D."""
-        found = [self.replica.model.get_buffer(name) for name in self._buffer_names]
-        return torch.cat([torch.empty(0), *(x.detach().reshape(-1).cpu() for x in found)])
+    def schedule(
+        self, optimizer: torch.optim.Optimizer, samples: int, rates: Sequence[float]
+    ) -> None:
+        """See `AbstractSetup`."""
+        steps = samples // self.plan.global_batch
+        progress = min(1.0, steps / self.plan.steps)
+        optimizer.param_groups[0]["lr"] = self.plan.optimizer.rate(steps, progress)
 
-    def load(self, buffers: torch.Tensor, params: torch.Tensor) -> None:
-        """Write flat buffers and parameters into the model."""
-        self.replica.params.copy_(params)
-        own = [self.replica.model.get_buffer(name) for name in self._buffer_names]
-        for x, values in zip(own, buffers.split([x.numel() for x in own]), strict=True):
-            x.copy_(values.view(x.shape))
+    def rates(self) -> list[float]:
+        """None: the server knows a task's schedule."""
+        return []
 
-    def _describe_model(self) -> str:
-        layout = [(layer.name, layer.shape) for layer in self.replica.layers], len(self.buffers())
-        code = hashlib.blake2b(repr(layout).encode(), digest_size=4).hexdigest()
-        params = self.replica.params
-        return f"{params.numel()} parameters of {params.dtype}, layout {code}"
+    def evaluate(self) -> tuple[float, float]:
+        """See `AbstractSetup`."""
+        return self.task.evaluate(self.replica.model)
 
     def _describe_data(self) -> str:
         """Without floats, which other processors may round differently."""

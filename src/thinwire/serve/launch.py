@@ -9,7 +9,7 @@ import shlex
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -27,14 +27,15 @@ from thinwire.run.devices import choose_device
 from thinwire.run.folders import claim_folder
 from thinwire.serve.address import DEFAULT_PORT, Address
 from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.job import Setup, trusted
+from thinwire.serve.job import AbstractSetup, Setup, trusted
 from thinwire.serve.keys import Keys, new_token, read_keys
+from thinwire.serve.pacing import Pacing
 from thinwire.serve.page import LivePage
-from thinwire.serve.protocol import MAX_NAME, Job
+from thinwire.serve.protocol import ENDLESS, MAX_NAME, Job
+from thinwire.serve.rounds import Rounds
+from thinwire.serve.script import Script, run_script
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.serve.status import terminal_view
-
-__all__ = ["Serving", "default_listen", "default_name", "join", "serve"]
 
 _TOKEN = "THINWIRE_TOKEN"
 _EVERYWHERE = ("0.0.0.0", "::")
@@ -46,7 +47,7 @@ _PROGRESS_EVERY = 10.0
 class Serving:
     """The command line of `thinwire serve`; None where an option was not given."""
 
-    job: Job
+    script: Sequence[str]
     settings: ServerSettings
     page: Address | None
     data: str | None
@@ -78,15 +79,38 @@ def join(settings: ClientSettings, keys: Path | None, device: str | None) -> Non
         _work(_client(settings, _keys(keys), device))
 
 
-def serve(request: Serving) -> None:
+def join_script(command: Sequence[str], settings: ClientSettings, keys: Path | None) -> None:
+    """Run a script as a worker."""
+    found, say = _keys(keys), _printer(_console())
+
+    def work(script: Script) -> Pacing:
+        client = Client(settings, found, say, lambda offer: script.accept(offer, settings.method))
+        return Pacing(script.loop, client, say)
+
+    run_script(command, work)
+
+
+def serve_script(
+    request: Serving, method: str | None, given: Mapping[str, Any], steps: int | None
+) -> None:
+    """Run a script up to its training, and serve that."""
+
+    def host(script: Script) -> None:
+        with interrupted_once():
+            _serve(request, script.propose(method, given, steps), None)
+
+    run_script(request.script, host)
+
+
+def serve(request: Serving, job: Job) -> None:
     """Be a server until the run is over. Under torchrun rank 0 is, and every rank is a worker."""
-    job, settings = request.job, request.settings
+    settings = request.settings
     trusted(job, job.task, job.method)  # or every worker would refuse it
     if not _under_torchrun():
         if request.device is not None:
             raise InputError("--device has no effect on a server; give it to thinwire join")
         with interrupted_once():
-            _serve(request, None)
+            _serve(request, Setup(job, request.data), None)
         return
     if not settings.listen.port or settings.shard:
         raise InputError("under torchrun, --listen needs a fixed port, and rank 0 is --shard 0")
@@ -105,8 +129,9 @@ def serve(request: Serving) -> None:
         join(worker, request.keys, request.device)
         return
     everybody = max(settings.wait_for, int(os.environ["WORLD_SIZE"]))
+    request = replace(request, settings=replace(settings, wait_for=everybody))
     with interrupted_once():
-        _serve(replace(request, settings=replace(settings, wait_for=everybody)), worker)
+        _serve(request, Setup(job, request.data), worker)
 
 
 def _under_torchrun() -> bool:
@@ -148,12 +173,12 @@ def _printer(console: Console) -> Callable[[str], None]:
     return lambda line: console.out(line, highlight=False)
 
 
-def _serve(request: Serving, worker: ClientSettings | None) -> None:
+def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None) -> None:
     settings, key_file, console = request.settings, request.keys, _console()
     shared = key_file or _TOKEN in os.environ or settings.shards or worker
     keys = _keys(key_file) if shared else None
-    setup = Setup(request.job, request.data)
-    torch.set_num_threads(setup.train.threads or 1)  # each connection would start its own pool
+    if isinstance(setup, Setup):
+        torch.set_num_threads(setup.train.threads or 1)  # each connection would start its own pool
     _allow_many_connections()
     out = claim_folder(request.out, "serve")
     folder = out / f"shard-{settings.shard}" if settings.shard else out
@@ -166,7 +191,7 @@ def _serve(request: Serving, worker: ClientSettings | None) -> None:
     with contextlib.ExitStack() as stack:
         server = ElasticServer(setup, folder, keys, settings, say)
         stack.callback(server.close)
-        lines = _directions(request, server, keys, key_file)
+        lines = _directions(request, setup, server, keys, key_file)
         if request.page is not None:
             page = LivePage(request.page, keys, server.status)
             stack.callback(page.close)
@@ -179,7 +204,7 @@ def _serve(request: Serving, worker: ClientSettings | None) -> None:
             _run_beside(server, _client(worker, keys, request.device))
     say(server.status().line())
     if not settings.shard:
-        say(f"model:  {folder / 'model.pt'}\nreport: thinwire report {shlex.quote(str(folder))}")
+        say(f"model:  {server.model_path}\nreport: thinwire report {shlex.quote(str(folder))}")
 
 
 def _allow_many_connections() -> None:
@@ -209,9 +234,9 @@ def _reachable(address: Address) -> Address:
 
 
 def _directions(
-    request: Serving, server: ElasticServer, keys: Keys, key_file: Path | None
+    request: Serving, setup: AbstractSetup, server: ElasticServer, keys: Keys, key_file: Path | None
 ) -> list[str]:
-    job, host = request.job, server.address.host
+    job, host = setup.job, server.address.host
     addresses = request.settings.shards or [_reachable(server.address)]
     words = ["thinwire", "join", ",".join(map(str, addresses))]
     if key_file is not None:
@@ -219,13 +244,26 @@ def _directions(
     for option, name in (("--task", job.task), ("--method", job.method)):
         words += [option, name] if ":" in name else []
     words += ["--data", request.data] if request.data else []
+    words += request.script[:1]
+    if any(word.startswith("-") for word in request.script):
+        words.append("--")
+    words += request.script[1:]
+    train = [f"{key} {job.train[key]}" for key in _SHOWN if job.train]
+    if not train:
+        known = setup.plan.steps < ENDLESS
+        train = [
+            f"{setup.plan.steps} steps" if known else "the script's loop",
+            "shared by all workers",
+        ]
+    if isinstance(setup.method, Rounds):
+        train.append(f"in {setup.method}")
     if host in ("localhost", "::1") or host.startswith("127."):
         how = "for this machine only (--listen 0.0.0.0 admits others)"
     else:
         how = "with TLS" if keys.pem else "UNENCRYPTED (--new-keys makes keys for TLS)"
     return [
         f"serving {server.status().title} at {server.address}, {how}",
-        f"  train:  {', '.join(f'{key} {job.train[key]}' for key in _SHOWN)}",
+        f"  train:  {', '.join(train)}",
         f"  join:   {'' if key_file else f'{_TOKEN}=... '}{shlex.join(words)}",
     ]
 

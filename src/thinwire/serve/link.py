@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import torch
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from thinwire.serve.keys import Keys
 from thinwire.serve.listener import hang_up
 from thinwire.serve.protocol import (
     Commit,
+    Draw,
     Fetch,
     Join,
     Offer,
@@ -31,8 +32,6 @@ from thinwire.serve.protocol import (
     State,
     Welcome,
 )
-
-__all__ = ["Dialer", "Link", "RunOver", "check_shard"]
 
 T = TypeVar("T")
 _Tensors = tuple[torch.Tensor, ...]
@@ -92,6 +91,14 @@ class Dialer:
         connection.socket.close()
         return offer
 
+    def refuse(self, reason: str) -> NoReturn:
+        """Raise an InputError, and put it into the server's log."""
+        with contextlib.suppress(OSError, EOFError, ProtocolError, RefusedError):
+            connection, _ = self.dial()
+            with connection.socket:
+                connection.send(Refusal(reason))
+        raise InputError(reason)
+
     def dial(self) -> tuple[Connection, Offer]:
         """One attempt to connect."""
         return dial(self.address, self.keys, _DIAL_TIMEOUT)
@@ -141,6 +148,7 @@ class Link:
     Attributes:
         worker: this worker's number at the shard.
         applied: the sequence number of its last commit that the shard has ever applied.
+        final: a script's buffers and parameters, once the run is over.
     """
 
     def __init__(
@@ -153,6 +161,7 @@ class Link:
         hold: int,
     ):
         self.worker = self.applied = 0
+        self.final: _Tensors = ()
         self._dialer, self._offer, self._join, self._shard = dialer, offer, join, shard
         self._forms = [(x.shape, x.dtype) for x in like]
         self._max_bytes = sum(x.nbytes for x in like)
@@ -176,6 +185,10 @@ class Link:
             if tensors:
                 self._outdated = False
                 return state, tensors
+
+    def ask(self, request: Draw | Poll) -> State:
+        """A request whose answer has no tensors."""
+        return self._request(lambda: self._ask(request))[0]
 
     def commit(self, commit: Commit, tensors: _Tensors) -> tuple[State, _Tensors] | None:
         """Number a commit, have it applied at most once, and wait for the rule's reply.
@@ -274,7 +287,7 @@ class Link:
         return len(lacking)
 
     def _ask(
-        self, request: Fetch | Poll | Commit, tensors: _Tensors = ()
+        self, request: Fetch | Poll | Draw | Commit, tensors: _Tensors = ()
     ) -> tuple[State, _Tensors]:
         assert self._connection is not None
         if self._closed.is_set():
@@ -283,12 +296,14 @@ class Link:
         self._connection.send(request, tensors)
         state, reply = self._connection.receive(State)
         self._in_model, self.applied = state.applied, max(self.applied, state.applied)
+        first = 0 if isinstance(request, Fetch) or (state.over and self._join.batch) else 1
+        dense = reply and not (first and "compressed" in state.numbers)
+        if dense and [(x.shape, x.dtype) for x in reply[first:]] != self._forms[first:]:
+            raise ProtocolError("the server sent tensors of the wrong size or dtype")
         if state.over:
+            self.final = reply
             self._closed.set()
             raise RunOver
-        first = 0 if isinstance(request, Fetch) else 1  # only the model comes with buffers
-        if reply and [(x.shape, x.dtype) for x in reply[first:]] != self._forms[first:]:
-            raise ProtocolError("the server sent tensors of the wrong size or dtype")
         while self._held and self._held[0][0].sequence <= state.saved:
             self._room += _size(self._held.popleft()[1])
         return state, reply

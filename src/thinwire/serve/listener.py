@@ -10,8 +10,6 @@ from collections.abc import Callable
 from thinwire.errors import InputError
 from thinwire.serve.address import Address
 
-__all__ = ["MAX_UNTRUSTED", "Listener", "hang_up"]
-
 MAX_UNTRUSTED = 64
 """Connections that have not proved the token. One more closes the oldest, so idle connections can't
 lock workers out."""

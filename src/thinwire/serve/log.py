@@ -15,10 +15,8 @@ from thinwire.report.record import Eval, Line, Run
 from thinwire.report.recorder import Recorder, TrainingRecorder
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.run.settings import MethodSpec
-from thinwire.serve.job import Setup
+from thinwire.serve.job import AbstractSetup
 from thinwire.serve.status import Status
-
-__all__ = ["MAX_REFUSALS", "RunLog"]
 
 MAX_REFUSALS = 60
 """Lines a minute about connections that never joined."""
@@ -43,7 +41,7 @@ class RunLog:
         recent: the latest lines.
     """
 
-    def __init__(self, folder: Path, setup: Setup, say: Callable[[str], None]):
+    def __init__(self, folder: Path, setup: AbstractSetup, say: Callable[[str], None]):
         self.label = MethodSpec(name=setup.job.method, settings=setup.job.settings).label
         self.elapsed = 0.0
         self.clock: Callable[[], float] = lambda: self.elapsed
@@ -77,7 +75,7 @@ class RunLog:
                 mode="real",
                 settings={"method": job.settings, "train": job.train},
                 nodes=["workers"],
-                num_params=self._setup.replica.params.numel(),
+                num_params=self._setup.params.numel(),
             )
         )
 
@@ -106,14 +104,14 @@ class RunLog:
     def step(self, status: Status, values: Mapping[str, float]) -> None:
         """Record the workers' training loss, and the rule's numbers."""
         if (loss := status.loss) is not None:
-            step, at = status.samples // self._setup.train.batch, status.elapsed
+            step, at = status.samples // self._setup.plan.global_batch, status.elapsed
             self.losses.append((at, loss))
             self._record.step(step, at, loss, values={**values})
 
     def tested(self, status: Status, accuracy: float, loss: float) -> None:
         """Record a test of the model as it was at that status."""
         self.last_eval = self._record.evaluation(
-            step=status.samples // self._setup.train.batch,
+            step=status.samples // self._setup.plan.global_batch,
             time=status.elapsed,
             samples=status.samples,
             sent=status.sent,
@@ -131,7 +129,7 @@ class RunLog:
                 waited=each.waited,
                 computed=each.computed,
                 phases={"compute": each.computed, "wait": each.waited},
-                steps=each.samples // self._setup.train.batch,
+                steps=each.samples // self._setup.plan.global_batch,
             )
             for each in members
         ]

@@ -10,12 +10,10 @@ import torch
 from thinwire.errors import InputError
 from thinwire.serve.address import Address
 from thinwire.serve.handshake import dial
-from thinwire.serve.job import Setup
+from thinwire.serve.job import AbstractSetup
 from thinwire.serve.keys import Keys
 from thinwire.serve.link import check_shard
 from thinwire.serve.protocol import Collect, Offer, ProtocolError, RefusedError, State
-
-__all__ = ["Peers"]
 
 
 class Peers:
@@ -34,7 +32,7 @@ class Peers:
         addresses: Sequence[Address],
         offer: Offer,
         keys: Keys,
-        setup: Setup,
+        setup: AbstractSetup,
         runs: dict[int, str],
     ):
         self.runs = runs
@@ -60,7 +58,7 @@ class Peers:
 
     def _ask(self, shard: int, request: Collect) -> tuple[torch.Tensor, ...]:
         address, count = self._addresses[shard], len(self._addresses)
-        like = self._setup.replica.params[self._setup.part(shard, count)]
+        like = self._setup.params[self._setup.part(shard, count)]
         try:
             connection, offer = dial(address, self._keys, self._offer.timeout)
             with connection.socket:

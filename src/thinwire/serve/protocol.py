@@ -2,7 +2,7 @@
 
     server: Challenge     worker: Proof     server: Proof, Offer
     worker: Join          server: Welcome
-    worker: Fetch, Commit or Poll           server: State           (repeated)
+    worker: Fetch, Commit, Draw or Poll     server: State           (repeated)
 
 Either side may send a `Refusal` instead, and close. Shard 0 sends the other shards `Collect` in
 place of `Join`. Tensors travel as the model's buffers first, then the method's own.
@@ -15,33 +15,14 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-__all__ = [
-    "DIVERGED",
-    "MAX_NAME",
-    "AnyMessage",
-    "Challenge",
-    "Collect",
-    "Commit",
-    "Fetch",
-    "Fingerprint",
-    "Job",
-    "Join",
-    "Offer",
-    "Poll",
-    "Proof",
-    "ProtocolError",
-    "Refusal",
-    "RefusedError",
-    "State",
-    "Welcome",
-    "pack_numbers",
-    "printable",
-    "unpack_numbers",
-]
-
 MAX_NAME = 64
 
-DIVERGED = "the loss or gradient is NaN or infinite; restart the server with a smaller train.lr"
+ENDLESS = 2**31
+"""`Offer.steps` of a script whose length the server doesn't know."""
+
+DIVERGED = (
+    "the loss or gradient is NaN or infinite; restart with a smaller train.lr (or script's rate)"
+)
 """A worker's reason for leaving. When the last worker gives it, the run fails."""
 
 _Count = Annotated[int, Meta(ge=0, le=2**53)]
@@ -85,7 +66,7 @@ class _Message(Struct, tag=True, frozen=True, forbid_unknown_fields=True):
 
 
 class Job(_Message, frozen=True):
-    """What is trained: names, the method's settings and the `TrainSettings`."""
+    """What is trained: names, the method's settings and the `TrainSettings`; a script has none."""
 
     task: str
     method: str
@@ -100,6 +81,7 @@ class Fingerprint(_Message, frozen=True, omit_defaults=True):
     model: str
     data: str
     base: str = ""
+    facts: dict[str, str] = {}
 
 
 class Refusal(_Message, frozen=True):
@@ -135,11 +117,19 @@ class Offer(_Message, frozen=True):
 
 
 class Join(_Message, frozen=True):
-    """`session` is random and identifies one worker process over all its connections."""
+    """`session` is random and identifies one worker process over all its connections.
+
+    A script adds the samples of its step, the steps of the run, `facts` that must equal the other
+    workers', and the digest of a batch that must not.
+    """
 
     session: _Id
     name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
     model: str
+    batch: Annotated[int, Meta(ge=0, le=2**22)] = 0
+    steps: Annotated[int, Meta(ge=1, le=ENDLESS)] = ENDLESS
+    facts: dict[str, str] = {}
+    first_batch: str = ""
 
 
 class Welcome(_Message, frozen=True):
@@ -159,14 +149,24 @@ class Fetch(_Message, frozen=True):
     """Asks for the model."""
 
 
-class Poll(_Message, frozen=True):
-    """A heartbeat; also asks for a reply that the rule has held back."""
+class Poll(_Message, frozen=True, omit_defaults=True):
+    """A heartbeat; also asks for a reply that the rule has held back. `done`: its loop has ended."""
+
+    done: bool = False
+
+
+class Draw(_Message, frozen=True):
+    """Reserves the next batches of the order that all workers share, none of them before `least`."""
+
+    count: Annotated[int, Meta(ge=1, le=2**20)]
+    least: Annotated[int, Meta(ge=0, le=2**48)]
 
 
 class Commit(_Message, frozen=True):
     """An update, numbered from 1 by its worker; with samples and seconds since the last.
 
-    `resent` is 0, or the `State.position` that the commit had before the server restarted.
+    `resent` is 0, or the `State.position` that the commit had before the server restarted. `rates`
+    are what a script's schedulers have set in its optimizer.
     """
 
     sequence: _Count
@@ -176,13 +176,15 @@ class Commit(_Message, frozen=True):
     waited: _Seconds = 0.0
     numbers: dict[str, str] = {}
     resent: _Count = 0
+    rates: list[Annotated[float, Meta(ge=-1e9, le=1e9)]] = []
 
 
 class State(_Message, frozen=True):
     """The answer to every request; it has tensors if the model or the rule's reply is ready.
 
     `applied` and `saved` are the worker's last commits in the model and on the disk, `position` the
-    place of the former among all workers' commits, `samples` the whole run's.
+    place of the former among all workers' commits, `samples` the whole run's, and `drawn` the end
+    of the reserved batches. With `over`, a script gets the final model.
     """
 
     applied: _Count = 0
@@ -191,6 +193,7 @@ class State(_Message, frozen=True):
     samples: _Count = 0
     over: bool = False
     numbers: dict[str, str] = {}
+    drawn: _Count = 0
 
 
 class Collect(_Message, frozen=True):
@@ -203,6 +206,5 @@ class Collect(_Message, frozen=True):
     samples: _Count = 0
 
 
-AnyMessage: TypeAlias = (
-    Refusal | Challenge | Proof | Offer | Join | Welcome | Fetch | Poll | Commit | State | Collect
-)
+_Request: TypeAlias = Fetch | Poll | Draw | Commit | Collect
+AnyMessage: TypeAlias = Refusal | Challenge | Proof | Offer | Join | Welcome | State | _Request

@@ -18,8 +18,6 @@ from typing import Any
 
 from thinwire.serve.protocol import MAX_NAME, Commit, Join, ProtocolError, printable
 
-__all__ = ["MAX_MEMBERS", "Member", "Roster"]
-
 MAX_MEMBERS = 65536
 """Worker processes over a whole run."""
 

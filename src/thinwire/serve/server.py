@@ -19,24 +19,22 @@ from typing import Any
 import torch
 
 from thinwire._base.flat import is_finite
-from thinwire.checkpoints._files import is_intact, read_file, save_model, write_file
+from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.run.experiment import MAX_STEP_LINES
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter
-from thinwire.serve.job import Setup
+from thinwire.serve.job import AbstractSetup
 from thinwire.serve.keys import Keys
 from thinwire.serve.listener import Listener
 from thinwire.serve.log import RunLog
 from thinwire.serve.peers import Peers
-from thinwire.serve.protocol import Offer
+from thinwire.serve.protocol import ENDLESS, Offer
 from thinwire.serve.sessions import Sessions
 from thinwire.serve.shard import MAX_WORKERS, Shard
 from thinwire.serve.status import Status
 
-__all__ = ["ElasticServer", "ServerSettings"]
-
-_MAY_CHANGE = ("epochs", "lr", "evals", "threads")
+_MAY_CHANGE = ("epochs", "lr", "evals", "threads", "steps")
 """Training settings that may differ when a run is resumed."""
 
 
@@ -84,7 +82,7 @@ class ElasticServer:
 
     def __init__(
         self,
-        setup: Setup,
+        setup: AbstractSetup,
         folder: Path,
         keys: Keys,
         settings: ServerSettings,
@@ -95,6 +93,7 @@ class ElasticServer:
         self._saved: int | None = None
         self._interval = 1.0
         self._peers_down = False
+        self.model_path: Path | None = None
         index, count = settings.shard, len(settings.shards) or 1
         center = ShardCenter(setup, index, count)
         with contextlib.ExitStack() as stack:
@@ -191,7 +190,7 @@ class ElasticServer:
                 title=f"{self.log.label} on {offer.job.task}{which}",
                 elapsed=self._elapsed(),
                 samples=shard.center.samples,
-                total=self._setup.plan.samples,
+                total=self._setup.plan.samples if self._setup.plan.steps < ENDLESS else 0,
                 commits=shard.commits,
                 saved=self._saved or 0,
                 lost=shard.roster.missing,
@@ -217,6 +216,7 @@ class ElasticServer:
             "model": self._setup.fingerprint.model,
             "frozen weights": self._setup.fingerprint.base,
             "data": self._setup.fingerprint.data,
+            **{k: v for k, v in self._setup.fingerprint.facts.items() if k not in _MAY_CHANGE},
             **{f"train.{k}": value for k, value in job.train.items() if k not in _MAY_CHANGE},
         }
 
@@ -264,9 +264,11 @@ class ElasticServer:
         plan, center = self._setup.plan, self.shard.center
         tested, logged = self.log.last_eval.step // plan.eval_every if self.log.last_eval else -1, 0
         while not self.shard.complete.is_set():
-            if (due := center.samples * MAX_STEP_LINES // plan.samples) > logged:
+            plan = self._setup.plan  # a script's workers change it
+            whole = plan.samples if plan.steps < ENDLESS else 10 * logged
+            if center.samples > logged + whole // MAX_STEP_LINES:
+                logged = center.samples
                 self.log.step(self.status(), dict(center.logged))
-                logged = due
             due = center.samples // (plan.eval_every * plan.global_batch)
             if due > tested and not self._settings.shard and self._test():
                 tested = due
@@ -286,16 +288,20 @@ class ElasticServer:
         self._peers_down = False
         with torch.no_grad():
             self._setup.load(buffers, torch.cat([params, *others]))
-            self.log.tested(status, *self._setup.task.evaluate(self._setup.replica.model))
+            if (found := self._setup.evaluate()) is not None:
+                self.log.tested(status, *found)
         return True
 
     def _finish(self) -> None:
         status = self.status()
         self.save()
+        self.shard.finish()
+        if self.shard.failure is not None:
+            raise self.shard.failure
         if not self._settings.shard:
             while not self._test(status):
                 time.sleep(1.0)
-            save_model(self._folder / "model.pt", self._setup.replica.model.state_dict())
+            self.model_path = self._setup.save(self._folder)
         if self._resumed:
             self.log.note(f"{status.lost} commits were lost in restarts", always=True)
         self.log.end(status)

@@ -15,6 +15,7 @@ from thinwire.serve.protocol import (
     DIVERGED,
     Collect,
     Commit,
+    Draw,
     Fetch,
     Join,
     Offer,
@@ -26,8 +27,6 @@ from thinwire.serve.protocol import (
     printable,
 )
 from thinwire.serve.shard import Session, Shard
-
-__all__ = ["Sessions"]
 
 
 class Sessions:
@@ -94,15 +93,19 @@ class Sessions:
 
     def _answer(self, connection: Connection, session: Session) -> None:
         shard = self._shard
-        connection.max_bytes = shard.center.params.nbytes + shard.center.buffers.nbytes
+        connection.max_bytes = shard.max_bytes
         while True:
-            request, tensors = connection.receive(Commit, Fetch, Poll)
+            request, tensors = connection.receive(Commit, Fetch, Poll, Draw)
             if isinstance(request, Commit):
                 state, tensors = shard.commit(session, request, tensors)
             elif tensors:
                 raise ProtocolError("only a commit may carry tensors")
+            elif isinstance(request, Poll):
+                state, tensors = shard.poll(session, request.done)
+            elif isinstance(request, Draw):
+                state, tensors = shard.draw(session, request)
             else:
-                state, tensors = (shard.poll if isinstance(request, Poll) else shard.fetch)(session)
+                state, tensors = shard.fetch(session)
             connection.send(state, tensors)
             if state.over:
                 return

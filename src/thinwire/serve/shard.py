@@ -25,29 +25,28 @@ from thinwire.checkpoints._copy import copied
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message, Replies
 from thinwire.serve.center import ShardCenter
-from thinwire.serve.job import Setup
+from thinwire.serve.job import NO_BUFFERS, AbstractSetup
 from thinwire.serve.protocol import (
     DIVERGED,
     Commit,
+    Draw,
     Join,
     ProtocolError,
     State,
     Welcome,
     pack_numbers,
+    printable,
     unpack_numbers,
 )
 from thinwire.serve.roster import Member, Roster
+from thinwire.tasks.fingerprint import VOCABULARY, data_difference
 from thinwire.wire.packet import Packet
-
-__all__ = ["MAX_WORKERS", "RETURN_WITHIN", "Answer", "Session", "Shard"]
 
 MAX_WORKERS = 256
 """Connected at one time."""
 
 RETURN_WITHIN = 0.5
 """Seconds that a restarted server waits, after the first worker, for others with commits."""
-
-_NO_BUFFERS = torch.empty(0)
 
 Answer: TypeAlias = tuple[State, tuple[torch.Tensor, ...]]
 
@@ -59,6 +58,8 @@ class Session:
     Args:
         member: whose.
         hang_up: ends the connection.
+        join: what it has said of itself.
+        done: whether its script's loop has ended.
         waiting: whether the rule owes it a reply.
         reply: a private copy of the rule's, until it is sent.
         spare: the memory of its last commit, which the reply is copied into.
@@ -66,6 +67,8 @@ class Session:
 
     member: Member
     hang_up: Callable[[], None]
+    join: Join
+    done: bool = False
     waiting: bool = False
     reply: Message | None = None
     spare: torch.Tensor | None = None
@@ -86,6 +89,7 @@ class Shard:
     Attributes:
         lock: guards everything here; notified at each change.
         commits: in the model.
+        max_bytes: of a commit's tensors.
         sent: bytes of replies and models.
         began: when training began or resumed, on `time.monotonic`.
         complete: set when no more commits are taken.
@@ -94,7 +98,7 @@ class Shard:
 
     def __init__(
         self,
-        setup: Setup,
+        setup: AbstractSetup,
         center: ShardCenter,
         journal: Path,
         saved: Mapping[str, Any] | None,
@@ -105,13 +109,17 @@ class Shard:
     ):
         self.lock = threading.Condition()
         self.center = center
-        self.commits = self.sent = 0
+        self.commits = self.sent = self._drawn = 0
+        self._setup, self._num_rates = setup, len(setup.rates())
+        self._vocabulary: dict[str, str] = {}
         if saved is not None:
             center.load_state_dict(saved["center"])
         self._rule = setup.method.rule(center)
         if saved is not None:
             self._rule.load_state_dict(saved["rule"])
             self.commits, self.sent = saved["commits"], saved["sent"]
+            self._drawn, self._vocabulary = saved.get("drawn", 0), saved.get("vocabulary", {})
+        self.max_bytes = self._rule.max_bytes() + center.buffers.nbytes
         self.roster = Roster(journal, None if saved is None else saved["members"])
         self.began: float | None = None
         self.complete = threading.Event()
@@ -137,11 +145,13 @@ class Shard:
                 self.leave(self._sessions[known.number])
             if len(self._sessions) >= MAX_WORKERS:
                 raise ProtocolError(f"{MAX_WORKERS} workers are connected, which is the limit")
+            if not self._setup.job.train:
+                self._admit_script(join)
             member = self.roster.admit(join)
             self._first_join = min(self._first_join, time.monotonic())
             away = time.monotonic() - member.heard
             outdated = away > self._timeout and member.given < self.commits
-            session = self._sessions[member.number] = Session(member, hang_up)
+            session = self._sessions[member.number] = Session(member, hang_up, join)
             member.present = True
             self.roster.write(member)
             with self._calling_rule():
@@ -149,6 +159,24 @@ class Shard:
             if self.began is None and len(self.roster.members) >= self._wait_for:
                 self.began = time.monotonic()
             return session, Welcome(member.number, member.applied, member.reached, outdated)
+
+    def _admit_script(self, join: Join) -> None:
+        """The server doesn't run a script's loop: workers describe it, and must agree."""
+        others = [session.join for session in self._sessions.values()]
+        for facts in (self._vocabulary, *(other.facts for other in others)):
+            if difference := data_difference(facts, join.facts):
+                raise ProtocolError(
+                    f"the other workers and this one differ in {printable(difference)}; give all "
+                    "the same arguments and data (other samples need --own-data)"
+                )
+        if join.first_batch and any(join.first_batch == other.first_batch for other in others):
+            raise ProtocolError(
+                "this worker draws the same batches as another, as tw.rank() is 0 on all: iterate "
+                "over a DataLoader after tw.distribute(), or don't seed inside the loop"
+            )
+        self._vocabulary |= {key: x for key, x in join.facts.items() if key == VOCABULARY}
+        self._setup.plan = replace(self._setup.plan, shares=(join.batch or 1,), steps=join.steps)
+        self._last_sample = self._setup.plan.samples
 
     def leave(self, session: Session, *, diverged: bool = False) -> None:
         """Take a worker out of the rule, which releases those who waited for it."""
@@ -164,7 +192,7 @@ class Shard:
             if diverged and not self._sessions:
                 self.fail(NonFiniteError(f"on the last worker {DIVERGED}"))
             with self._calling_rule():
-                if not self.complete.is_set():
+                if not self.complete.is_set() and not session.done:
                     self._deliver(self._rule.left(member.number))
 
     def fetch(self, session: Session) -> Answer:
@@ -172,10 +200,16 @@ class Shard:
         with self.lock:
             self._wait_for_turn(session, 0)
             self._wait(session, lambda: self.began is not None)
-            if self.began is None:
+            if self.began is None or session.done:
                 return self._answer(session, ())
             session.member.given = self.commits
-            return self._answer(session, self.model())
+            return self._answer(session, self.model(), self._rule.fetched(session.member.number))
+
+    def draw(self, session: Session, draw: Draw) -> Answer:
+        """Reserve batches."""
+        with self.lock:
+            self._drawn = max(self._drawn, draw.least) + draw.count
+            return self._answer(session, ())
 
     def model(self, samples: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
         """Copies of the buffers and the parameters; waits a little for so many samples."""
@@ -193,12 +227,13 @@ class Shard:
         with self.lock:
             if commit.sequence <= member.applied:
                 raise ProtocolError(f"commit {commit.sequence} was replayed")
-            if session.waiting or session.reply is not None:
+            if session.waiting or session.done or session.reply is not None:
                 raise ProtocolError("a commit came before the reply to the previous one")
             self._wait_for_turn(session, commit.resent)
             session.waiting, session.spare = not commit.resent, tensors[-1]
             if not self.complete.is_set():
                 with self._calling_rule():
+                    self.center.rates = commit.rates
                     replies = self._rule.commit(member.number, message)
                     self._count(member, commit, tensors)
                     self._deliver(replies)
@@ -206,11 +241,27 @@ class Shard:
                 self._resending.pop(member.number, None)
             return self._reply(session)
 
-    def poll(self, session: Session) -> Answer:
-        """The rule's reply, if one is owed and comes soon. May wait."""
+    def poll(self, session: Session, done: bool = False) -> Answer:
+        """The rule's reply, if one is owed and comes soon. May wait.
+
+        The run is complete when the loops of all connected scripts are `done`.
+        """
         with self.lock:
             self._resending.pop(session.member.number, None)  # it would have resent first
+            if done and not session.done:
+                session.done = True
+                with self._calling_rule():
+                    self._deliver(self._rule.left(session.member.number))
+            if done:
+                if all(each.done for each in self._sessions.values()):
+                    self.complete.set()
+                self._wait(session, lambda: False)
             return self._reply(session)
+
+    def finish(self) -> None:
+        """After the last commit: have the rule put all into the model."""
+        with self.lock, self._calling_rule():
+            self._rule.finish()
 
     def snapshot(self) -> dict[str, Any]:
         """A consistent copy of all that a restart needs."""
@@ -218,7 +269,8 @@ class Shard:
             if self.failure is not None:  # the model may be half updated
                 raise self.failure
             state = {"center": self.center.state_dict(), "rule": self._rule.state_dict()}
-            counts = {"commits": self.commits, "sent": self.sent}
+            counts = {"commits": self.commits, "sent": self.sent, "drawn": self._drawn}
+            state["vocabulary"] = self._vocabulary
             return {**copied(state, "state", {}), **counts, "members": self.roster.state_dict()}
 
     def mark_saved(self, snapshot: Mapping[str, Any]) -> None:
@@ -228,11 +280,12 @@ class Shard:
                 self.roster.members[values["session"]].saved = values["applied"]
 
     def dismiss(self) -> None:
-        """Tell the workers that the run is over; wait at most one timeout for them to leave."""
+        """Tell the workers that the run is over; scripts are waited for until they have the model."""
         with self.lock:
             self._over = True
             self.lock.notify_all()
-            self.lock.wait_for(lambda: not self._sessions, self._timeout)
+            limit = self._timeout if self._setup.job.train else None
+            self.lock.wait_for(lambda: not self._sessions, limit)
 
     def fail(self, error: Exception) -> None:
         """End the run with an error, which the next `snapshot` raises."""
@@ -249,13 +302,15 @@ class Shard:
         own = self.center.buffers
         if not tensors or (tensors[0].shape, tensors[0].dtype) != (own.shape, own.dtype):
             raise ProtocolError(f"a commit must begin with {len(own)} buffer values of {own.dtype}")
+        if len(commit.rates) != self._num_rates:
+            raise ProtocolError("the worker's optimizer has other parameter groups")
         message = Message(tensors[1:], unpack_numbers(commit.numbers), commit.samples)
         try:
             self._rule.check(message)
         except InputError as error:
             raise ProtocolError(str(error)) from None
         if not all(is_finite(x) for x in tensors if x.numel()):
-            raise ProtocolError("a commit holds NaN or infinity; try a smaller train.lr")
+            raise ProtocolError("a commit holds NaN or infinity; lower the learning rate")
         return message
 
     def _count(self, member: Member, commit: Commit, tensors: tuple[torch.Tensor, ...]) -> None:
@@ -273,30 +328,44 @@ class Shard:
             session = self._sessions.get(worker)
             if session is None or not session.waiting or self.complete.is_set():
                 continue
-            (x,), spare = reply.tensors, session.spare
+            (x, *more), spare = reply.tensors, session.spare
             if spare is None or (spare.shape, spare.dtype) != (x.shape, x.dtype):
                 spare = torch.empty_like(x)
-            session.waiting, session.reply = False, replace(reply, tensors=(spare.copy_(x),))
+            tensors = spare.copy_(x), *(each.clone() for each in more)
+            session.waiting, session.reply = False, replace(reply, tensors=tensors)
             session.member.given = self.commits
 
+    def _tick(self) -> bool:
+        """Serve the rule's deadline if it has come. The threads of waiting workers watch it."""
+        if self._resending or self.complete.is_set() or self._rule.due() > self.center.now():
+            return False
+        with self._calling_rule():
+            self._deliver(self._rule.tick())
+        return True
+
     def _reply(self, session: Session) -> Answer:
-        self._wait(session, lambda: not session.waiting)
+        self._tick()
+        due = math.inf if self._resending or self.complete.is_set() else self._rule.due()
+        self._wait(session, lambda: not session.waiting or self._tick(), due - self.center.now())
         reply, session.reply = session.reply, None
         if reply is None:
             return self._answer(session, ())
-        return self._answer(session, (_NO_BUFFERS, *reply.tensors), reply.numbers)
+        return self._answer(session, (NO_BUFFERS, *reply.tensors), reply.numbers)
 
     def _answer(
         self, session: Session, tensors: tuple[torch.Tensor, ...], numbers: Mapping[str, float] = {}
     ) -> Answer:
         member = session.member
         member.heard = time.monotonic()
+        if self._over and session.join.batch:
+            tensors, numbers = (self.center.buffers, self.center.params), {}
         self.sent += Packet(tensors).nbytes if tensors else 0
         counts = member.applied, member.saved, member.position, self.center.samples
-        return State(*counts, over=self._over, numbers=pack_numbers(numbers)), tensors
+        return State(*counts, self._over, pack_numbers(numbers), self._drawn), tensors
 
-    def _wait(self, session: Session, ready: Callable[[], bool]) -> None:
-        self.lock.wait_for(lambda: self._over or self._closed or ready(), min(1, self._timeout / 4))
+    def _wait(self, session: Session, ready: Callable[[], bool], limit: float = 1.0) -> None:
+        limit = min(limit, 1.0, self._timeout / 4)
+        self.lock.wait_for(lambda: self._over or self._closed or ready(), limit)
         self._require_open(session)
 
     def _wait_for_turn(self, session: Session, resent: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from rich.console import Group
@@ -11,8 +12,6 @@ from rich.text import Text
 from thinwire.report.record import Eval
 from thinwire.serve.roster import Member
 from thinwire.units import format_size, format_time
-
-__all__ = ["COLUMNS", "Status", "terminal_view"]
 
 COLUMNS = ("worker", "state", "samples/s", "commits", "staleness", "loss", "sent")
 
@@ -25,7 +24,7 @@ class Status:
         title: method and task.
         elapsed: seconds of training.
         samples: learnt from.
-        total: samples of the whole run.
+        total: samples of the whole run; 0 while they are unknown.
         commits: in the model.
         saved: of those, on the disk.
         lost: commits that restarts took out of the model and nobody has resent.
@@ -59,8 +58,9 @@ class Status:
     def facts(self) -> dict[str, str]:
         """The run as a whole, by label."""
         present = [member for member in self.members if member.present]
+        percent = min(100, 100 * self.samples // (self.total or 1))
         facts = {
-            "done": f"{min(100, 100 * self.samples // self.total)}%",
+            "done": f"{percent}%" if self.total else f"{self.samples} samples",
             "time": format_time(self.elapsed),
             "workers": str(len(present)),
             "samples/s": f"{sum(member.speed for member in present):.1f}",
@@ -68,6 +68,7 @@ class Status:
         }
         if self.tested is not None:
             facts["test loss"] = f"{self.tested.loss:.4g}"
+        if self.tested is not None and math.isfinite(self.tested.accuracy):
             facts["accuracy"] = f"{self.tested.accuracy:.1%}"
         return facts
 

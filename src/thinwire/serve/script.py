@@ -1,0 +1,238 @@
+"""A user's script under `serve` and `join`: it runs as a world of one, with thinwire's lines replaced."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import inspect
+import runpy
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+import thinwire.loop as tw
+from thinwire._base.observing import tell
+from thinwire.errors import InputError
+from thinwire.loop._extras import has_state
+from thinwire.loop._loop import Loop
+from thinwire.loop._refuse import refuse_prepared
+from thinwire.loop._wrappers import alive
+from thinwire.loop.checkpoint import Start
+from thinwire.loop.public import begin_loops, end_loops
+from thinwire.methods import METHODS
+from thinwire.run._frameworks import when_imported
+from thinwire.run.settings import MethodSpec
+from thinwire.serve.job import (
+    AbstractSetup,
+    changed_settings,
+    sendable,
+    served,
+    short_digest,
+    split_settings,
+    trusted,
+)
+from thinwire.serve.pacing import Pacing, Training
+from thinwire.serve.protocol import ENDLESS, Job, Offer
+from thinwire.serve.rounds import Rounds
+from thinwire.tasks.fingerprint import VOCABULARY, data_fingerprint
+
+_OPTIONS = inspect.signature(tw.distribute).parameters
+_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
+_NEEDED = (
+    "serve and join need tw.distribute(model, optimizer) with one optimizer before the first step, "
+    "or the Trainer of transformers with ThinwireCallback"
+)
+
+
+class Script(AbstractSetup):
+    """A script that has reached its training. `propose` or `accept` gives it a job.
+
+    Args:
+        name: of its file.
+        loop: its model and optimizer.
+        arguments: of its line of thinwire.
+        training: what is known of it beforehand.
+    """
+
+    def __init__(self, name: str, loop: Loop, arguments: Mapping[str, Any], training: Training):
+        self.loop, self.flat, self._name, self._training = loop, loop.flat, name, training
+        method = arguments.get("method", "auto")
+        settings = {key: value for key, value in arguments.items() if key not in _OPTIONS}
+        if not isinstance(method, str):
+            kind, settings = type(method), changed_settings(method)
+            names = {each: name for name, each in METHODS.items()}
+            method = names.get(kind, f"{kind.__module__}:{kind.__name__}")
+        self._own = MethodSpec(name=method, settings=settings)
+        adapters = [
+            f"r={getattr(each, 'r', None)}, alpha={getattr(each, 'lora_alpha', None)}"
+            for each in getattr(loop.model, "peft_config", {}).values()
+        ]
+        self._identify("", {"adapter shape": "; ".join(adapters) or "none", **training.facts})
+
+    def propose(self, method: str | None, given: Mapping[str, Any], steps: int | None) -> Script:
+        """On the server: the script's method, unless the command line changes it."""
+        spec = MethodSpec.parse(method) if method else MethodSpec(name=self._own.name)
+        settings, others = split_settings(spec.name, given)
+        if others:
+            raise InputError(f"{next(iter(others))} has no effect on a script; valid: method.KEY")
+        if steps and self._training.steps < ENDLESS:
+            raise InputError("--steps has no effect on a Trainer: set its max_steps")
+        own = self._own.settings if spec.name == self._own.name else {}
+        job = sendable(Job(self._name, spec.name, {**own, **settings, **spec.settings}, {}, 0))
+        return self._take(job, spec.name, steps or self._training.steps)
+
+    def accept(self, offer: Offer, method: str | None) -> Script:
+        """On a worker: the server's job."""
+        named = self._own.name if offer.job.method == self._own.name else None
+        job = msgspec.structs.replace(offer.job, task=self._name)
+        return self._take(job, method or named, offer.steps)
+
+    def _take(self, job: Job, method: str | None, steps: int) -> Script:
+        self.job, known = trusted(job, job.task, method), self._training
+        self.method = served(self.job.method, job.settings)
+        shape = {"shares": (known.batch,), "steps": steps, "eval_every": known.eval_every}
+        self.plan = replace(self.loop.body.plan, **shape)
+        return self
+
+    def optimizer(self, params: torch.Tensor) -> torch.optim.Optimizer:
+        """A copy of the script's."""
+        own = self.loop.optimizer
+        twins: dict[int, Any] = {id(param): param for param in self.flat.model.parameters()}
+        for param, layer in zip(self.flat.params, self.flat.layers, strict=True):
+            twins[id(param)] = nn.Parameter(params[layer.start : layer.stop].view(param.shape))
+        twin = copy.deepcopy(own, twins)  # which drops the attributes of a subclass
+        vars(twin).update({k: v for k, v in vars(own).items() if not hasattr(twin, k)})
+        twin.load_state_dict(twin.state_dict())  # moves the state to the host
+        return twin
+
+    def schedule(
+        self, optimizer: torch.optim.Optimizer, samples: int, rates: Sequence[float]
+    ) -> None:
+        """See `AbstractSetup`."""
+        for (group, key), rate in zip(_scheduled(optimizer), rates, strict=True):
+            group[key] = (rate, *group[key][1:]) if key == "betas" else rate
+
+    def rates(self) -> list[float]:
+        """See `AbstractSetup`."""
+        places = () if isinstance(self.method, Rounds) else _scheduled(self.loop.optimizer)
+        return [float(group[key][0] if key == "betas" else group[key]) for group, key in places]
+
+    def evaluate(self) -> tuple[float, float] | None:
+        """See `AbstractSetup`."""
+        return self._training.evaluate()
+
+
+def _scheduled(optimizer: torch.optim.Optimizer) -> list[tuple[dict[str, Any], str]]:
+    return [
+        (g, key) for g in optimizer.param_groups for key in _SCHEDULED if g.get(key) is not None
+    ]
+
+
+def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) -> None:
+    """Run a script in this process, and call `role` when its training begins.
+
+    A worker's role returns at once, the server's with None when the training is complete.
+    """
+    if tw.size() > 1:
+        raise InputError(
+            "start serve and join for a script without torchrun, one join for each GPU"
+        )
+    path = Path(command[0])
+    lines = _Lines(path.name, role)
+    lines.install()
+    sys.argv, sys.path[0] = list(command), str(path.absolute().parent)
+    try:
+        runpy.run_path(command[0], run_name="__main__")
+    except BaseException as error:
+        end_loops(lines.loops, None if isinstance(error, SystemExit) and not error.code else error)
+        raise
+    if not lines.loops:
+        raise InputError(f"{path} has ended without a training: {_NEEDED}")
+    end_loops(lines.loops)
+
+
+class _Lines:
+    """What takes the place of thinwire's lines."""
+
+    def __init__(self, name: str, role: Callable[[Script], Pacing | None]):
+        self.loops: list[Loop] = []
+        self._name, self._role = name, role
+        self._pacing: Pacing | None = None
+        self._vocabularies: set[str] = set()
+        self._told = False
+
+    def install(self) -> None:
+        for name in ("distribute", "rounds", "save", "load"):
+            for home in ("thinwire", getattr(tw, name).__module__, "thinwire.loop"):
+                setattr(sys.modules[home], name, getattr(self, name))
+        self._guard = register_optimizer_step_pre_hook(self._refuse_step)
+        when_imported("thinwire.integrations.transformers", self._replace_callback)
+        when_imported("transformers.tokenization_utils_base", self._watch_tokenizers)
+
+    def _refuse_step(self, *_: Any) -> NoReturn:
+        raise InputError(f"{self._name} trains by itself: {_NEEDED}")
+
+    def _replace_callback(self, module: Any) -> None:
+        from thinwire.serve.trainer import ServedCallback
+
+        module.ThinwireCallback = type("ThinwireCallback", (ServedCallback,), {"begin": self.begin})
+
+    def _watch_tokenizers(self, module: Any) -> None:
+        """A script may have dropped its tokenizer by the time it trains."""
+        load = module.PreTrainedTokenizerBase.from_pretrained.__func__
+
+        def noting(*args: Any, **kwargs: Any) -> Any:
+            tokenizer = load(*args, **kwargs)
+            tokens = sorted(tokenizer.get_vocab().items())
+            self._vocabularies.add(f"{len(tokens)} tokens ({short_digest(repr(tokens))})")
+            return tokenizer
+
+        module.PreTrainedTokenizerBase.from_pretrained = classmethod(noting)
+
+    def begin(
+        self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any], training: Training
+    ) -> Pacing | None:
+        if self.loops or isinstance(optimizer, list | tuple):
+            raise InputError(f"{self._name} has a second training or optimizer: {_NEEDED}")
+        self._guard.remove()
+        gc.collect()
+        data = [vars(each).get("dataset") for each in alive("torch.utils.data", "DataLoader")]
+        for each in (*data, *alive("thinwire.tasks.base", "Task")):
+            self._vocabularies.add(data_fingerprint(each).get(VOCABULARY, ""))
+        training.facts["vocabulary"] = ", ".join(sorted(self._vocabularies - {""})) or "none"
+        skip = arguments.get("non_finite", "raise")
+        self.loops = begin_loops(
+            model, [optimizer], method="alone", progress=False, non_finite=skip
+        )
+        self._pacing = self._role(Script(self._name, self.loops[0], arguments, training))
+        if self._pacing is None:
+            end_loops(self.loops)
+        return self._pacing
+
+    def distribute(self, model: nn.Module, optimizer: Any, **arguments: Any) -> Any:
+        refuse_prepared(model, optimizer)
+        if self.begin(model, optimizer, arguments, Training()) is None:
+            sys.exit()  # the loop can't be skipped, so only workers run what follows it
+        return tw.Distributed(model, optimizer)
+
+    def rounds(self, steps: int) -> Iterator[Iterator[int]]:
+        if self._pacing is None:
+            raise InputError("call tw.rounds() after tw.distribute()")
+        yield from self._pacing.rounds(steps)
+
+    def save(self, *_: Any, **values: Any) -> bool:
+        if not self._told:
+            self._told = True
+            tell("tw.save() and tw.load() do nothing here: the server saves and resumes the run")
+        return False
+
+    def load(self, *_: Any, **values: Any) -> Start:
+        self.save()
+        return Start(0, None, {k: v for k, v in values.items() if not has_state(v)})

@@ -1,0 +1,123 @@
+"""`ThinwireCallback` under `serve` and `join`: workers train, the server evaluates and saves."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from typing import Any
+
+from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
+
+from thinwire.errors import InputError
+from thinwire.integrations.transformers import _caller, _log_losses
+from thinwire.loop._wrappers import refresh_scaled_steps, replaced, unwrapped
+from thinwire.loop.public import end_loops
+from thinwire.serve.pacing import Pacing, Training
+from thinwire.serve.protocol import ENDLESS
+from thinwire.tasks.fingerprint import data_fingerprint
+
+
+class ServedCallback(TrainerCallback):
+    """`Trainer.train` returns when the run is over, with its model on the server and all workers."""
+
+    begin: Callable[..., Pacing | None]
+
+    def __init__(self, **arguments: Any):
+        self._arguments = arguments
+        self._pacing: Pacing | None = None
+        self.undo = contextlib.ExitStack()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Join the run, or serve all of it."""
+        caller = _caller()
+        self._trainer = trainer = caller["self"]
+        _check(trainer, caller.get("resume_from_checkpoint"))
+        handler, optimizer = trainer.callback_handler, unwrapped(trainer.optimizer)
+        handler.callbacks = [*(each for each in handler.callbacks if each is not self), self]
+        batch = args.train_batch_size * args.gradient_accumulation_steps
+        every = {"steps": state.eval_steps, "epoch": state.max_steps // state.num_train_epochs}
+        facts = {"samples of a step": str(batch), "steps": str(state.max_steps)}
+        training = Training(
+            steps=state.max_steps,
+            batch=batch,
+            eval_every=every.get(args.eval_strategy) or ENDLESS,
+            evaluate=self._evaluate,
+            facts=facts | data_fingerprint(trainer.train_dataset),
+        )
+        self._pacing = self.begin(trainer.model, optimizer, self._arguments, training)
+        self.undo.enter_context(replaced(args, eval_on_start=False))
+        if self._pacing is None:
+            self.undo.enter_context(replaced(trainer, _run_epoch=lambda *_, **__: None))
+            state.global_step, control.should_training_stop = state.max_steps, True
+            return
+        refresh_scaled_steps(optimizer)
+        _log_losses(trainer, self)  # pyright: ignore[reportArgumentType]
+        loader = kwargs["train_dataloader"]
+        self._pacing.begin(getattr(loader, "base_dataloader", loader), training)
+        self._jump(state, self._pacing.place)
+
+    def log(self, values: Any) -> None:
+        """Give the method the loss."""
+        assert self._pacing is not None
+        self._pacing.loop.log(values)
+
+    def _evaluate(self) -> tuple[float, float] | None:
+        trainer = self._trainer
+        if (bar := trainer.pop_callback(ProgressCallback)) and bar.training_bar is not None:
+            bar.training_bar.leave = False  # the server draws its own
+            bar.training_bar.close()
+        trainer.pop_callback(PrinterCallback)
+        if trainer.args.eval_strategy == "no":
+            return None
+        found = trainer.evaluate()
+        loss = next((value for key, value in found.items() if key.endswith("_loss")), math.nan)
+        return found.get("eval_accuracy", math.nan), found.get("eval_loss", loss)
+
+    def _jump(self, state: Any, step: int) -> None:
+        """The Trainer divides its losses by differences of steps, which must stay this worker's."""
+        for name in vars(self._trainer).keys() & {
+            "_globalstep_last_logged",
+            "_initial_global_step",
+        }:
+            vars(self._trainer)[name] += step - state.global_step
+        state.global_step = step
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Take the run's step for the Trainer's."""
+        pacing, before = self._pacing, state.global_step - 1
+        if pacing is None:
+            raise InputError("this version of transformers can't skip its training: upgrade it")
+        stopped = control.should_training_stop and state.global_step < state.max_steps
+        self._jump(state, state.max_steps if pacing.over else pacing.place)
+        if args.logging_strategy == "steps":
+            every = state.logging_steps
+            control.should_log = state.global_step // every > before // every
+        control.should_training_stop = stopped or pacing.over
+        self.on_epoch_end(args, state, control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Leave evaluating and saving to the server."""
+        control.should_evaluate = control.should_save = False
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Wait for the run's model."""
+        self.undo.close()
+        if self._pacing is not None:
+            end_loops([self._pacing.loop])
+
+
+def _check(trainer: Any, checkpoint: Any) -> None:
+    args, callbacks = trainer.args, trainer.callback_handler.callbacks
+    if checkpoint:
+        raise InputError(
+            f"the Trainer resumes {checkpoint}, but a served run resumes from the server's --out: "
+            "give another output_dir, or leave out resume_from_checkpoint"
+        )
+    for name, used in {
+        "load_best_model_at_end": args.load_best_model_at_end,
+        "EarlyStoppingCallback": any(isinstance(x, EarlyStoppingCallback) for x in callbacks),
+        "this lr_scheduler_type": args.lr_scheduler_type in ("reduce_lr_on_plateau", "greedy"),
+    }.items():
+        if used:
+            raise InputError(f"workers of a server don't evaluate, so leave out {name}")
