@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -65,10 +68,11 @@ class Lab:
         """By default a commit of ones subtracts exactly 1 from each parameter."""
         given = {"lr": 1.0, "momentum": 0.0, "evals": 1, **(train or {})}
         job = describe(self.task, method, {f"train.{key}": x for key, x in given.items()})
+        setup = Setup(job, more.pop("data", None))
         settings = ServerSettings(
             **{"listen": self.address, "timeout": LONG, "save_every": LONG, **more}
         )
-        server = ElasticServer(Setup(job), self.folder / out, self.keys, settings, self.say)
+        server = ElasticServer(setup, self.folder / out, self.keys, settings, self.say)
         self.stack.callback(server.close)
         return server
 
@@ -90,6 +94,16 @@ class Lab:
 
         threading.Thread(target=run, daemon=True).start()
         return future
+
+    def process(self, *words: str, **variables: str) -> subprocess.Popen:
+        """`python -m` with these words; its error stream goes to `lines`."""
+        env = {key: value for key, value in os.environ.items() if key != "THINWIRE_TOKEN"}
+        process = subprocess.Popen(
+            [sys.executable, "-m", *words], stderr=subprocess.PIPE, text=True, env=env | variables
+        )
+        self.stack.callback(process.terminate)
+        self.start(lambda: [self.say(line) for line in process.stderr])
+        return process
 
     def link(self, name: str = "w", hold: int = 10**9) -> link.Link:
         """A worker whose commits the test makes."""

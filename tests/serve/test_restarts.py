@@ -144,7 +144,7 @@ def test_a_worker_gives_up_when_its_patience_ends(lab):
         Dialer(lab.address, lab.keys, 0.0, lab.say).offer()
 
 
-def test_other_frozen_weights_are_named(lab, monkeypatch):
+def test_other_frozen_weights_are_refused(lab, monkeypatch):
     def frozen(value):
         base = torch.nn.PReLU(init=value).requires_grad_(False)
         return lambda _: torch.nn.Sequential(base, torch.nn.Linear(2, 2))
@@ -153,8 +153,9 @@ def test_other_frozen_weights_are_named(lab, monkeypatch):
     server = lab.server()
     lab.client()
     monkeypatch.setattr(Moons, "model", frozen(0.2))
-    lab.client()
-    assert sum("frozen weights differ" in line for line in lab.lines) == 1
+    with pytest.raises(InputError, match="same base model"):
+        lab.client()
+    lab.wait_for_line("differ in the frozen weights")
     server.close()
     with pytest.raises(InputError, match="with frozen weights"):
         lab.server()

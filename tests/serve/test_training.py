@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import io
-import os
 import shlex
-import subprocess
 import sys
 
 import pytest
@@ -70,7 +68,7 @@ def test_one_worker_gives_the_bits_of_the_simulator(lab, method, count):
     assert digest(Flat(trained(lab)).params_P) == run_virtual(job, Moons(), lambda _: None).digest
 
 
-@pytest.mark.parametrize("method", SERVED)
+@pytest.mark.parametrize("method", [*SERVED, "diloco:every=4", "auto:up=topk:down=int8"])
 def test_every_method_learns_through_a_lost_reply_and_can_be_resumed(lab, method, monkeypatch):
     send = Connection.send
 
@@ -125,6 +123,15 @@ def test_a_task_in_a_file_with_batch_norm(lab, monkeypatch):
     torch.testing.assert_close(mean, Moons().train_data()[0].mean(0) + 10, atol=0.2, rtol=0)
 
 
+def test_own_data_need_the_servers_alphabet(lab):
+    lab.task, text = "text", "it's the miller's wheel\n" * 200
+    for name, mark in (("a", "'"), ("b", "~")):
+        (lab.folder / name).write_text(text.replace("'", mark))
+    lab.server(data=str(lab.folder / "a"))
+    with pytest.raises(InputError, match=r"vocabulary.*text-bytes"):
+        lab.client(data=str(lab.folder / "b"), own_data=True)
+
+
 def test_shards_in_the_wrong_order_are_refused(lab):
     shards = lab.reserve(), lab.address
     lab.server(shards=shards, shard=1)
@@ -150,16 +157,6 @@ def test_momentum_is_off_unless_asked_for():
     assert describe("mine:Task", "asgd", {"train.momentum": 0.5}).train["momentum"] == 0.5
 
 
-def start(lab, *words: str, **variables: str) -> subprocess.Popen:
-    inherited = {key: value for key, value in os.environ.items() if key != "THINWIRE_TOKEN"}
-    process = subprocess.Popen(
-        [sys.executable, "-m", *words], stderr=subprocess.PIPE, text=True, env=inherited | variables
-    )
-    lab.stack.callback(process.terminate)
-    lab.start(lambda: [lab.say(line) for line in process.stderr])
-    return process
-
-
 def serve_command(lab) -> list[str]:
     where = "--listen", str(lab.address), "--out", str(lab.folder / "run")
     return ["thinwire", "serve", "--task", lab.task, "-s", "train.epochs=3", *where]
@@ -168,14 +165,14 @@ def serve_command(lab) -> list[str]:
 @pytest.mark.distributed
 @pytest.mark.slow
 def test_the_printed_command_joins_and_outlasts_a_stopped_server(lab):
-    server = start(lab, *serve_command(lab), "--wait-for", "2")
+    server = lab.process(*serve_command(lab), "--wait-for", "2")
     lab.wait_for_line("watch:  http://127.0.0.1:")
     (line,) = (line for line in lab.lines if "join:" in line)
-    worker = start(lab, *shlex.split(line)[1:], "--name", "[/b]<i>")
+    worker = lab.process(*shlex.split(line)[1:], "--name", "[/b]<i>")
     lab.wait_for_line("joined from")
     server.terminate()
     assert server.wait(120) == 130
-    server = start(lab, *serve_command(lab))
+    server = lab.process(*serve_command(lab))
     assert (worker.wait(120), server.wait(120)) == (0, 0), lab.lines
     (run,) = read_record(lab.folder / "run").runs
     assert (run.status, run.start.nodes, run.end.commits) == ("ok", ["[/b]<i>"], [48])
@@ -188,7 +185,7 @@ def test_the_printed_command_joins_and_outlasts_a_stopped_server(lab):
 @pytest.mark.slow
 def test_under_torchrun_rank_0_serves_and_all_ranks_work(lab):
     launcher = "torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m"
-    process = start(lab, *launcher.split(), *serve_command(lab), THINWIRE_TOKEN=lab.keys.token)
+    process = lab.process(*launcher.split(), *serve_command(lab), THINWIRE_TOKEN=lab.keys.token)
     assert process.wait(240) == 0, lab.lines
     commits = read_record(lab.folder / "run").runs[0].end.commits
     assert (len(commits), sum(commits)) == (2, 48)

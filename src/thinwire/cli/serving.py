@@ -21,7 +21,7 @@ _Script = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[SCRIPT [-- ARGUMENTS]]",
-        help="With tw.distribute, or a Trainer with ThinwireCallback. Without it a task is trained.",
+        help="With tw.distribute, or a Trainer with ThinwireCallback. Default: a task.",
         show_default=False,
     ),
 ]

@@ -9,9 +9,14 @@ from typing import Any
 import numpy as np
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.errors import InputError
+from thinwire.methods import ASGD, SSP
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
+from thinwire.serve.protocol import NOT_FINITE, ProtocolError
 from thinwire.wire.base import Work
+
+_CACHED = 1 << 17  # elements that stay in the cache between their check and their step
 
 
 class ShardCenter:
@@ -23,6 +28,9 @@ class ShardCenter:
         samples: that the commits in the model were computed from.
         logged: the rule's latest numbers for the record.
         rates: of the commit that is being applied.
+        fused: whether `apply` checks a gradient and writes the new parameters over it, in one pass.
+            `params` is then replaced and never written, so a reply needs no copy. It takes plain
+            SGD and a rule that applies each commit before anything else.
     """
 
     def __init__(self, setup: AbstractSetup, shard: int, num_shards: int):
@@ -41,10 +49,22 @@ class ShardCenter:
         self._optimizer = setup.optimizer(self.params)
         groups = self._optimizer.param_groups
         self._leaves = [p for group in groups for p in group["params"] if p.requires_grad]
+        plain = isinstance(self._optimizer, torch.optim.SGD) and not any(
+            groups[0][key] for key in ("momentum", "weight_decay", "maximize")
+        )
+        self.fused = plain and bool(setup.job.train) and type(setup.method) in (ASGD, SSP)
 
     def apply(self, direction: torch.Tensor) -> None:
         """See `Center`."""
         self._setup.schedule(self._optimizer, self.samples, self.rates)
+        if self.fused:
+            lr = self._optimizer.param_groups[0]["lr"]
+            for x, grad in zip(self.params.split(_CACHED), direction.split(_CACHED), strict=True):
+                if not is_finite(grad):
+                    raise ProtocolError(NOT_FINITE)
+                torch.add(x, grad, alpha=-lr, out=grad)
+            self.params = direction
+            return
         for leaf in self._leaves:
             leaf.grad = direction[leaf.storage_offset() :][: leaf.numel()].view_as(leaf)
         self._optimizer.step()

@@ -208,8 +208,9 @@ class Client:
             numbers=pack_numbers(message.numbers),
             rates=self.setup.rates(),
         )
+        rounds = isinstance(self.setup.method, Rounds)
         found = self._on_all(
-            lambda shard: self.links[shard].commit(commit, self._for_shard(shard, message.tensors))
+            lambda i: self.links[i].commit(commit, self._for_shard(i, message.tensors), rounds)
         )
         self._counted, self._since = w.begun, time.monotonic()
         self._waited = self._since - began
@@ -222,7 +223,7 @@ class Client:
             w.progress(state.samples - (w.begun - w.steps) * w.plan.global_batch)
         elif self.setup.method.local_steps:
             w.progress(state.samples)
-        if isinstance(self.setup.method, Rounds):  # may be compressed, and is used on the host
+        if rounds:  # may be compressed, and is used on the host
             return Message(answers[0][1][1:], unpack_numbers(state.numbers))
         whole = _joined([tensors[1] for _, tensors in answers]).to(w.params.device)
         return Message((whole,), unpack_numbers(state.numbers))

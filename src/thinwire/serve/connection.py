@@ -22,6 +22,7 @@ import math
 import socket
 import struct
 import time
+import weakref
 from collections.abc import Sequence
 from typing import TypeVar
 
@@ -56,28 +57,52 @@ def encode(message: AnyMessage, tensors: Sequence[torch.Tensor] = ()) -> list[by
     return [b"".join(pieces)] if sum(map(len, pieces)) < _PIECE else pieces
 
 
+class Buffers:
+    """Recycles memory of one size: the page faults of new memory cost more than copying it."""
+
+    def __init__(self, size: int = -1):
+        self._size = size
+        self._free: list[np.ndarray] = []
+
+    def take(self, size: int) -> memoryview:
+        """Bytes that come back when nothing refers to them any more."""
+        if size != self._size:
+            return np.empty(size, np.uint8).data
+        try:
+            memory = self._free.pop()
+        except IndexError:
+            memory = np.empty(size, np.uint8)
+        weakref.finalize(lent := memory.view(), self._free.append, memory)
+        return lent.data
+
+    def copy(self, x: torch.Tensor) -> torch.Tensor:
+        """Of a vector, on the host."""
+        if not x.numel():
+            return x
+        return torch.frombuffer(self.take(x.nbytes), dtype=x.dtype).copy_(x)
+
+
 class Connection:
     """One end of a connection.
 
     Args:
         sock: connected; the attribute `socket` is replaced when TLS begins.
         timeout: seconds of silence after which the peer is given up.
-        reuse: whether received tensors may overwrite the previous ones, which saves page faults.
 
     Attributes:
         deadline: on `time.monotonic`, when every wait ends, however much has come.
         max_bytes: of the tensors of one received message. None are allowed at first.
+        buffers: hold received tensors.
     """
 
-    def __init__(self, sock: socket.socket, timeout: float, *, reuse: bool = False):
+    def __init__(self, sock: socket.socket, timeout: float):
         self.socket = sock
         self.timeout = timeout
         self.deadline = math.inf
         self.max_bytes = 0
         self._due = self._signalled = 0.0
         self._last_sent = 0
-        self._reuse = reuse
-        self._buffers: list[memoryview] = []
+        self.buffers = Buffers()
 
     def send(self, message: AnyMessage, tensors: Sequence[torch.Tensor] = ()) -> None:
         """Send a message. Blocks, and raises OSError if the peer is gone or too slow."""
@@ -149,11 +174,7 @@ class Connection:
         sizes = struct.unpack_from(f"<{count}Q", table)
         if sum(sizes) > self.max_bytes:
             raise ProtocolError(f"{sum(sizes)} bytes of tensors; the limit is {self.max_bytes}")
-        buffers = self._buffers
-        if tuple(map(len, buffers)) != sizes:
-            buffers = [np.empty(size, np.uint8).data for size in sizes]
-        if self._reuse:
-            self._buffers = buffers
+        buffers = [self.buffers.take(size) for size in sizes]
         try:
             packet = Packet.from_frames([table[8 * count :], *buffers])
         except InputError as error:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from thinwire.errors import DeadlineError, InputError, ThinwireError
 from thinwire.serve.address import Address
-from thinwire.serve.connection import Connection
+from thinwire.serve.connection import Buffers, Connection
 from thinwire.serve.handshake import dial
 from thinwire.serve.keys import Keys
 from thinwire.serve.listener import hang_up
@@ -165,7 +165,7 @@ class Link:
         self._dialer, self._offer, self._join, self._shard = dialer, offer, join, shard
         self._forms = [(x.shape, x.dtype) for x in like]
         self._max_bytes = sum(x.nbytes for x in like)
-        self._room = hold
+        self._room, self._buffers = hold, Buffers(like[-1].nbytes)
         self._held: deque[tuple[Commit, _Tensors]] = deque()
         self._run: str | None = None
         self._connection: Connection | None = None
@@ -190,23 +190,29 @@ class Link:
         """A request whose answer has no tensors."""
         return self._request(lambda: self._ask(request))[0]
 
-    def commit(self, commit: Commit, tensors: _Tensors) -> tuple[State, _Tensors] | None:
+    def commit(
+        self, commit: Commit, tensors: _Tensors, give: bool = False
+    ) -> tuple[State, _Tensors] | None:
         """Number a commit, have it applied at most once, and wait for the rule's reply.
+
+        With `give` the caller never writes the tensors again, so they are held without a copy.
 
         Returns:
             The reply. None if it was lost with a connection or the commit was outdated; the worker
             then starts again from `fetch`.
         """
         commit = replace(commit, sequence=self.applied + 1)
+        if not tensors[-1].is_cpu:  # one transfer, for sending and for holding
+            tensors, give = tuple(map(self._buffers.copy, tensors)), True
 
         def attempt() -> tuple[State, _Tensors] | None:
             if self._outdated:
                 return None
             if self._in_model >= commit.sequence:
-                self._keep(commit, tensors, self._ask(Poll())[0])
+                self._keep(commit, tensors, self._ask(Poll())[0], give)
                 return None
             state, reply = self._ask(commit, tensors)
-            self._keep(commit, tensors, state)
+            self._keep(commit, tensors, state, give)
             while not reply:
                 state, reply = self._ask(Poll())
             return state, reply
@@ -263,7 +269,7 @@ class Link:
         self._connection, offer = self._dialer.dial()
         check_shard(offer, self._offer, *self._shard, self._run)
         again, self._run, self._offer = self._run is not None, offer.run, offer
-        self._connection.max_bytes = self._max_bytes
+        self._connection.max_bytes, self._connection.buffers = self._max_bytes, self._buffers
         self._connection.send(self._join)
         welcome, _ = self._connection.receive(Welcome)
         self.worker, self._in_model = welcome.worker, welcome.applied
@@ -308,8 +314,8 @@ class Link:
             self._room += _size(self._held.popleft()[1])
         return state, reply
 
-    def _keep(self, commit: Commit, tensors: _Tensors, state: State) -> None:
-        """Hold a copy of a commit that is applied and not saved."""
+    def _keep(self, commit: Commit, tensors: _Tensors, state: State, give: bool) -> None:
+        """Hold a commit that is applied and not saved."""
         newest = self._held[-1][0].sequence if self._held else state.saved
         if not newest < commit.sequence <= state.applied:
             return
@@ -324,7 +330,7 @@ class Link:
             self._room += _size(self._held.popleft()[1])
         if size <= self._room:
             self._room -= size
-            copies = tuple(x.to("cpu", copy=True) for x in tensors)
+            copies = tensors if give else tuple(map(self._buffers.copy, tensors))
             self._held.append((replace(commit, resent=state.position), copies))
 
 

@@ -25,6 +25,8 @@ DIVERGED = (
 )
 """A worker's reason for leaving. When the last worker gives it, the run fails."""
 
+NOT_FINITE = "a commit holds NaN or infinity; lower the learning rate"
+
 _Count = Annotated[int, Meta(ge=0, le=2**53)]
 _Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 _Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -150,13 +152,13 @@ class Fetch(_Message, frozen=True):
 
 
 class Poll(_Message, frozen=True, omit_defaults=True):
-    """A heartbeat; also asks for a reply that the rule has held back. `done`: its loop has ended."""
+    """A heartbeat; also asks for a reply that the rule has held back. `done`: a loop is over."""
 
     done: bool = False
 
 
 class Draw(_Message, frozen=True):
-    """Reserves the next batches of the order that all workers share, none of them before `least`."""
+    """Reserves the next batches of the order that all workers share, none before `least`."""
 
     count: Annotated[int, Meta(ge=1, le=2**20)]
     least: Annotated[int, Meta(ge=0, le=2**48)]

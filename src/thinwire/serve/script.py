@@ -1,4 +1,4 @@
-"""A user's script under `serve` and `join`: it runs as a world of one, with thinwire's lines replaced."""
+"""A user's script under `serve` and `join`: a world of one, with thinwire's lines replaced."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class Sessions:
 
     def handle(self, sock: socket.socket, peer: Address) -> None:
         """Serve a connection until it ends. Whatever the peer sends ends only this one."""
-        connection = Connection(sock, self._offer.timeout, reuse=True)
+        connection = Connection(sock, self._offer.timeout)
         session: Session | None = None
         reason, refused = "", False
         try:
@@ -93,7 +93,7 @@ class Sessions:
 
     def _answer(self, connection: Connection, session: Session) -> None:
         shard = self._shard
-        connection.max_bytes = shard.max_bytes
+        connection.max_bytes, connection.buffers = shard.max_bytes, shard.buffers
         while True:
             request, tensors = connection.receive(Commit, Fetch, Poll, Draw)
             if isinstance(request, Commit):
@@ -107,5 +107,6 @@ class Sessions:
             else:
                 state, tensors = shard.fetch(session)
             connection.send(state, tensors)
+            del tensors  # the next commit can have their memory
             if state.over:
                 return

@@ -25,9 +25,11 @@ from thinwire.checkpoints._copy import copied
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message, Replies
 from thinwire.serve.center import ShardCenter
+from thinwire.serve.connection import Buffers
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
 from thinwire.serve.protocol import (
     DIVERGED,
+    NOT_FINITE,
     Commit,
     Draw,
     Join,
@@ -62,7 +64,6 @@ class Session:
         done: whether its script's loop has ended.
         waiting: whether the rule owes it a reply.
         reply: a private copy of the rule's, until it is sent.
-        spare: the memory of its last commit, which the reply is copied into.
     """
 
     member: Member
@@ -71,7 +72,6 @@ class Session:
     done: bool = False
     waiting: bool = False
     reply: Message | None = None
-    spare: torch.Tensor | None = None
 
 
 class Shard:
@@ -89,6 +89,7 @@ class Shard:
     Attributes:
         lock: guards everything here; notified at each change.
         commits: in the model.
+        buffers: for commits and replies.
         max_bytes: of a commit's tensors.
         sent: bytes of replies and models.
         began: when training began or resumed, on `time.monotonic`.
@@ -120,6 +121,7 @@ class Shard:
             self.commits, self.sent = saved["commits"], saved["sent"]
             self._drawn, self._vocabulary = saved.get("drawn", 0), saved.get("vocabulary", {})
         self.max_bytes = self._rule.max_bytes() + center.buffers.nbytes
+        self.buffers = Buffers(center.params.nbytes)
         self.roster = Roster(journal, None if saved is None else saved["members"])
         self.began: float | None = None
         self.complete = threading.Event()
@@ -230,7 +232,7 @@ class Shard:
             if session.waiting or session.done or session.reply is not None:
                 raise ProtocolError("a commit came before the reply to the previous one")
             self._wait_for_turn(session, commit.resent)
-            session.waiting, session.spare = not commit.resent, tensors[-1]
+            session.waiting = not commit.resent
             if not self.complete.is_set():
                 with self._calling_rule():
                     self.center.rates = commit.rates
@@ -280,7 +282,7 @@ class Shard:
                 self.roster.members[values["session"]].saved = values["applied"]
 
     def dismiss(self) -> None:
-        """Tell the workers that the run is over; scripts are waited for until they have the model."""
+        """Tell the workers that the run is over; wait until scripts have the model."""
         with self.lock:
             self._over = True
             self.lock.notify_all()
@@ -309,8 +311,8 @@ class Shard:
             self._rule.check(message)
         except InputError as error:
             raise ProtocolError(str(error)) from None
-        if not all(is_finite(x) for x in tensors if x.numel()):
-            raise ProtocolError("a commit holds NaN or infinity; lower the learning rate")
+        if not all(is_finite(x) for x in tensors[: 1 if self.center.fused else None] if x.numel()):
+            raise ProtocolError(NOT_FINITE)
         return message
 
     def _count(self, member: Member, commit: Commit, tensors: tuple[torch.Tensor, ...]) -> None:
@@ -328,11 +330,9 @@ class Shard:
             session = self._sessions.get(worker)
             if session is None or not session.waiting or self.complete.is_set():
                 continue
-            (x, *more), spare = reply.tensors, session.spare
-            if spare is None or (spare.shape, spare.dtype) != (x.shape, x.dtype):
-                spare = torch.empty_like(x)
-            tensors = spare.copy_(x), *(each.clone() for each in more)
-            session.waiting, session.reply = False, replace(reply, tensors=tensors)
+            if not self.center.fused:
+                reply = replace(reply, tensors=tuple(map(self.buffers.copy, reply.tensors)))
+            session.waiting, session.reply = False, reply
             session.member.given = self.commits
 
     def _tick(self) -> bool:
@@ -396,6 +396,8 @@ class Shard:
         """An exception in the rule ends the run, not just the thread that met it."""
         try:
             yield
+        except ProtocolError:  # see `ShardCenter.fused`
+            raise
         except Exception as error:
             self.fail(error)
         self.lock.notify_all()

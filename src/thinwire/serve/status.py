@@ -6,10 +6,10 @@ import math
 from dataclasses import dataclass
 
 from rich.console import Group
-from rich.table import Table
 from rich.text import Text
 
 from thinwire.report.record import Eval
+from thinwire.report.table import Table
 from thinwire.serve.roster import Member
 from thinwire.units import format_size, format_time
 
@@ -95,9 +95,5 @@ class Status:
 
 def terminal_view(status: Status) -> Group:
     """The facts above a table of workers."""
-    table = Table(box=None, pad_edge=False)
-    for i, title in enumerate(COLUMNS):
-        table.add_column(title, justify="right" if i > 1 else "left", no_wrap=i > 0)
-    for row in status.rows():
-        table.add_row(*map(Text, row))  # a str would be read as markup
+    table = Table(*COLUMNS, rows=status.rows(), left=2)
     return Group(Text(status.title, style="bold"), Text(status.line()), table)

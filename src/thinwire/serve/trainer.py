@@ -19,7 +19,7 @@ from thinwire.tasks.fingerprint import data_fingerprint
 
 
 class ServedCallback(TrainerCallback):
-    """`Trainer.train` returns when the run is over, with its model on the server and all workers."""
+    """`Trainer.train` returns when the run is over, with its model on server and workers."""
 
     begin: Callable[..., Pacing | None]
 
