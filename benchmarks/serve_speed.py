@@ -1,43 +1,46 @@
 """Speed of `thinwire serve`. Needs Linux and two idle cores; the variants alternate in each repeat.
 
-    python benchmarks/serve_speed.py throughput
-    python benchmarks/serve_speed.py two-machines
+    python benchmarks/serve_speed.py
 
-throughput: 8 workers that compute nothing send gradients of 6M float32 and get the model back. The
-server has one core and takes plain SGD steps; the workers share the other core.
-
-two-machines: real training of the task `text` at 32 samples a batch. The fast worker has a core,
-which the server also uses. The slow one shares the other with a busy loop of niceness 1, which
-leaves it 1 / 1.8 of it. The ideal is the sum of both training alone under the same shares.
+8 workers that compute nothing send gradients of 6M float32 and get the model back. The server has
+one core and takes plain SGD steps; the workers share the other core. thinwire has its defaults: it
+saves, and workers hold their unsaved commits, which needs 10 GB of memory in all. It is timed
+once they have taken that memory, and separately before. `join.py speed` times real training.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
-import math
 import os
 import socket
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import torch
 from torch.distributed import rpc
 
-from _serve_lab import FORK, KEYS, Lab, silent, work
+from _serve_lab import FORK, KEYS, Lab, silent
 from _spread import spread
+from thinwire._base.forks import load_compiler
+from thinwire.serve.client import ClientSettings
 from thinwire.serve.job import Setup, describe
 from thinwire.serve.link import Dialer, Link
 from thinwire.serve.protocol import Commit, Join
-from thinwire.tasks.text import Text
 from thinwire.testing.toys import Moons
-from thinwire.worker.batches import SampleStream
 
 NUMEL, WORKERS = 6_000_000, 8
 COUNTS = FORK.RawArray("q", WORKERS)
 LAST = FORK.RawArray("d", WORKERS)
+CPU: list[float] = []
+"""Milliseconds for an update in the last measurement: of the server, and of a worker."""
+
+
+def cpu_seconds(lab: Lab) -> list[float]:
+    stats = [Path(f"/proc/{each.pid}/stat").read_text().split() for each in lab.processes]
+    return [(int(x[13]) + int(x[14])) / os.sysconf("SC_CLK_TCK") for x in stats]
 
 
 def count(worker: int) -> None:
@@ -45,16 +48,18 @@ def count(worker: int) -> None:
     LAST[worker] = time.monotonic()
 
 
-def rates(start: Callable[[Lab], None], workers: int, seconds: float) -> list[float]:
-    """Updates a second of each worker, once all are warm."""
+def rates(start: Callable[[Lab], None], workers: int, seconds: float, warm: int = 3) -> list[float]:
+    """Updates a second of each worker, once all have made `warm`."""
     COUNTS[:] = [0] * WORKERS
     with Lab() as lab:
         start(lab)
-        while min(COUNTS[:workers]) < 3:
+        while min(COUNTS[:workers]) < warm:
             assert all(process.is_alive() for process in lab.processes)
             time.sleep(0.05)
-        counts, last = COUNTS[:], LAST[:]
+        counts, last, before = COUNTS[:], LAST[:], cpu_seconds(lab)
         time.sleep(seconds)
+        server, *others = (b - a for a, b in zip(before, cpu_seconds(lab), strict=True))
+        CPU[:] = [1e3 * x / max(1, sum(COUNTS) - sum(counts)) for x in (server, sum(others))]
         return [(COUNTS[i] - counts[i]) / max(1e-9, LAST[i] - last[i]) for i in range(workers)]
 
 
@@ -68,11 +73,11 @@ class Large(Moons):
         return 0.0, 0.0
 
 
-def served(setup: Setup, hold: int, lab: Lab) -> None:
+def served(setup: Setup, lab: Lab) -> None:
     def push(worker: int) -> None:
         dialer, tensors = Dialer(lab.address, KEYS, 60, silent), (torch.empty(0), torch.ones(NUMEL))
         join = Join(os.urandom(16).hex(), "w", setup.fingerprint.model)
-        link = Link(dialer, dialer.offer(), join, (0, 1), tensors, hold)
+        link = Link(dialer, dialer.offer(), join, (0, 1), tensors, ClientSettings.hold)
         while link.commit(Commit(0, 1), tensors):
             count(worker)
 
@@ -136,83 +141,30 @@ def by_rpc(lab: Lab) -> None:
         lab.fork(member, rank, core=min(rank, 1))
 
 
-def throughput() -> dict[str, Callable[[Lab], None]]:
-    setup = Setup(describe("__main__:Large", "asgd", {"train.momentum": 0, "train.epochs": 1e6}))
-    return {
-        "copying the bytes": copied,
-        "torch.distributed.rpc": by_rpc,
-        "thinwire serve": partial(served, setup, 0),
-        "thinwire serve, workers copy each commit": partial(served, setup, 4 * NUMEL),
-    }
-
-
-class Counted(Text):
-    flops_per_sample = 0.0
-    worker = None
-
-    def loss(self, model: torch.nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-        if self.worker is not None:
-            count(self.worker)
-        return super().loss(model, x, y)
-
-    def evaluate(self, model: torch.nn.Module) -> tuple[float, float]:
-        return math.nan, math.nan  # the ideal has no tests either
-
-
-def on_two_machines(setup: Setup, together: bool, lab: Lab) -> None:
-    def busy() -> None:
-        os.nice(1)
-        while True:
-            pass
-
-    def train(worker: int) -> None:
-        Counted.worker = worker
-        if together:
-            return work(lab.address, setup.job.task)
-        replica, stream = setup.replica, SampleStream(setup.task.num_train, worker)
-        for step in itertools.count():
-            replica.apply(replica.gradient(replica.batch_of(0, step, stream)))
-
-    lab.fork(busy, core=1)
-    if together:
-        lab.fork(lab.serve, setup, core=0)
-    for worker in range(2):
-        lab.fork(train, worker, core=worker)
-
-
-def two_machines() -> dict[str, Callable[[Lab], None]]:
-    given = {"train.optimizer": "adamw", "train.lr": 1e-3, "train.batch": 32, "train.epochs": 1e3}
-    free, locked = (Setup(describe("__main__:Counted", m, given)) for m in ("asgd", "ssp:bound=0"))
-    print(free.fingerprint.model)
-    return {
-        "each alone": partial(on_two_machines, free, False),
-        "in lockstep (ssp:bound=0)": partial(on_two_machines, locked, True),
-        "asgd": partial(on_two_machines, free, True),
-    }
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("what", choices=("throughput", "two-machines"))
-    parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of one measurement")
     asked = parser.parse_args()
     torch.set_num_threads(1)
-    variants, size = (throughput(), WORKERS) if asked.what == "throughput" else (two_machines(), 2)
+    load_compiler()
+    setup = Setup(describe("__main__:Large", "asgd", {"train.epochs": 1e6}))
+    variants = {
+        "copying the bytes": (copied, 3),
+        "torch.distributed.rpc": (by_rpc, 3),
+        "thinwire serve": (partial(served, setup), 3 + ClientSettings.hold // (4 * NUMEL)),
+        "thinwire serve, first seconds": (partial(served, setup), 3),
+    }
     found: dict[str, list[list[float]]] = {name: [] for name in variants}
     for _ in range(asked.repeats):
-        for name, start in variants.items():
-            found[name].append(rates(start, size, asked.seconds))
-    bases = list(found)[:2]
-    print(f"| | updates/s | fastest / slowest | over {bases[0]} | over {bases[1]} |")
-    print("|---" * 5 + "|")
+        for name, (start, warm) in variants.items():
+            found[name].append([sum(rates(start, WORKERS, asked.seconds, warm)), *CPU])
+    print("| | updates/s | server's CPU ms | worker's CPU ms | over rpc |\n" + "|---" * 5 + "|")
     for name, runs in found.items():
-        columns = [[sum(run) for run in runs], [max(run) / max(1e-9, min(run)) for run in runs]]
-        for base in bases:
-            columns.append([sum(a) / sum(b) for a, b in zip(runs, found[base], strict=True)])
-        print(f"| {name} | {' | '.join(map(spread, columns))} |")
+        ratios = [a[0] / b[0] for a, b in zip(runs, found["torch.distributed.rpc"], strict=True)]
+        print(f"| {name} | {' | '.join(map(spread, (*zip(*runs, strict=True), ratios)))} |")
 
 
 if __name__ == "__main__":

@@ -26,11 +26,8 @@ def push(lab, worker, number, value, samples=1, step=1000.0):
     return lab.start(commit)
 
 
-@pytest.mark.parametrize(
-    ("settings", "within"),
-    [("every=4", 1e-6), ("every=5", 1e-6), ("every=4:up=int8:down=int8", 3e-3)],
-)
-def test_equal_workers_end_with_the_parameters_of_diloco(lab, monkeypatch, settings, within):
+@pytest.mark.parametrize("settings", ["every=4", "every=5", "every=4:up=int8:down=int8"])
+def test_equal_workers_end_with_the_parameters_of_diloco(lab, monkeypatch, settings):
     (x, y), replicas = Moons().train_data(), {}
 
     def next_batch(self, step, stream):
@@ -40,6 +37,7 @@ def test_equal_workers_end_with_the_parameters_of_diloco(lab, monkeypatch, setti
     monkeypatch.setattr(Replica, "next_batch", next_batch)
     train = {"lr": 0.05, "momentum": 0.5, "epochs": 2.0, "decay": "linear"}
     server = lab.server(f"diloco:pace=equal:{settings}", train, wait_for=2)
+    start = server.shard.model()[1]
     lab.train(server, lab.client(), lab.client())
     (model := Moons().model()).load_state_dict(torch.load(lab.folder / "run/model.pt"))
     replicas.clear()
@@ -49,6 +47,8 @@ def test_equal_workers_end_with_the_parameters_of_diloco(lab, monkeypatch, setti
     )
     run_virtual(job, Moons(), lambda _: None)
     expected = next(iter(replicas)).params
+    # With int8: one quantisation step of the whole change.
+    within = float((expected - start).abs().max()) / 127 if "int8" in settings else 1e-6
     torch.testing.assert_close(Flat(model).params_P.data, expected, atol=within, rtol=0)
     if "int8" in settings:
         status = server.status()

@@ -23,7 +23,8 @@ data = TensorDataset(torch.arange(96))
 data.classes = ["cat", "wolf" if "wolf" in sys.argv else "dog"]
 loader = tw.shard(DataLoader(data, batch_size=4))
 base = torch.nn.PReLU(init=0.5 if "base" in sys.argv else 0.9).requires_grad_(False)
-model = torch.nn.Sequential(base, torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 1 + ("wide" in sys.argv)))
+head = torch.nn.Linear(4, 1 + ("wide" in sys.argv))
+model = torch.nn.Sequential(base, torch.nn.BatchNorm1d(4), head)
 groups = [{"params": model[2].parameters()}, {"params": model[1].parameters(), "lr": 0.01}]
 optimizer = torch.optim.AdamW(groups, lr=0.05)
 tw.distribute(model, optimizer, method="localsgd", every=4, pace="equal")
