@@ -172,7 +172,7 @@ def test_names_stay_text_in_log_terminal_and_page(lab):
     html = get(page.path)
     assert "&lt;i&gt;[/b]" in html
     assert "<i>" not in html
-    assert "<polyline" in html
+    assert "loss over time" in html
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")

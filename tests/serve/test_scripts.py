@@ -167,6 +167,7 @@ def test_loops_that_would_train_wrongly_are_refused(lab):
     for cause, loop in {
         "sets its learning rate": same + "; optimizer.param_groups[0]['lr'] *= 0.9",
         "StepLR is stepped": "s = StepLR(optimizer, 1)\n" + same + "; i == 9 and s.step()",
+        "second optimizer": same + "; i == 9 and torch.optim.SGD(base.parameters()).step()",
         "repeats stored batches": "for (index,) in itertools.cycle(loader): step(index)",
     }.items():
         write(lab, loop, "other.py")

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.torch_internals import inner_schedulers, mark_stepped, patch
@@ -74,6 +75,7 @@ class Pacing:
         self._seen: list[Counter[Any]] = [Counter()]  # batches and scheduler steps, by trial
         self._schedulers: dict[Any, Callable[..., None]] = {}
         self._per_step: Counter[Any] = Counter()
+        self._done: dict[Any, int] = {}
         self._loader: Any = None
         self._batches: Iterator[Any] | None = None
         self._rates: list[Any] | None = None  # None between epochs, where they may change
@@ -88,6 +90,7 @@ class Pacing:
         setattr(ShardedLoader, "__iter__", _undivided)  # noqa: B010
         self._unhook = add_forward_pre_hook(loop.model, self._on_forward, with_kwargs=True)
         undo.callback(self._unhook)
+        undo.enter_context(register_optimizer_step_pre_hook(self._on_any_step))
         loop.stops.append(self._close)
         loop.after_last_step = self._finish
 
@@ -123,6 +126,11 @@ class Pacing:
     def _on_forward(self, model: Any, *inputs: Any) -> None:
         if self._calls == _TRIALS - 1 and torch.is_grad_enabled():
             self._first_batch = sample_digest(inputs)
+
+    def _on_any_step(self, optimizer: Any, *_: Any) -> None:
+        own = self.loop.optimizer
+        if optimizer is not own and set(optimized(optimizer)) - set(optimized(own)):
+            raise InputError("a second optimizer would train this worker's copy only: use one")
 
     def _step(self, closure: Any) -> Any:
         self._calls += 1
@@ -162,6 +170,9 @@ class Pacing:
             facts = data_fingerprint(loader.dataset)
         if self._client.settings.own_data:
             facts = without_samples(facts)
+        method = self._client.setup.job.method
+        if method in ("adsp", "ashl") and math.isnan(self.loop.body.loss):
+            self._say(f"warning: {method} adapts to the loss; call tw.log(loss=loss) at each step")
         self._join(batch, facts)
 
     def _join(self, batch: int, facts: dict[str, str]) -> None:
@@ -181,7 +192,11 @@ class Pacing:
                 "or tw.rounds(), or give the server --steps"
             )
         loop.body.plan = setup.plan = replace(setup.plan, shares=(batch,), steps=steps)
-        facts = {"samples of a step": str(batch), **facts, "steps": str(steps)}
+        facts = {
+            "samples of a step": str(batch),
+            **facts,
+            "steps": str(steps) if steps < ENDLESS else "open",
+        }
         differs = self._loader is not None or client.settings.own_data
         first_batch = "" if differs else self._first_batch
         client.connect(batch=batch, steps=steps, facts=facts, first_batch=first_batch)

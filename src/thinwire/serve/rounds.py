@@ -157,6 +157,8 @@ class _Rule(Rule):
         self.moments: dict[str, torch.Tensor] = {}
         self._method = method
         self._up, self._down = method.codecs()
+        for codec in filter(None, (self._up, self._down)):  # compile kernels before anybody waits
+            codec.decode(codec.encode(self.exact_P.float(), None, seed=0)[0], len(self.exact_P))
         self._held: dict[int, float] = {}
         self._times: dict[int, tuple[float, float]] = {}  # of a step and of an exchange
         self._opened: float | None = None

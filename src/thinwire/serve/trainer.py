@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
+from transformers.trainer_utils import has_length
 
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _caller, _log_losses
@@ -36,7 +37,9 @@ class ServedCallback(TrainerCallback):
         handler, optimizer = trainer.callback_handler, unwrapped(trainer.optimizer)
         handler.callbacks = [*(each for each in handler.callbacks if each is not self), self]
         batch = args.train_batch_size * args.gradient_accumulation_steps
-        every = {"steps": state.eval_steps, "epoch": state.max_steps // state.num_train_epochs}
+        loader, passes = kwargs["train_dataloader"], args.gradient_accumulation_steps
+        self._epoch_steps = -(-len(loader) // passes) if has_length(loader) else state.max_steps
+        every = {"steps": state.eval_steps, "epoch": self._epoch_steps}
         facts = {"samples of a step": str(batch), "steps": str(state.max_steps)}
         training = Training(
             steps=state.max_steps,
@@ -53,7 +56,6 @@ class ServedCallback(TrainerCallback):
             return
         refresh_scaled_steps(optimizer)
         _log_losses(trainer, self)  # pyright: ignore[reportArgumentType]
-        loader = kwargs["train_dataloader"]
         self._pacing.begin(getattr(loader, "base_dataloader", loader), training)
         self._jump(state, self._pacing.place)
 
@@ -90,6 +92,7 @@ class ServedCallback(TrainerCallback):
             raise InputError("this version of transformers can't skip its training: upgrade it")
         stopped = control.should_training_stop and state.global_step < state.max_steps
         self._jump(state, state.max_steps if pacing.over else pacing.place)
+        state.epoch = state.global_step / self._epoch_steps
         if args.logging_strategy == "steps":
             every = state.logging_steps
             control.should_log = state.global_step // every > before // every
