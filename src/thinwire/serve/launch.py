@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
 import shlex
 import socket
 import sys
@@ -21,6 +20,7 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import threads_per_process
 from thinwire._base.interrupts import interrupted_once
 from thinwire._base.observing import LastingStream
+from thinwire._base.posix import resource
 from thinwire.errors import InputError
 from thinwire.report.screen import redrawn
 from thinwire.run.devices import choose_device
@@ -36,6 +36,7 @@ from thinwire.serve.rounds import Rounds
 from thinwire.serve.script import Script, run_script
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.serve.status import terminal_view
+from thinwire.wire.keys import keys_from_environment
 
 _TOKEN = "THINWIRE_TOKEN"
 _EVERYWHERE = ("0.0.0.0", "::")
@@ -145,12 +146,12 @@ def _several_hosts() -> bool:
 def _keys(path: Path | None) -> Keys:
     if path is not None:
         return read_keys(path)
-    if _TOKEN not in os.environ:
+    if (keys := keys_from_environment()) is None:
         raise InputError(
             f"a token is needed: give --keys FILE or set {_TOKEN}. A running server names its file "
             "at its start; thinwire serve --new-keys FOLDER makes new ones"
         )
-    return Keys(os.environ[_TOKEN].strip())
+    return keys
 
 
 def _client(settings: ClientSettings, keys: Keys, device: str | None) -> Client:
@@ -175,7 +176,7 @@ def _printer(console: Console) -> Callable[[str], None]:
 
 def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None) -> None:
     settings, key_file, console = request.settings, request.keys, _console()
-    shared = key_file or _TOKEN in os.environ or settings.shards or worker
+    shared = key_file or keys_from_environment() or settings.shards or worker
     keys = _keys(key_file) if shared else None
     if isinstance(setup, Setup):
         torch.set_num_threads(setup.train.threads or 1)  # each connection would start its own pool
