@@ -25,7 +25,7 @@ LATENCY = 0.1e-3
 RATES = {"100mbit": 12.5e6, "1gbit": 125e6}
 TIE = 0.1
 HEADS = ["hosts", "rate", *EXCHANGES, "ahead"]
-PLACE = ("hosts", "rate", "latency", "model", "compute")
+PLACE = ("hosts", "rate", "delay", "model", "compute")
 """What a row shares with the row of plain DDP that it is compared with."""
 PHASES = ("select", "encode", "send", "wait", "merge")
 
@@ -75,7 +75,7 @@ def _line(figures: dict[str, Any], results: list[dict[str, Any]]) -> list[str]:
         other
         for other in results
         if other["label"] == "plain DDP" and "failed" not in other
-        and all(other.get(key) == figures.get(key) for key in PLACE)
+        and all(other[key] == figures[key] for key in PLACE)
     ]  # fmt: skip
     ratio = f"{_per_batch(alike[0]) / _per_batch(figures):.3g}×" if alike else "–"
     batch = {

@@ -74,9 +74,9 @@ def study_ashl_cnn(args: argparse.Namespace) -> None:
         "a transfer of 4 steps": ashl.Mix((2, 3, 4), (8, 12, 16), 0.9, drift=400, stretch=4),
     }
     rates = dict.fromkeys(
-        ("ASHL", "ASHL as released", "ADSP", "ADSP, no search"), (0.04, 0.02, 0.08)
+        ("ASHL", "ASHL as released", "ADSP", "ADSP, no search"), (0.08, 0.13, 0.05)
     )
-    rates["ADSP, accumulating"] = (0.003, 0.01, 0.001)
+    rates["ADSP, accumulating"] = (0.015, 0.006, 0.04)
     tune_ashl(task, mixes, rates, seeds=5)
 
 

@@ -140,9 +140,10 @@ def compare(
     task: Task, mix: Mix, tuned: Mapping[str, tuple[float, int]], seeds: int = 3
 ) -> Iterator[Line]:
     """Time and accuracy of each method at its learning rate and cycle length."""
-    times, accuracies = {}, {}
+    times, accuracies, by_seed = {}, {}, {}
     for name, settings in tuned.items():
         runs = [trial(task, mix, name, *settings, seed) for seed in range(seeds)]
+        by_seed[name] = [run.time_to(LOSS) for run in runs]
         runs.sort(key=lambda run: run.time_to(LOSS))
         median = runs[seeds // 2]
         times[name] = median.time_to(LOSS)
@@ -163,8 +164,17 @@ def compare(
         for theirs in ("ADSP", "ADSP, accumulating"):
             line = partial(Line, name=f"{ours} against {theirs}", kind="claim")
             saved = 100 * (1 - times[ours] / times[theirs]) if times[ours] < math.inf else 0.0
+            pairs = zip(by_seed[ours], by_seed[theirs], strict=True)
+            each = [100 * (1 - a / b) for a, b in pairs if a < math.inf]
+            note = f"{min(each):.0f} to {max(each):.0f} seed by seed" if each else ""
             yield line(
-                section="Time saved", ours=saved, unit="%", published=35, at_least=35, series=ours
+                section="Time saved",
+                ours=saved,
+                unit="%",
+                published=35,
+                at_least=35,
+                series=ours,
+                note=note,
             )
             gained = accuracies[ours] - accuracies[theirs]
             yield line(
