@@ -26,9 +26,11 @@ PAYLOAD = 1448 / 1514
 PROGRAM = """
 import sys
 from pathlib import Path
+from thinwire.measure import compute
 from thinwire.run.probe import Files, Request, probe
 from thinwire.measure.links import WireLimits
 
+compute.measure_kernels = lambda *_: ()
 out = Path(sys.argv[1])
 request = Request(
     batch=1, threads=1, compute=0.05, kernels=0.05, wire=WireLimits(stream=0.5), crowd=1.5

@@ -17,8 +17,6 @@ from pathlib import Path
 from thinwire.errors import InputError, ThinwireError
 from thinwire.run.folders import claim_folder, refuse_used
 
-__all__ = ["run_command"]
-
 
 def run_command(verb: str, words: Sequence[str], out: Path | None) -> Path:
     """Run `compare` or `simulate`, passing on its progress; returns the run folder.

@@ -12,8 +12,6 @@ from click.core import ParameterSource
 from thinwire.cluster import PRESETS
 from thinwire.errors import InputError
 
-__all__ = ["cluster_and_script", "one_thread_a_rank", "refuse_late_cluster", "refuse_others"]
-
 
 def cluster_and_script(words: Sequence[str] | None, option: str) -> tuple[str, list[str]]:
     """Split `[CLUSTER] [SCRIPT.py [ARGS]...]`.

@@ -8,8 +8,6 @@ import click
 from typer.core import TyperArgument, TyperGroup
 from typer.utils import get_params_from_function
 
-__all__ = ["Verbs"]
-
 
 class Verbs(TyperGroup):
     """The root command."""

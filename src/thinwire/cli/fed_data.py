@@ -11,14 +11,12 @@ import typer
 from rich.console import RenderableType
 from rich.text import Text
 
+from thinwire._base.files import check_file
 from thinwire._base.printing import page, progress
-from thinwire.cli._output import check_file
 from thinwire.errors import InputError
 
 if TYPE_CHECKING:
     from thinwire.vision import ImageSet
-
-__all__ = ["add_to", "read_with_progress"]
 
 _MAX_ROWS = 25
 _UNITS = {"classification": "images", "detection": "boxes", "segmentation": "masks"}

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from thinwire.serve.address import Address
     from thinwire.vision.metrics import Scores
 
-__all__ = ["add_to"]
-
 _PORT = 29700
 _APPS = ("vision", "skin")
 

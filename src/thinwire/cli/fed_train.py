@@ -16,8 +16,6 @@ import typer
 if TYPE_CHECKING:
     from rich.console import Console
 
-__all__ = ["add_to", "with_training_options"]
-
 _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     "Model": {
         "model": (

@@ -13,8 +13,6 @@ from thinwire._base.files import check_file
 from thinwire.cli.everyday import PANEL, DataOption, TaskOption
 from thinwire.errors import InputError
 
-__all__ = ["add_to"]
-
 ProcessesOption = Annotated[
     int, typer.Option(min=0, max=64, help="Start this many processes on this machine.")
 ]

@@ -38,8 +38,6 @@ from thinwire.cli.running import RunCommand, launch, run
 from thinwire.cli.simulating import SimulateCommand, simulate
 from thinwire.errors import ThinwireError
 
-__all__ = ["app", "main"]
-
 app = typer.Typer(
     name="thinwire",
     cls=Verbs,

@@ -15,8 +15,6 @@ from thinwire.cli.everyday import ClusterOption, WorkersOption
 from thinwire.errors import InputError
 from thinwire.run import example
 
-__all__ = ["SimulateCommand", "simulate", "simulate_script"]
-
 
 class SimulateCommand(TyperCommand):
     """What follows the script is the script's. Options that could be ours need a `--` first."""

@@ -18,8 +18,6 @@ from thinwire.errors import InputError
 from thinwire.skin.progress import shown
 from thinwire.skin.settings import NOTICE, FineTuning, check_packages, members_of
 
-__all__ = ["add_to"]
-
 _TUNING = "Fine-tuning"
 Folder = Annotated[Path, typer.Argument(help="What `thinwire skin train --out` wrote.")]
 Device = Annotated[str, typer.Option(help="cpu, cuda, cuda:1, mps; auto takes a GPU if it can.")]

@@ -21,8 +21,6 @@ from thinwire.federated.workload import Workload, seeded
 from thinwire.methods.averaging import pack, unpack
 from thinwire.seeds import seed_for
 
-__all__ = ["Client", "Local", "State", "batches"]
-
 State: TypeAlias = dict[str, torch.Tensor]
 """What a client keeps between rounds: error memory, last download and local layers."""
 

@@ -14,8 +14,6 @@ from thinwire.federated.settings import Settings
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
-__all__ = ["ImageWorkload", "settings_for"]
-
 
 class ImageWorkload:
     """A `Workload` whose model is always `task.model`, which `task.save` writes."""

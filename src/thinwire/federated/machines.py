@@ -6,8 +6,6 @@ from dataclasses import replace
 
 from thinwire.cluster import Cluster, Node
 
-__all__ = ["SITES", "machines_for"]
-
 SITES = Cluster(
     name="sites",
     description="clients of 50 GFLOP/s with 10 Mbit/s up and 50 down; a server with 1 Gbit/s",

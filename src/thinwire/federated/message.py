@@ -14,8 +14,6 @@ from thinwire.errors import InputError
 from thinwire.methods.averaging import Tensors
 from thinwire.wire.packet import Packet
 
-__all__ = ["Message", "group", "numbered"]
-
 
 @dataclass(frozen=True)
 class Message:

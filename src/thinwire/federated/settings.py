@@ -10,8 +10,6 @@ from thinwire.methods.averaging import SERVER_RATES, UpdateCodec
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker.plan import Optimizer
 
-__all__ = ["Settings", "codec_of"]
-
 _CHOICES = {
     "optimizer": ("sgd", "adam", "adamw"),
     "decay": ("none", "cosine", "linear"),

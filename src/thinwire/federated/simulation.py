@@ -36,8 +36,6 @@ from thinwire.units import format_size
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World
 
-__all__ = ["Result", "alone", "central", "simulate"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Result:

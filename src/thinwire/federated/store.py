@@ -16,11 +16,9 @@ from typing import Any
 
 import torch
 
+from thinwire._base.files import write_whole
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.client import State
-from thinwire.report.whole import write_whole
-
-__all__ = ["Store"]
 
 
 class Store:

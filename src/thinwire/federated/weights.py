@@ -15,8 +15,6 @@ from torch.nn.modules.batchnorm import _NormBase
 from thinwire.errors import InputError
 from thinwire.methods.averaging import Tensors, pack, unpack
 
-__all__ = ["Weights", "checksum", "diverged"]
-
 _NORMS = (_NormBase, nn.GroupNorm, nn.LayerNorm)
 
 

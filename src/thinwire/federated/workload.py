@@ -14,8 +14,6 @@ from torch.nn.functional import cross_entropy
 from thinwire.federated.settings import Settings
 from thinwire.seeds import seed_for
 
-__all__ = ["TensorWorkload", "Workload", "build_model", "seeded"]
-
 
 class Workload(Protocol):
     """A model with its training and test data."""

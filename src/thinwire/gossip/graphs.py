@@ -18,18 +18,6 @@ from thinwire.errors import InputError, nearest
 if TYPE_CHECKING:
     import networkx as nx
 
-__all__ = [
-    "TOPOLOGIES",
-    "Topology",
-    "Undirected",
-    "graphs_of",
-    "matrices_of",
-    "mixing_matrix",
-    "neighbours",
-    "push_matrix",
-    "spectral_gap",
-]
-
 Undirected: TypeAlias = Literal["ring", "torus", "hypercube", "star", "complete"]
 Topology: TypeAlias = Literal[Undirected, "exponential", "one-peer-exponential"]
 

@@ -15,8 +15,6 @@ from thinwire.collectives import all_reduce
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-__all__ = ["average_all", "gather_rows"]
-
 _Parts: TypeAlias = Iterator[torch.Tensor]
 
 

@@ -16,8 +16,6 @@ from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Batch, Plan, Worker
 
-__all__ = ["Mixed", "mix"]
-
 _STEP = Work(elapsed=1e-3)
 
 

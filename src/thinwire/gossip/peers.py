@@ -13,8 +13,6 @@ import numpy as np
 
 from thinwire.seeds import seed_for
 
-__all__ = ["Coordinator", "Pairs", "Rule", "connected", "matching", "shuffled"]
-
 Pairs: TypeAlias = tuple[tuple[int, int], ...]
 Rule: TypeAlias = Literal["paper", "code", "random"]
 

@@ -15,8 +15,6 @@ import torch
 from thinwire.gossip.hub import gather_rows
 from thinwire.worker import Worker
 
-__all__ = ["LinkRates"]
-
 _RETRY = 100
 """A link is tried again when it was unused for so many rounds per worker: it may have recovered."""
 

@@ -21,21 +21,6 @@ from thinwire.wire.base import Tag, Work
 from thinwire.wire.packet import Packet
 from thinwire.worker import Batch, Worker
 
-__all__ = [
-    "SAMPLE_STEPS",
-    "Evaluated",
-    "apply_and_diff",
-    "check_choice",
-    "evaluated_batches",
-    "exchange_changes",
-    "post_to_neighbours",
-    "random_mask",
-    "receive_from_neighbours",
-    "spend_passes",
-    "tag_of",
-    "weighted_gradient",
-]
-
 Evaluated: TypeAlias = Literal["first", "mean"]
 """What is tested during a run: rank 0's model, or the mean of all."""
 

@@ -22,6 +22,7 @@ import msgspec
 from thinwire._base.cores import threads_per_process
 from thinwire._base.forks import without_interrupts
 from thinwire._base.interrupts import interrupted_once
+from thinwire._base.posix import refuse_windows
 from thinwire.errors import RendezvousError
 from thinwire.wire._generation import Card, Generation, Notes, own_card
 from thinwire.wire.keys import token_environment
@@ -263,6 +264,7 @@ def start_processes(count: int, arguments: Sequence[str], farewell: float = 0.0)
     At SIGINT or SIGTERM rank 0 gets `farewell` seconds to save its results. Then all ranks are
     killed and KeyboardInterrupt is raised.
     """
+    refuse_windows()
     environment = {
         **os.environ,
         **token_environment(),

@@ -11,9 +11,9 @@ from typing import Any, NoReturn, TypeAlias
 
 import torch
 from torch import nn
-from torch.utils import _pytree
 
 from thinwire._base.flat import Flat
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.measure.clock import Clock, clock_of, waited_for_cores
 from thinwire.measure.results import Computing, drift_of, spread_of
@@ -113,7 +113,7 @@ def _step_flops(forward: float, what: str) -> float:
 
 
 def _squares(outputs: Any) -> torch.Tensor:
-    leaves = [x for x in _pytree.tree_leaves(outputs) if torch.is_tensor(x) and x.requires_grad]
+    leaves = [x for x in tree_leaves(outputs) if torch.is_tensor(x) and x.requires_grad]
     return torch.stack([leaf.float().square().mean() for leaf in leaves]).sum()
 
 

@@ -33,8 +33,6 @@ from thinwire.methods import SSGD
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
-__all__ = ["replace_reducer"]
-
 _EVERY = 10
 """Steps between lines of the record, as in `distribute`."""
 

@@ -13,8 +13,6 @@ from typing import Any
 
 import torch
 
-__all__ = ["LIGHTNINGS", "place_frameworks", "redirect_outputs", "when_imported"]
-
 LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _FABRICS = ("lightning.fabric", "lightning_fabric")
 _SPAWNING = ("ddp_spawn", "ddp_fork", "ddp_notebook")

@@ -23,8 +23,6 @@ from thinwire.loop._cost import charging_backward
 from thinwire.run._ddp import replace_reducer
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
-__all__ = ["install"]
-
 
 class _Group:
     """Stands for the process group of all ranks."""

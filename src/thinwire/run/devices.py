@@ -8,8 +8,6 @@ import torch
 
 from thinwire.errors import InputError
 
-__all__ = ["choose_device"]
-
 
 def choose_device(asked: str, local_rank: int = 0) -> torch.device:
     """The device for one of a host's processes.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["CLUSTER", "METHODS", "PROMPT", "SLOW_CLUSTER", "TASK", "default_task"]
-
 TASK = "shakespeare"
 CLUSTER = "three-pcs"
 SLOW_CLUSTER = "three-pcs-vpn"

@@ -8,8 +8,6 @@ from pathlib import Path
 
 from thinwire.errors import InputError
 
-__all__ = ["Stopped", "claim_folder", "refuse_used"]
-
 
 def claim_folder(asked: Path | None, verb: str) -> Path:
     """The folder asked for, or a new one, `runs/VERB-DATE-TIME`, that nobody else gets.
@@ -51,7 +49,7 @@ def refuse_used(folder: Path | None, hint: str = "") -> None:
 
 
 class Stopped(KeyboardInterrupt):
-    """The user stopped a comparison; its record is readable and can be gone on with.
+    """The user stopped a comparison; its record is readable and it can be resumed.
 
     Args:
         folder: the run folder.

@@ -23,8 +23,6 @@ from thinwire.run._guards import install
 from thinwire.run._imposed import impose
 from thinwire.wire.virtual.remote import attach, session
 
-__all__ = ["LINE", "main", "run_forked"]
-
 LINE = "THINWIRE_CLOCK"
 """The variable that holds the line's descriptor, the rank and the size."""
 

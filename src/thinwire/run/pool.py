@@ -29,8 +29,6 @@ from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.weights import KeptWeights, weights_file
 from thinwire.tasks import Task
 
-__all__ = ["Failure", "run_jobs", "threads_of"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:

@@ -29,8 +29,6 @@ from thinwire.units import format_size, format_time
 from thinwire.wire.virtual import LinkModel
 from thinwire.wire.virtual.clock_server import ClockServer, Logged
 
-__all__ = ["Scripting", "cluster_for", "recorded_run", "run_script", "script_settings"]
-
 _MAX_REPLAYED_SPANS = 300_000
 _PROGRESS_EVERY = 20.0
 _QUIET = 120.0

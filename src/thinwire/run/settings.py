@@ -16,16 +16,6 @@ from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
 from thinwire.methods.table import convert_settings
 
-__all__ = [
-    "Assigned",
-    "MethodSpec",
-    "TrainSettings",
-    "WireSettings",
-    "assign",
-    "parse_assignments",
-    "read_settings",
-]
-
 _REAL_ONLY = ("collectives", "deadline", "warn_after", "emulate")
 _VIRTUAL_ONLY = ("link_model",)
 

@@ -13,8 +13,6 @@ from thinwire.run.weights import KeptWeights, weights_file
 from thinwire.seeds import seed_for
 from thinwire.tasks.text import AbstractText
 
-__all__ = ["MODEL_FILE", "train_on"]
-
 MODEL_FILE = "model.pt"
 
 _LEAST, _MOST = 0.5, 4.0

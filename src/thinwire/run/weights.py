@@ -12,8 +12,6 @@ from torch import nn
 from thinwire.checkpoints import save_model
 from thinwire.tasks import Task
 
-__all__ = ["KeptWeights", "weights_file"]
-
 
 def weights_file(folder: Path, run: str) -> Path:
     """Where a run folder has the final weights of a run."""

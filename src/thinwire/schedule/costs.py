@@ -17,21 +17,6 @@ from dataclasses import dataclass
 
 from thinwire.errors import InputError
 
-__all__ = [
-    "Cost",
-    "colocated_servers",
-    "double_binary_tree",
-    "fit_cost",
-    "halving_doubling",
-    "hierarchical",
-    "pipelined_tree",
-    "recursive_doubling",
-    "ring",
-    "separate_servers",
-    "torus",
-    "tree",
-]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:

@@ -8,8 +8,6 @@ from itertools import pairwise
 
 from thinwire.errors import InputError
 
-__all__ = ["kept_of", "layer_ratios", "next_budgets"]
-
 
 def layer_ratios(
     numel: Sequence[int],

@@ -20,22 +20,6 @@ from typing import TypeAlias
 
 from thinwire.errors import InputError
 
-__all__ = [
-    "DDP_FIRST",
-    "DDP_LIMIT",
-    "Groups",
-    "buckets",
-    "finish",
-    "merged",
-    "optimal",
-    "per_tensor",
-    "sizes",
-    "sparse_finish",
-    "sparse_merged",
-    "tapered",
-    "whole",
-]
-
 Groups: TypeAlias = tuple[tuple[int, ...], ...]
 """Indices of tensors by message: messages in order of sending, tensors in backward order."""
 

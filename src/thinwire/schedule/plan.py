@@ -16,23 +16,6 @@ from typing import Protocol
 from thinwire.errors import InputError
 from thinwire.schedule.groups import Groups, sizes
 
-__all__ = [
-    "BYTEPS_PARTITION",
-    "BYTESCHEDULER_CREDIT",
-    "BYTESCHEDULER_PARTITION",
-    "P3_SLICE",
-    "Load",
-    "Message",
-    "Plan",
-    "Table",
-    "behind_barrier",
-    "fused",
-    "load_of",
-    "partitioned",
-    "prioritised",
-    "sparsified",
-]
-
 P3_SLICE = 4 * 50_000
 """Bytes of a slice in P3: 50,000 parameters."""
 

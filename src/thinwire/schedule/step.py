@@ -22,8 +22,6 @@ from thinwire.errors import InputError
 from thinwire.schedule.costs import Cost
 from thinwire.schedule.plan import Load, Message, Plan
 
-__all__ = ["Interval", "Timeline", "What", "simulate"]
-
 What: TypeAlias = Literal["backward", "forward", "wait", "send"]
 
 

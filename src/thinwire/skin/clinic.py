@@ -17,8 +17,6 @@ from thinwire.skin.folds import TEST, Case
 from thinwire.skin.progress import Progress, silent
 from thinwire.vision.features import image_key
 
-__all__ = ["Clinic", "census"]
-
 _BATCH = 16
 
 

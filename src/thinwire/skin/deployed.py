@@ -19,8 +19,6 @@ from thinwire.skin.settings import NOTICE, Member, members_of
 from thinwire.skin.training import alone, make_folder, size_of, write_folder
 from thinwire.vision.images import ImageSet
 
-__all__ = ["answer", "check", "serve"]
-
 _STEPS = ("detector_sums", "head_sums", "validate", "test")
 
 

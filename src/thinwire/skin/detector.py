@@ -18,8 +18,6 @@ from thinwire.skin.folds import Case
 from thinwire.vision.decode import IGNORE, load_mask
 from thinwire.vision.images import Record
 
-__all__ = ["GRID", "Corners", "annotated", "box_iou", "detect", "solve", "sums", "true_boxes"]
-
 Corners = tuple[float, float, float, float]
 """x0, y0, x1, y1 as fractions of the upright image."""
 

@@ -19,8 +19,6 @@ from thinwire.vision.features import FeatureCache, to_pixels
 from thinwire.vision.images import Record
 from thinwire.vision.networks import Backbone
 
-__all__ = ["Batch", "Encoders", "crop", "frozen_encoders", "open_image", "pool", "pretrained"]
-
 _SIDE = 512
 _MARGIN = 0.15
 

@@ -20,8 +20,6 @@ from thinwire.skin.encoders import Encoders, crop, open_image, pretrained
 from thinwire.skin.settings import FineTuning
 from thinwire.vision.features import to_pixels
 
-__all__ = ["fine_tune"]
-
 _SAVE_EVERY = 100
 _DEADLINE = 3600  # ranks read their images and fit the detector at their own pace
 

@@ -17,18 +17,6 @@ from thinwire.skin.folds import NUM_FOLDS
 from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member
 
-__all__ = [
-    "Ask",
-    "Blend",
-    "Fit",
-    "TooFewError",
-    "ask_locally",
-    "classes_of",
-    "fit_detector",
-    "fit_heads",
-    "pooled",
-]
-
 Ask = Callable[..., Iterable[Any]]
 """Calls the named method of every `Clinic` with keyword arguments, and gives their replies."""
 

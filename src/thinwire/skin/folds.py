@@ -16,8 +16,6 @@ from thinwire.skin.progress import Progress, silent
 from thinwire.vision.decode import load_image
 from thinwire.vision.images import ImageSet, Record
 
-__all__ = ["NUM_FOLDS", "TEST", "Case", "assign_folds", "split_cases"]
-
 NUM_FOLDS = 5
 TEST = -1
 # Of 256 bits. ISIC 2017's known repeats differ in at most 8.

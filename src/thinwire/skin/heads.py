@@ -17,8 +17,6 @@ from torch.nn import functional as F
 
 from thinwire.skin.folds import NUM_FOLDS
 
-__all__ = ["SHRINKAGES", "Moments", "calibrate", "distances", "fold_sums", "logits", "scorable"]
-
 SHRINKAGES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 _BLOCK = 512
 _ABSENT = -1e20  # the logit of a class without training images; scaled, it stays below _PRESENT

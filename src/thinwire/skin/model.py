@@ -13,9 +13,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save
 from torch import Tensor
 
-from thinwire._base.files import read_text
+from thinwire._base.files import read_text, write_whole
 from thinwire.errors import InputError
-from thinwire.report.whole import write_whole
 from thinwire.skin import heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.fitting import Blend, Fit

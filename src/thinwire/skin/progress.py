@@ -9,8 +9,6 @@ from contextlib import contextmanager
 
 from thinwire._base import printing
 
-__all__ = ["Progress", "shown", "silent"]
-
 Progress = Callable[[str, int, int], object]
 """Called with a stage's name, the items done, and their total."""
 

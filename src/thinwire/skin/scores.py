@@ -15,8 +15,6 @@ from torch import Tensor
 
 from thinwire.skin.fitting import Fit
 
-__all__ = ["Scores", "brief", "evaluate", "interval", "mean_of", "resamples"]
-
 _RESAMPLES = 500
 _Z = 1.96
 

@@ -11,15 +11,6 @@ from typing import NamedTuple
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 
-__all__ = [
-    "ENSEMBLES",
-    "NOTICE",
-    "FineTuning",
-    "Member",
-    "check_packages",
-    "members_of",
-]
-
 NOTICE = "Research tool, not a medical device. Do not use it to diagnose or treat anyone."
 
 _DEFAULT = ("resnet18@128", "resnet50@128", "facebook/dinov2-small@112")

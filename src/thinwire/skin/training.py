@@ -13,10 +13,10 @@ from typing import Any
 from torch import Tensor
 
 from thinwire import loop
+from thinwire._base.files import write_whole
 from thinwire._version import __version__
 from thinwire.errors import InputError
 from thinwire.methods.table import load_method
-from thinwire.report.whole import write_whole
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
 from thinwire.skin.finetune import fine_tune
@@ -29,8 +29,6 @@ from thinwire.skin.scores import brief, evaluate
 from thinwire.skin.settings import NOTICE, FineTuning, Member
 from thinwire.vision.images import ImageSet
 from thinwire.vision.splits import split_clients
-
-__all__ = ["alone", "make_folder", "size_of", "tested", "train", "write_folder"]
 
 _MAX_CLINICS = 100
 

@@ -11,8 +11,6 @@ from torch import nn
 
 from thinwire.tasks.base import Task
 
-__all__ = ["AbstractClassification", "evaluating"]
-
 _EVALUATION_BATCH = 500
 
 

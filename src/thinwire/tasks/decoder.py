@@ -12,8 +12,6 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-__all__ = ["Decoder", "Shape"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:

@@ -18,8 +18,6 @@ from thinwire.tasks.classification import AbstractClassification
 from thinwire.tasks.data import CIFAR10, FASHION_MNIST, Source, check_limit
 from thinwire.tasks.models import ResNet20, cifar_cnn, fashion_cnn
 
-__all__ = ["AbstractImages", "Cifar10", "Cifar10ResNet20", "FashionMnist"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class AbstractImages(AbstractClassification):

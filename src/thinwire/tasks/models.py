@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 import torch
 import torch.nn.functional as F
 from torch import nn
-
-__all__ = ["Normalize", "ResNet20", "cifar_cnn", "digits_cnn", "fashion_cnn"]
 
 
 class Normalize(nn.Module):
@@ -43,18 +42,7 @@ def digits_cnn() -> nn.Module:
     it learn from the first step all the same. Its dense gradient (80 kB) takes a 100 Mbit/s link
     6 ms, computing it for 8 samples a core about 2 ms.
     """
-    model = nn.Sequential(
-        nn.Conv2d(1, 16, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Conv2d(16, 48, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Flatten(),
-        nn.Linear(192, 64),
-        nn.ReLU(),
-        nn.Linear(64, 10),
-    )
+    model = nn.Sequential(*_cnn_layers(8, 1, 16, 48))
     for layer in model:
         if isinstance(layer, nn.Conv2d | nn.Linear):
             nn.init.kaiming_normal_(layer.weight, nonlinearity="relu")
@@ -65,19 +53,7 @@ def digits_cnn() -> nn.Module:
 
 def fashion_cnn() -> nn.Module:
     """Two convolutions and a classifier for 1×28×28 bytes: 105,866 parameters, 1.1M MACs."""
-    return nn.Sequential(
-        Normalize([0.2860], [0.3530]),
-        nn.Conv2d(1, 16, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Conv2d(16, 32, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Flatten(),
-        nn.Linear(1568, 64),
-        nn.ReLU(),
-        nn.Linear(64, 10),
-    )
+    return nn.Sequential(Normalize([0.2860], [0.3530]), *_cnn_layers(28, 1, 16, 32))
 
 
 _CIFAR_MEAN, _CIFAR_STD = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
@@ -85,22 +61,14 @@ _CIFAR_MEAN, _CIFAR_STD = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
 
 def cifar_cnn() -> nn.Module:
     """Three convolutions and a classifier for 3×32×32 bytes: 122,570 parameters, 8.0M MACs."""
-    return nn.Sequential(
-        Normalize(_CIFAR_MEAN, _CIFAR_STD),
-        nn.Conv2d(3, 32, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Conv2d(32, 64, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Conv2d(64, 64, 3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
-        nn.Flatten(),
-        nn.Linear(1024, 64),
-        nn.ReLU(),
-        nn.Linear(64, 10),
-    )
+    return nn.Sequential(Normalize(_CIFAR_MEAN, _CIFAR_STD), *_cnn_layers(32, 3, 32, 64, 64))
+
+
+def _cnn_layers(side: int, *channels: int) -> Iterator[nn.Module]:
+    for inputs, outputs in pairwise(channels):
+        yield from (nn.Conv2d(inputs, outputs, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2))
+        side //= 2
+    yield from (nn.Flatten(), nn.Linear(channels[-1] * side**2, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
 class ResNet20(nn.Module):

@@ -17,8 +17,6 @@ from thinwire.tasks.digits import Digits
 from thinwire.tasks.images import Cifar10, Cifar10ResNet20, FashionMnist
 from thinwire.tasks.text import Shakespeare, Text, TextBytes
 
-__all__ = ["TASKS", "import_named", "load_task"]
-
 TASKS: dict[str, type[Task]] = {
     "cifar10": Cifar10,
     "cifar10-resnet20": Cifar10ResNet20,

@@ -11,8 +11,6 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.tasks.base import Split
 
-__all__ = ["Timing"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:

@@ -20,8 +20,6 @@ from thinwire.tasks.table import import_named
 from thinwire.vision import networks
 from thinwire.vision.networks import Backbone, Network, Spec, library_model, stored_name
 
-__all__ = ["load_backbone", "load_network", "read_config", "save_backbone", "save_network"]
-
 _FORMAT = 1
 _IMAGENET = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 _TRANSFORMERS = ("convnext", "dinov2", "dinov2_with_registers", "resnet", "vit")

@@ -17,17 +17,6 @@ from thinwire.vision.images import IGNORE, Record
 with needs("pillow", "reading images"):
     from PIL import ExifTags, Image
 
-__all__ = [
-    "COLOUR",
-    "MAX_PIXELS",
-    "ImageError",
-    "image_size",
-    "inspect",
-    "load_image",
-    "load_mask",
-    "mask_values",
-]
-
 MAX_PIXELS = 250_000_000
 """The largest image. Its header is enough to refuse a larger one."""
 

@@ -11,8 +11,6 @@ from PIL import Image, ImageDraw, ImageFont
 from thinwire.vision.decode import load_image, load_mask
 from thinwire.vision.images import IGNORE, Box, ImageSet
 
-__all__ = ["annotate", "sample_sheet", "split_chart", "stacked"]
-
 _WIDTH, _TILE, _LINE = 1200, 200, 22
 _MAX_ROWS, _MAX_NAMES = 40, 24
 

@@ -13,8 +13,6 @@ import numpy as np
 
 from thinwire.errors import InputError, nearest
 
-__all__ = ["IGNORE", "TASKS", "Box", "Flaw", "ImageSet", "Mask", "Record", "in_order"]
-
 IGNORE = 255
 """Mask pixels that count in neither loss nor metric."""
 

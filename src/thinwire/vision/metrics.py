@@ -13,8 +13,6 @@ import numpy as np
 
 from thinwire.errors import InputError
 
-__all__ = ["METRICS", "Scores", "Tally", "tally_boxes", "tally_labels"]
-
 METRICS = {"classification": "accuracy", "segmentation": "mIoU", "detection": "mAP"}
 
 _THRESHOLDS = np.linspace(0.5, 0.95, 10)

@@ -23,8 +23,6 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-__all__ = ["Backbone", "Network", "library_model", "load", "predict", "stored_name", "to_pixels"]
-
 Spec = dict[str, Any]
 
 

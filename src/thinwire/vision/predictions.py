@@ -13,8 +13,6 @@ from thinwire.vision.decode import load_image, load_mask
 from thinwire.vision.draw import annotate
 from thinwire.vision.images import Box, Record
 
-__all__ = ["Prediction", "draw_prediction"]
-
 _MIN_CONFIDENCE = 0.5
 _CAPTION, _GAP = 20, 4
 

@@ -11,8 +11,6 @@ from thinwire.errors import InputError, nearest
 from thinwire.vision.images import IGNORE, ImageSet, in_order
 from thinwire.vision.readers.folder import column_name, own_folders
 
-__all__ = ["class_counts", "classes_shown", "split_clients", "train_test"]
-
 _RULES = ("auto", "iid", "dirichlet:ALPHA", "classes:COUNT", "column:NAME", "folder", "FILE.json")
 
 

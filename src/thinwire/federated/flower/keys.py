@@ -21,8 +21,6 @@ with needs("cryptography", "a deployed run"):
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-__all__ = ["ServerKeys", "SiteKeys", "new_key", "new_keys", "public_pem", "read_keys"]
-
 _PEM = serialization.Encoding.PEM
 
 

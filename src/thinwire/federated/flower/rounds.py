@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.files import write_whole
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.client import Client
 from thinwire.federated.flower.sites import Say, Sites
@@ -21,14 +22,11 @@ from thinwire.federated.settings import Settings
 from thinwire.federated.store import Store
 from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
-from thinwire.report.whole import write_whole
 from thinwire.units import format_size
 from thinwire.vision.images import TASKS, ImageSet, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.splits import train_test
 from thinwire.vision.task import ModelSettings, VisionTask
-
-__all__ = ["Coordinator", "Site"]
 
 _MAX_EMPTY_ROUNDS = 3
 

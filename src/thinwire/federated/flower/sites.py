@@ -21,8 +21,6 @@ from thinwire.federated.flower.transport import (
     message_of,
 )
 
-__all__ = ["Event", "Say", "Sites", "attend"]
-
 Say = Callable[[str], object]
 
 

@@ -43,17 +43,6 @@ with needs("flwr==1.42.*", "a deployed run"):
 
     from thinwire.federated.flower.keys import ServerKeys, SiteKeys, new_key, public_pem
 
-__all__ = [
-    "DisconnectedError",
-    "Session",
-    "SuperLink",
-    "SuperNode",
-    "check_local",
-    "content_of",
-    "message_of",
-    "superlink",
-]
-
 _HEARTBEAT = 20
 """Seconds. A node is offline after twice this silence."""
 

@@ -9,8 +9,6 @@ import msgspec
 import numpy as np
 import torch
 
-__all__ = ["from_bytes", "to_bytes"]
-
 _ARRAY, _TENSOR = 1, 2
 
 

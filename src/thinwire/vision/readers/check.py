@@ -11,8 +11,6 @@ from thinwire.vision.decode import MAX_PIXELS, ImageError, inspect, mask_values
 from thinwire.vision.images import IGNORE, Box, Mask, Record
 from thinwire.vision.readers.folder import Entry, Folder
 
-__all__ = ["checked"]
-
 Size = tuple[float, float]
 
 

@@ -8,8 +8,6 @@ from collections import Counter
 from thinwire.vision.images import Record
 from thinwire.vision.readers.folder import SITE, SPLITS, Entry, Folder, own_folders, split_in
 
-__all__ = ["read_classes"]
-
 
 def read_classes(folder: Folder) -> list[Entry]:
     """Label images by folder. Of two levels, the upper names sites if the lower repeats."""

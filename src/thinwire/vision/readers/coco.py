@@ -14,8 +14,6 @@ from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Mask, Record
 from thinwire.vision.readers.folder import MAX_LABEL_FILE, Entry, Folder
 
-__all__ = ["read_coco"]
-
 
 def read_coco(folder: Folder) -> list[Entry]:
     """Read every COCO file. Files may number their categories differently: names decide."""

@@ -19,21 +19,6 @@ from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.vision.images import Flaw, Record
 
-__all__ = [
-    "MAX_LABEL_FILE",
-    "SITE",
-    "SPLITS",
-    "Entry",
-    "Folder",
-    "Index",
-    "column_name",
-    "image_files",
-    "mask_stem",
-    "own_folders",
-    "split_in",
-    "stem",
-]
-
 MAX_LABEL_FILE = 1 << 30
 """Bytes; twice the annotations of COCO's training set."""
 

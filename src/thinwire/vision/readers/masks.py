@@ -12,8 +12,6 @@ from thinwire.vision.decode import COLOUR
 from thinwire.vision.images import IGNORE, Mask, Record
 from thinwire.vision.readers.folder import Entry, Folder, mask_stem
 
-__all__ = ["name_values", "pair_masks", "read_masks"]
-
 
 def read_masks(folder: Folder) -> list[Entry]:
     """Images whose only labels are masks, which `pair_masks` adds."""

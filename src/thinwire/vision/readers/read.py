@@ -21,8 +21,6 @@ from thinwire.vision.readers.table import joined, read_tables
 from thinwire.vision.readers.voc import read_voc
 from thinwire.vision.readers.yolo import read_yaml, read_yolo
 
-__all__ = ["read_images"]
-
 _READERS = {
     "csv": read_tables,
     "coco": read_coco,

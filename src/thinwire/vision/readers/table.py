@@ -21,8 +21,6 @@ from thinwire.vision.readers.folder import (
     stem,
 )
 
-__all__ = ["joined", "read_tables"]
-
 _ROLES = {
     "image": "image imagepath path filepath filename file imagefile imagename imageid img imgpath "
     "imgid isicid id name",

@@ -10,8 +10,6 @@ from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.folder import Entry, Folder
 
-__all__ = ["read_voc"]
-
 
 def read_voc(folder: Folder) -> list[Entry]:
     """Read every XML file. Its own name finds the image, since the name inside is often stale."""

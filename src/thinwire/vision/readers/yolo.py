@@ -14,8 +14,6 @@ from thinwire.extras import needs
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.folder import Entry, Folder
 
-__all__ = ["read_yaml", "read_yolo"]
-
 _LINE = re.compile(r"^\s*[\d.]+([ \t,;]+[\d.eE+-]+){4}", re.M)
 
 
