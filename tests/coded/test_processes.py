@@ -113,6 +113,7 @@ def traffic(rank, size):
                 x = torch.randn(32, 512).requires_grad_()
                 for _ in range(3):  # the first sends the weights, too
                     before = comm.meter.sent
+                    optimizer.zero_grad()
                     master.backward(layer(x).square().mean())
                     optimizer.step()
                 sent.append(comm.meter.sent - before)

@@ -20,8 +20,6 @@ import torch
 from thinwire.coded._slabs import Sums, stacked
 from thinwire.errors import ThinwireError
 
-__all__ = ["MAX_PATTERNS", "Layout", "Solver"]
-
 MAX_PATTERNS = 2000
 """Loss patterns that are looked at for the worst gain; of more, a sample."""
 

@@ -16,8 +16,6 @@ import torch
 
 from thinwire.wire.packet import Packet
 
-__all__ = ["ANSWERS", "REQUESTS", "Reply", "Request", "pack", "unpack"]
-
 REQUESTS = "coded"
 ANSWERS = "coded answer"
 
@@ -38,6 +36,7 @@ class Request(IntEnum):
     GIVE: none; answered with the block and its momentum.
     RESET: none. The worker drops its blocks and answers EMPTY.
     END: none.
+    UPDATE_ONE: whether inputs and errors follow that replace those held; as UPDATE, for one layer.
     """
 
     HOLD = 0
@@ -48,6 +47,7 @@ class Request(IntEnum):
     GIVE = 5
     RESET = 6
     END = 7
+    UPDATE_ONE = 8
 
 
 class Reply(IntEnum):

@@ -10,8 +10,6 @@ from typing import Any
 
 import numba
 
-__all__ = ["sum_slabs"]
-
 _TYPES = ("float32", "float64", "int32", "int64")
 
 _TILE = 1024

@@ -14,8 +14,6 @@ from typing import TypeAlias
 import torch
 from torch.nn import functional, grad
 
-__all__ = ["Convolution", "Matmul", "Operator", "int8_digits", "operator_from"]
-
 _EXACT = 1024
 """So many products of two int8 sum to 2^24 at most, which float32 holds exactly."""
 

@@ -15,8 +15,6 @@ from thinwire.coded.code import Code, NotEnoughAnswersError
 from thinwire.errors import DeadlineError, PeerFinishedError
 from thinwire.wire.base import ANY, Comm
 
-__all__ = ["Pool", "Status"]
-
 Status: TypeAlias = Literal["ready", "behind", "returned", "gone"]
 """Ready: it has been sent every request. Behind: too far, and is sent no more work. Returned: it
 answers again, and needs new blocks. Gone: dead, left, or found to be wrong."""

@@ -11,8 +11,6 @@ import torch
 from thinwire.coded._operators import Matmul, Operator
 from thinwire.coded.code import Code
 
-__all__ = ["Factors", "Share", "sgd_step"]
-
 Factors: TypeAlias = list[tuple[torch.Tensor, torch.Tensor]]
 """Input and error of each backward pass; the weights' gradient is the sum of their products."""
 
@@ -78,8 +76,6 @@ class Share:
 
     def update(self, *settings: float) -> None:
         """Step both blocks, see `sgd_step`."""
-        if not self.factors:
-            return
         (rows, columns), momentum = self.blocks, self.momentum
         factors = [(x, self._encoded(self.rows, error)) for x, error in self.factors]
         momentum[0] = sgd_step(self.operator, rows, momentum[0], factors, settings)

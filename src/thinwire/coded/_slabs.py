@@ -13,8 +13,6 @@ import torch
 
 from thinwire.errors import InputError
 
-__all__ = ["Sums", "stacked"]
-
 
 @functools.cache
 def _kernels() -> ModuleType | None:

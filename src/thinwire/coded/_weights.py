@@ -16,8 +16,6 @@ from thinwire.coded.table import CODES, make_code
 from thinwire.errors import InputError, ThinwireError
 from thinwire.seeds import generator_for
 
-__all__ = ["CodeOptions", "CodedWeights"]
-
 _TOLERANCE = 1e-4
 """How much blocks may drift apart by rounding in a long training, relative."""
 
@@ -53,7 +51,7 @@ class CodedWeights:
     Attributes:
         by_row: code of the forward pass.
         by_column: code of the backward pass, if there is one.
-        factors: of the gradient that the workers will apply.
+        factors: the inputs and errors that the workers hold.
         backup: weights and momentum at the master; empty if it keeps none.
         updates: factors and settings of each update since the backup.
     """
@@ -118,11 +116,14 @@ class CodedWeights:
             raise InputError(
                 f"weights of shape {tuple(weight.shape)} for a coded layer of {tuple(self.shape)}"
             )
+        weight = weight.detach().to("cpu", self.dtype)
+        self.restore([weight, weight.new_empty(0)], keep=keep)
+
+    def restore(self, state: Sequence[torch.Tensor], *, keep: bool) -> None:
+        """As `load`, for weights and momentum."""
         ready = self._pool.machines("ready", self.by_row.n)
         keep = keep or len(ready) < self.by_row.n  # for the repair that is to come
-        weight = weight.detach().to("cpu", self.dtype, copy=keep)
-        state = [weight, weight.new_empty(0)]
-        self.backup, self.updates = state if keep else [], []
+        self.backup, self.updates = [part.clone() for part in state] if keep else [], []
         self.hold(state, ready)
 
     def hold(self, state: Sequence[torch.Tensor], machines: Iterable[int]) -> None:
@@ -173,20 +174,23 @@ class CodedWeights:
             velocity = sgd_step(self.operator, weight, velocity, wide, settings)
         return [weight, velocity]
 
-    def squared_norm(self) -> float:
-        """Of the gradient that the workers will apply."""
+    def gradient(self, factors: Factors) -> torch.Tensor:
+        """The sum of the factors' products, in float32 or wider."""
         dtype = torch.promote_types(self.dtype, torch.float32)
-        factors = [(x.to(dtype), error.to(dtype)) for x, error in self.factors]
-        if not factors:
-            return 0.0
-        if len(self.shape) == 2 and sum(len(x) for x, _ in factors) < min(self.shape):
-            # Of few samples, the Gram matrices are smaller than the gradient.
-            x, error = (torch.cat(parts) for parts in zip(*factors, strict=True))
-            return float(((x @ x.T) * (error @ error.T)).sum())
-        gradient = factors[0][0].new_zeros(self.shape)
+        total = torch.zeros(
+            self.shape, dtype=dtype, device=factors[0][0].device if factors else "cpu"
+        )
         for x, error in factors:
-            self.operator.add_gradient(gradient, x, error, 1.0)
-        return float(gradient.square().sum())
+            self.operator.add_gradient(total, x.to(dtype), error.to(dtype), 1.0)
+        return total
+
+    def squared_norm(self, factors: Factors) -> float:
+        """Of `gradient`. For few samples, the Gram matrices are smaller than it."""
+        if len(self.shape) == 2 and 0 < sum(len(x) for x, _ in factors) < min(self.shape):
+            dtype = torch.promote_types(self.dtype, torch.float32)
+            x, error = (torch.cat(parts).to(dtype) for parts in zip(*factors, strict=True))
+            return float(((x @ x.T) * (error @ error.T)).sum())
+        return float(self.gradient(factors).square().sum())
 
     def wait_audit(self) -> list[int]:
         """Machines whose products of random numbers contradict the others', see `Master.audit`."""

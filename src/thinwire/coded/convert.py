@@ -106,7 +106,7 @@ def _coded(layer: Any, master: Master, update: Update, **options: Any) -> nn.Mod
         geometry = layer.kernel_size, layer.stride, layer.padding, layer.dilation
         coded = CodedConv2d(master, layer.in_channels, layer.out_channels, *geometry, **options)
     coded.bias = layer.bias
-    if coded.weight is not None:
+    if options["update"] == "master":
         coded.weight = weight
     coded.load_weight(weight)
     return coded.train(layer.training)
@@ -120,7 +120,11 @@ def _replace(model: nn.Module, layers: Mapping[str, nn.Module]) -> list[str]:
     # call the layers. A hook turns that off.
     for module in model.modules():
         if isinstance(module, nn.TransformerEncoderLayer):
-            module.register_forward_pre_hook(lambda *_: None)
+            module.register_forward_pre_hook(_do_nothing)
         elif isinstance(module, nn.TransformerEncoder):
             module.use_nested_tensor = False
     return list(layers)
+
+
+def _do_nothing(*_: object) -> None:
+    """Unlike a lambda, it can be pickled."""

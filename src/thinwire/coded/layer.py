@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, Literal, TypeAlias, Unpack
+from typing import Any, Literal, Self, TypeAlias, Unpack
 
 import torch
 from torch import nn
 
 from thinwire.coded._messages import Request
 from thinwire.coded._operators import Convolution, Matmul, Operator
+from thinwire.coded._remote import RemoteWeight, refuse
 from thinwire.coded._weights import CodeOptions
 from thinwire.coded.master import Call, Master
 from thinwire.errors import InputError
@@ -24,7 +28,7 @@ class AbstractCodedLayer(nn.Module):
     """What `CodedLinear` and `CodedConv2d` share.
 
     Attributes:
-        weight: the parameter, with `update="master"`; else None, see `gather_weight`.
+        weight: the parameter. With `update="workers"` each use of its values fetches them.
         bias: a parameter of the master, or None.
         coded: the weights at the workers; `coded.by_row` is the code of the forward pass.
     """
@@ -43,7 +47,8 @@ class AbstractCodedLayer(nn.Module):
             raise InputError(f"update = {update!r}; valid: workers, master")
         self._master = master
         self.coded = master.add(type(self).__name__, like.weight, operator, k, options)
-        self.weight = like.weight if update == "master" else None
+        self._plain = type(like), {k: v for k, v in vars(like).items() if k not in vars(self)}
+        self.weight = like.weight if update == "master" else master.parameter(self.coded)
         self.bias = like.bias
         self.load_weight(like.weight)
 
@@ -56,32 +61,59 @@ class AbstractCodedLayer(nn.Module):
         master, coded = self._master, self.coded
         master.prepare()
         # Compared, since not all that changes a parameter leaves a trace (`weight.data`).
-        if self.weight is not None and not coded.backup[0].equal(self.weight.cpu()):
-            coded.load(self.weight, keep=True)
+        weight = self.weight
+        remote = isinstance(weight, RemoteWeight)
+        if remote and weight.coded is not coded:
+            refuse("weights that two layers share")
+        if not remote and (
+            coded.updates or not (coded.backup and coded.backup[0].equal(weight.cpu()))
+        ):
+            coded.load(weight, keep=True)
         learns, number = torch.is_grad_enabled(), next(master.call_numbers)
+        kept = learns and remote and weight.requires_grad
         x = x.to(coded.dtype)
         sent = x.detach().clone()
-        coded.post([Request.FORWARD, number, learns and self.weight is None], sent)
+        coded.post([Request.FORWARD, number, kept], sent)
         product = coded.wait_product(coded.by_row, "forward pass").to(x)
         if learns:
             product.requires_grad_()
             product.register_post_accumulate_grad_hook(partial(master.check, number))
-            backward = partial(self._backward, number, sent, x.requires_grad)
-            master.calls.append(Call(number, x, product, backward, self.weight is None))
+            backward = partial(self._backward, number, sent, x.requires_grad, weight.requires_grad)
+            master.calls.append(Call(number, x, product, backward, kept))
         if self.bias is None:
             return product.clone()
         return product + self.bias.view(-1, *[1] * (x.dim() - 2))
 
     def _backward(
-        self, number: int, x: torch.Tensor, wanted: bool, error: torch.Tensor
+        self,
+        number: int,
+        x: torch.Tensor,
+        wanted: bool,
+        trains: bool,
+        error: torch.Tensor,
+        kept: bool,
     ) -> torch.Tensor | None:
         """Send the error to the workers, and get that of the input if it is wanted."""
         coded, weight = self.coded, self.weight
-        if weight is None:
-            coded.factors.append((x, error))
-        if wanted or weight is None:
-            coded.post([Request.BACKWARD, number, wanted, weight is None, *x.shape[2:]], error)
-        if weight is not None and weight.requires_grad:
+        trains, optimized, pair = (
+            trains and weight.requires_grad,
+            self._master.optimized,
+            (x, error),
+        )
+        if trains and isinstance(weight, RemoteWeight):
+            if trains := optimized is None or weight in optimized:
+                weight.accumulate(pair)
+            else:
+                warnings.warn(
+                    f"{self} is in no CodedSGD and does not learn. Pass its weight to one, freeze "
+                    "it with requires_grad_(False), or use update='master' for other optimizers",
+                    stacklevel=3,
+                )
+        if kept := kept and trains:
+            coded.factors.append(pair)
+        if wanted or kept:
+            coded.post([Request.BACKWARD, number, wanted, kept, *x.shape[2:]], error)
+        if trains and not isinstance(weight, RemoteWeight):
             weight.backward(coded.operator.gradient(x, error))
         assert coded.by_column is not None
         return coded.wait_product(coded.by_column, "backward pass").to(x) if wanted else None
@@ -90,33 +122,53 @@ class AbstractCodedLayer(nn.Module):
         """Encode weights and send them to the workers. Their momentum starts again at zero, and
         gradients that they have not applied are dropped."""
         self._master.forget()
-        self.coded.load(weight, keep=self.weight is not None or bool(self._master.backup_every))
-        if self.weight is not None:
+        remote = isinstance(self.weight, RemoteWeight)
+        self.coded.load(weight.detach().clone(), keep=not remote or bool(self._master.backup_every))
+        if not remote:
             self.weight.data.copy_(weight.detach())
 
     def gather_weight(self) -> torch.Tensor:
         """A copy of the weights, decoded from the blocks of k workers."""
-        whole = self.coded.wait_state()[0] if self.weight is None else self.weight.detach()
-        return whole.to(self.coded.dtype, copy=True)
+        return self.weight.detach().to(self.coded.dtype, copy=True)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy or a pickle is the plain torch layer, which needs no workers."""
+        kind, attributes = self._plain
+        own = {k: v for k, v in vars(self).items() if k not in ("_master", "_plain", "coded")}
+        return object.__new__, (kind,), attributes | own
+
+    @contextmanager
+    def _without_remote(self) -> Iterator[RemoteWeight | None]:
+        weight = self.weight
+        if not isinstance(weight, RemoteWeight):
+            yield None
+            return
+        self.register_parameter("weight", None)
+        try:
+            yield weight
+        finally:
+            self.weight = weight
+
+    def _apply(self, fn: Any, recurse: bool = True) -> Self:
+        with self._without_remote():  # `to` does not move what the workers hold
+            return super()._apply(fn, recurse)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if self.weight is None:
+        if isinstance(self.weight, RemoteWeight) and not keep_vars:
             destination[f"{prefix}weight"] = self.gather_weight()
 
     def _load_from_state_dict(
         self, state_dict: Any, prefix: str, local_metadata: Any, strict: bool, missing_keys: Any,
         unexpected_keys: Any, error_msgs: Any,
     ) -> None:  # fmt: skip
-        if self.weight is None:
-            weight = state_dict.pop(f"{prefix}weight", None)
-            if weight is None:
+        with self._without_remote() as remote:  # `copy_` would first fetch what may be lost
+            if remote is not None and f"{prefix}weight" in state_dict:
+                remote.data = state_dict.pop(f"{prefix}weight")
+            elif remote is not None:
                 missing_keys.append(f"{prefix}weight")
-            else:
-                self.load_weight(weight)
-        super()._load_from_state_dict(
-            state_dict, prefix, local_metadata, strict, missing_keys, unexpected_keys, error_msgs
-        )
+            lists = missing_keys, unexpected_keys, error_msgs
+            super()._load_from_state_dict(state_dict, prefix, local_metadata, strict, *lists)
 
 
 class CodedLinear(AbstractCodedLayer):

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
+from typing import NoReturn
 
 import torch
 
 from thinwire.coded._messages import Request
 from thinwire.coded._operators import Operator
 from thinwire.coded._pool import Pool, Status
+from thinwire.coded._remote import Remote, RemoteWeight
 from thinwire.coded._weights import CodedWeights, CodeOptions
+from thinwire.coded.code import NotEnoughAnswersError
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm
 
@@ -27,15 +31,17 @@ class Call:
         number: by which the workers know it.
         x: the input, with its graph.
         product: what came back, a leaf of the graph; its gradient is the error.
-        backward: from the error to that of the input; None where nobody asks for that.
+        backward: from the error and `workers_update` to the input's error, if that is wanted.
         workers_update: whether the workers keep the input for an update.
+        stale: whether `zero_grad` came since; the next forward pass then drops it.
     """
 
     number: int
     x: torch.Tensor
     product: torch.Tensor
-    backward: Callable[[torch.Tensor], torch.Tensor | None]
+    backward: Callable[[torch.Tensor, bool], torch.Tensor | None]
     workers_update: bool
+    stale: bool = False
 
 
 class Master:
@@ -57,6 +63,8 @@ class Master:
     Attributes:
         late: for each worker, products that were decoded without its answer.
         updates_applied: set by `CodedSGD`, which tells the workers to update.
+        weights: the parameters of the layers that workers update.
+        optimized: those that a `CodedSGD` has; None before the first is made.
 
     Example:
         >>> from thinwire.coded import CodedLinear, CodedSGD, serve_coded
@@ -103,6 +111,8 @@ class Master:
         self.pool = Pool(comm, timeout, max_backlog)
         self.late = self.pool.late
         self.updates_applied = False
+        self.weights: list[RemoteWeight] = []
+        self.optimized: set[RemoteWeight] | None = None
         self.calls: list[Call] = []
         self.call_numbers = itertools.count()
         self._layers: list[CodedWeights] = []
@@ -117,6 +127,11 @@ class Master:
     def status(self) -> dict[int, Status]:
         """By rank: "ready", "behind" (too far), "returned" (to be repaired) or "gone"."""
         return {rank: peer.status for rank, peer in self.pool.peers.items()}
+
+    def __reduce__(self) -> NoReturn:
+        raise InputError(
+            "a Master and its int8 layers can't be copied or pickled: use state_dict()"
+        )
 
     def __enter__(self) -> Master:
         return self
@@ -136,6 +151,50 @@ class Master:
             f"{name}({like.shape[1]}, {like.shape[0]}), {coded.by_row.describe(like.dtype)}"
         )
         return coded
+
+    def parameter(self, coded: CodedWeights) -> RemoteWeight:
+        """The parameter that stands in for weights that the workers update."""
+        weight = RemoteWeight.of(
+            coded, lambda: coded.wait_state()[0], lambda new: self._write(weight, new)
+        )
+        weight.coded, weight.requires_grad = coded, True
+        self.weights.append(weight)
+        return weight
+
+    def _write(self, weight: RemoteWeight, new: torch.Tensor) -> None:
+        """Replace the weights, and keep their momentum unless the workers have lost it."""
+        if weight.momentum is not None and new.shape == weight.shape:
+            try:
+                return self._write_part(weight.coded, 0, new)
+            except NotEnoughAnswersError:
+                self.announce("the workers lost a layer's momentum: load the optimizer's state too")
+        self.release()
+        weight.coded.load(new, keep=bool(self.backup_every))
+
+    def _write_part(self, coded: CodedWeights, index: int, new: torch.Tensor) -> None:
+        state = list(coded.wait_state())
+        state[index] = new.detach().to(state[0])
+        self.release()
+        coded.restore(state, keep=bool(self.backup_every))
+
+    def hold_momentum(self, weight: RemoteWeight, buffer: torch.Tensor | None) -> Remote:
+        """Move an optimizer's momentum buffer to the workers, and return its stand-in."""
+        coded, old = weight.coded, weight.momentum
+        if old is not None:
+            if buffer is old:
+                return old
+            kept = old.value()  # another optimizer may still use it
+            old.read, old.write = lambda: kept, partial(kept.__setitem__, ...)
+            buffer = torch.zeros_like(kept) if buffer is None else buffer
+        if buffer is not None:
+            self._write_part(coded, 1, buffer.clone())
+
+        def read() -> torch.Tensor:
+            whole, momentum = coded.wait_state()
+            return momentum if len(momentum) else torch.zeros_like(whole)
+
+        weight.momentum = Remote.of(coded, read, partial(self._write_part, coded, 1))
+        return weight.momentum
 
     def backward(self, loss: torch.Tensor) -> None:
         """What `loss.backward()` does, through the coded layers too.
@@ -164,7 +223,7 @@ class Master:
                 if error is None:
                     continue  # of another loss
                 self.calls.remove(call)
-                before = call.backward(error)
+                before = call.backward(error, call.workers_update)
                 if before is not None:
                     call.x.backward(before, retain_graph=bool(self.calls))
         finally:
@@ -184,7 +243,7 @@ class Master:
         if all(call.number != number for call in self.calls):
             raise InputError(
                 "a backward pass through a coded layer whose input has been dropped: each forward "
-                "pass has one, before the next step() or zero_grad()"
+                "pass has one, before the next step(). Call zero_grad() before the forward passes"
             )
 
     def update(self, settings: Sequence[float]) -> None:
@@ -193,23 +252,54 @@ class Master:
         Args:
             settings: of `sgd_step`.
         """
-        values = torch.tensor(settings, dtype=torch.float64)
-        self.pool.post(self.pool.machines("ready"), [Request.UPDATE], [values])
-        for layer in self._layers:
-            if layer.factors and self.backup_every:
-                layer.updates.append((layer.factors, settings))
-            elif layer.factors:
-                layer.backup = []
-        self._drop()
+        self.step(dict.fromkeys(self.weights, settings))
+        self.forget()
+
+    def step(self, settings: Mapping[RemoteWeight, Sequence[float]]) -> None:
+        """Apply the gradients of these weights, each with its settings of `sgd_step`.
+
+        The workers usually hold the factors already, and one message does it. Where the loop has
+        made a gradient differ from what they hold, its factors are sent again.
+        """
+        steps = []
+        for weight, (lr, momentum, decay, factor, nesterov) in settings.items():
+            if (grad := weight.gradient) is not None:
+                layer, values = weight.coded, (lr, momentum, decay, factor * grad.scale, nesterov)
+                held = [*map(id, grad.factors)] == [*map(id, layer.factors)]
+                steps.append((layer, values, None if held and layer.factors else grad.factors))
+                grad.applied = bool(grad.factors)
+                if self.backup_every:
+                    layer.updates.append((list(grad.factors), values))
+                else:
+                    layer.backup = []
+        pack = partial(torch.tensor, dtype=torch.float64, device="cpu")
+        alike = all(values == steps[0][1] and resent is None for _, values, resent in steps)
+        if steps and alike and len(steps) == sum(bool(each.factors) for each in self._layers):
+            self.pool.post(self.pool.machines("ready"), [Request.UPDATE], [pack(steps[0][1])])
+            self._drop()
+        else:
+            for layer, values, resent in steps:
+                tensors = itertools.chain(*resent or ())
+                layer.post([Request.UPDATE_ONE, resent is not None], pack(values), *tensors)
+            self.release()
+        self.calls.clear()
 
     def forget(self) -> None:
         """Drop gradients, and calls that no backward pass has reached."""
+        self.release()
+        self.calls.clear()
+        for weight in self.weights:
+            weight.grad = None
+
+    def release(self) -> None:
+        """Have the workers drop their inputs and errors. The master keeps the gradients."""
         if self._within_step:
             self.pool.post(self.pool.machines("ready"), [Request.FORGET])
         self._drop()
 
     def _drop(self) -> None:
-        self.calls.clear()
+        for call in self.calls:
+            call.workers_update, call.stale = False, True
         for layer in self._layers:
             layer.factors = []
 
@@ -220,6 +310,7 @@ class Master:
 
     def prepare(self) -> None:
         """Called before each forward pass. Between steps it renews backups and repairs."""
+        self.calls[:] = [call for call in self.calls if not call.stale]
         if self._within_step:
             return
         for layer in self._layers:
@@ -271,4 +362,4 @@ class Master:
 
     def squared_norm(self) -> float:
         """Of the gradients of all coded layers, which no machine has."""
-        return sum(layer.squared_norm() for layer in self._layers)
+        return sum(w.gradient.length() ** 2 for w in self.weights if w.gradient is not None)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
+from thinwire._base.torch_internals import tree_map_only
+from thinwire.coded._remote import Remote, RemoteWeight, refuse
 from thinwire.coded.master import Master
-from thinwire.errors import InputError
 
 __all__ = ["CodedSGD"]
 
@@ -23,68 +24,94 @@ class CodedSGD(torch.optim.SGD):
 
     Args:
         master: whose workers update.
-        parameters: of the model, in one group.
+        parameters: of the model, or groups of them. Empty: the weights of all coded layers.
         lr: learning rate.
         momentum: as of `torch.optim.SGD`.
         weight_decay: likewise.
         nesterov: likewise.
     """
 
+    _master: Master | None = None
+    """None in a copy, whose parameters are plain."""
+
     def __init__(
         self,
         master: Master,
-        parameters: Iterable[torch.Tensor],
+        parameters: Iterable[Any],
         lr: float,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
         *,
         nesterov: bool = False,
     ):
-        # torch refuses an empty list, which a model of coded layers without biases has.
-        own = [*parameters] or [torch.zeros(0, requires_grad=True)]
+        self._master, master.updates_applied = master, True
+        own: list[Any] = [*parameters] or [*master.weights] or [torch.zeros(0, requires_grad=True)]
         super().__init__(own, lr, momentum, weight_decay=weight_decay, nesterov=nesterov)
-        self._master = master
-        self._factor = 1.0
-        master.updates_applied = True
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """One group only: the workers have one learning rate."""
-        if self.param_groups:
-            raise InputError(
-                "CodedSGD has one group of parameters: coded layers share its settings"
-            )
+        """As of `torch.optim.SGD`."""
         super().add_param_group(param_group)
+        if master := self._master:
+            remote = {p for p in param_group["params"] if isinstance(p, RemoteWeight)}
+            master.optimized = remote | (master.optimized or set())
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """As of `torch.optim.SGD`; the workers are told, not waited for.
-
-        Their gradients are dropped then, also where a loop sets those of the model to zero in
-        another way than by `zero_grad`.
-        """
-        loss = super().step(closure)
-        self._master.comm.step += 1
-        group = self.param_groups[0]
-        names = "lr", "momentum", "weight_decay"
-        values = *(float(group[name]) for name in names), self._factor, float(group["nesterov"])
-        self._master.update(values)
-        self._factor = 1.0
+        """As of `torch.optim.SGD`; the workers are told, not waited for."""
+        if (master := self._master) is None:
+            return super().step(closure)
+        with torch.enable_grad():
+            loss = closure() if closure else None
+        settings = {
+            p: self._settings(master, p, group)
+            for group in self.param_groups
+            for p in group["params"]
+            if isinstance(p, RemoteWeight) and p.grad is not None
+        }
+        hidden = {weight: weight.gradient for weight in settings}
+        try:
+            for weight in hidden:
+                weight.gradient = None
+            super().step()
+        finally:
+            for weight, gradient in hidden.items():
+                weight.gradient = gradient
+        master.comm.step += 1
+        master.step(settings)
         return loss
+
+    def _settings(self, master: Master, weight: RemoteWeight, group: dict[str, Any]) -> list[float]:
+        if group["dampening"]:
+            refuse("dampening")
+        if group["momentum"]:
+            state = self.state[weight]
+            state["momentum_buffer"] = master.hold_momentum(weight, state.get("momentum_buffer"))
+        values = (float(group[name]) for name in ("lr", "momentum", "weight_decay"))
+        return [*values, -1.0 if group["maximize"] else 1.0, float(group["nesterov"])]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """As of `torch.optim.SGD`; the workers forget their gradients, too."""
         super().zero_grad(set_to_none)
-        self._factor = 1.0
-        self._master.forget()
+        if self._master:
+            self._master.release()
+
+    def state_dict(self) -> dict[str, Any]:
+        """That of `torch.optim.SGD` for the plain model. It fetches the workers' momentum."""
+        return tree_map_only(Remote, Remote.value, super().state_dict())
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """As of `torch.optim.SGD`. A state without the coded weights loads with a warning."""
+        (saved, *more), own = state_dict["param_groups"], self.param_groups[0]["params"]
+        plain = sum(not isinstance(p, RemoteWeight) for p in own)
+        if not more and max(plain, 1) == len(saved["params"]) < len(own):
+            keys = iter(saved["params"])
+            params = [~i if isinstance(p, RemoteWeight) else next(keys) for i, p in enumerate(own)]
+            state_dict = {**state_dict, "param_groups": [{**saved, "params": params}]}
+            if saved["momentum"]:
+                text = "this state has no momentum for the coded weights, so theirs starts at zero"
+                warnings.warn(text, stacklevel=2)
+        super().load_state_dict(state_dict)
 
     def clip_norm(self, max_norm: float) -> float:
-        """What `torch.nn.utils.clip_grad_norm_` does, coded layers included; before `step`.
-
-        Returns:
-            The norm before.
-        """
-        own = [p.grad for p in self.param_groups[0]["params"] if p.grad is not None]
-        squares = sum(float(grad.square().sum()) for grad in own) + self._master.squared_norm()
-        self._factor = min(1.0, max_norm / (math.sqrt(squares) + 1e-6))
-        for grad in own:
-            grad.mul_(self._factor)
-        return math.sqrt(squares)
+        """`torch.nn.utils.clip_grad_norm_` over all its parameters; returns the norm before."""
+        own = [p for group in self.param_groups for p in group["params"]]
+        return float(torch.nn.utils.clip_grad_norm_(own, max_norm))

@@ -81,12 +81,19 @@ class _Worker:
             self.shares[packet.layer] = _share(arguments, tensors)
         elif request in (Request.UPDATE, Request.FORGET):
             for share in self.shares.values():
-                if request == Request.UPDATE:
+                if request == Request.UPDATE and share.factors:
                     share.update(*tensors[0].tolist())
                     self.comm.spend(Work(flops=share.update_flops))
                 share.forget()
         elif (share := self.shares.get(packet.layer)) is None:
             self._reply(packet, Reply.EMPTY)
+        elif request == Request.UPDATE_ONE:
+            if arguments[0]:
+                sent = [tensor.to(share.blocks[0].dtype) for tensor in tensors[1:]]
+                share.factors = list(zip(sent[::2], sent[1::2], strict=True))
+            share.update(*tensors[0].tolist())
+            self.comm.spend(Work(flops=share.update_flops))
+            share.forget()
         elif request == Request.GIVE:
             self._reply(packet, Reply.RESULT, share.blocks[0].clone(), share.momentum[0].clone())
         else:
