@@ -12,8 +12,8 @@ from rich.text import Text
 
 from thinwire.report.pages import fill
 
-_LONG_NAME = 24
-"""Longer cells of the first column take two lines before a column is moved below."""
+_LONG_NAME, _PROSE = 24, 8
+"""Longer names, and longer prose, break into lines before a column is moved below."""
 
 _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _ASCII = str.maketrans({"›": ">", "±": "+-", "×": "x", "–": "-", "µ": "u", "…": "...", "’": "'"})
@@ -51,7 +51,7 @@ class Table(rich.table.Table):
         titles: of the columns.
         rows: of cells; `add_row` adds more.
         left: how many leading columns are aligned left.
-        wrap: for prose: break the left-aligned cells into lines instead.
+        wrap: for prose: break the left-aligned cells into lines first.
         gap: spaces between columns.
         title: above the table.
         caption: below the table.
@@ -88,11 +88,14 @@ class Table(rich.table.Table):
         texts = [[_text(c, console) for c in (each.header, *each.cells)] for each in self.columns]
         widths = [max(cell.cell_len for cell in cells) for cells in texts]
         right = [each.justify == "right" for each in self.columns]
-        gap, room = self.padding[1], options.max_width - min(widths[0], _LONG_NAME)
+        breaks = [not r if self.wrap else i == 0 for i, r in enumerate(right)]
+        least = _PROSE if self.wrap else _LONG_NAME
+        needs = [min(w, least) if b else w for w, b in zip(widths, breaks, strict=True)]
+        gap, room = self.padding[1], options.max_width - needs[0]
         blocks: list[list[int]] = [[]]
         for i in range(1, len(texts)):
-            needed = sum(gap + widths[j] for j in (*blocks[-1], i))
-            if blocks[-1] and needed > room and not self.wrap:
+            needed = sum(gap + needs[j] for j in (*blocks[-1], i))
+            if blocks[-1] and needed > room:
                 blocks.append([])
             blocks[-1].append(i)
         for i, cells in enumerate(texts):
@@ -107,8 +110,7 @@ class Table(rich.table.Table):
             if self.caption and block is blocks[-1]:
                 part.caption = _text(self.caption, console, "table.caption")
             for i in shown:
-                breaks = not right[i] if self.wrap else i == 0
-                part.add_column(texts[i][0], overflow="fold", no_wrap=not breaks)
+                part.add_column(texts[i][0], overflow="fold", no_wrap=not breaks[i])
             for number, row in enumerate(self.rows, start=1):
                 part.add_row(*(texts[i][number] for i in shown), style=row.style)
             yield from rich.table.Table.__rich_console__(part, console, options)
