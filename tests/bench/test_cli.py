@@ -104,3 +104,14 @@ def test_a_card_that_cannot_describe_a_node_is_refused(thinwire, memory, words, 
     assert code == 2
     assert named in err
     assert not Path("cluster.toml").exists()
+
+
+def test_a_comparison_names_devices_unequal_threads_and_missing_rows(thinwire):
+    for name, threads in (("a", 1), ("b", 8)):
+        rows = [Row(name=n, kind="model", mode=Mode(), times=[1.0] * 3) for n in ("[/x]", name)]
+        card = Card(device=f"chip {name}", about={"threads": threads}, rows=tuple(rows))
+        Path(name).write_text(card.to_json())
+    out = thinwire("compare", "a", "b")[1]
+    for part in ("chip a", "chip b", "[/x]", "threads: 1 on the first, 8 on", "the second: b,"):
+        assert part in out
+    assert "no effect" in thinwire("--html", "x.html", "compare", "a", "b")[2]

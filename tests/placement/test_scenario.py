@@ -134,3 +134,23 @@ def test_a_mistake_is_named_with_its_line_and_remedy(old, new, message):
 def test_a_missing_file_is_refused():
     with pytest.raises(InputError, match=r"no scenario 'camras'.*'cameras'"):
         load_scenario("camras")
+
+
+def test_what_is_filled_in_or_ignored_is_named():
+    text = EXAMPLE.replace('power_network = "1.5 W"', "jitter = 0.1")
+    radio, servers, ignored = scenario_from_toml(text).notes
+    assert radio.startswith("camera-0, camera-1, camera-2: no power_network")
+    assert servers.startswith("gateway, gpu: no power_idle")
+    assert ignored.endswith("ignores jitter")
+    assert load_scenario("cameras").notes == ()
+
+
+@pytest.mark.parametrize(
+    ("rate", "radios", "note"),
+    [(30, [0, 1, 0], "camera-1: served by b"), (3, [0, 0, 0], "b: no device uses this edge")],
+)
+def test_a_slower_edge_gets_devices_when_their_share_of_it_is_faster(rate, radios, note):
+    other = f'[[nodes]]\nname = "b"\nlink = "{rate} Mbit/s"\nflops = "180 GFLOP/s"\n'
+    scenario = scenario_from_toml(EXAMPLE.replace('["gateway"]', '["gateway", "b"]') + other)
+    assert scenario.problem.radio_N.tolist() == radios
+    assert note in scenario.notes

@@ -49,3 +49,12 @@ def test_a_file_has_a_list_for_each_worker(tmp_path):
 def test_another_rule_is_refused_with_the_valid_ones(text):
     with pytest.raises(InputError, match="valid: dirichlet:ALPHA"):
         parts_of(text, TARGETS, 3, 0)
+
+
+def test_samples_that_are_left_out_or_repeated_are_named():
+    def told(size):
+        return coverage("classes:2", parts_of("classes:2", torch.arange(100) % 10, size, 0), 100)
+
+    assert "only 60 of 100 training samples (60 %)" in told(3)
+    assert told(5) == ""
+    assert "lists 3 samples again" in coverage("a.json", [torch.arange(3)] * 2, 3)

@@ -80,6 +80,8 @@ def bench(
     Exit codes: 0 done, 1 every row failed, 2 bad input.
     """
     if context.invoked_subcommand is not None:
+        if any((device, only, precisions, seconds, passes, quick, html, json_, modes != "eager")):
+            raise InputError("the options of bench have no effect on bench compare: remove them")
         return
     import torch
 
@@ -132,12 +134,15 @@ def compare(
     from thinwire.bench import compare as compare_cards
     from thinwire.bench import read_card
     from thinwire.bench.card import median_difference
-    from thinwire.bench.render import card_remarks, change_table
+    from thinwire.bench.render import card_remarks, change_table, differences
 
     cards = read_card(first), read_card(second)
     changes = compare_cards(*cards)
+    print(f"first:  {cards[0].device} ({first})\nsecond: {cards[1].device} ({second})")
     page().print(change_table(changes))
     print(f"The median row differs by {100 * median_difference(changes):.1f} %.")
+    for text in differences(*cards):
+        print(f"- {text}")
     for path, card in zip((first, second), cards, strict=True):
         for text in card_remarks(card):
             print(f"- {path}: {text}")

@@ -201,7 +201,9 @@ def choose(
 
     curve = read_curve(table)
     best = cheapest(curve, _objective(objective), _part(max_slowdown))
-    _show(curve, best, ())
+    why = "the time grew by more than the clock fell, so the GPU probably ran at another clock"
+    skipped = [f"{point.setting:g} MHz is not considered: {why}" for point in curve.suspects()]
+    _show(curve, best, [*curve.notes, *skipped])
     return 0
 
 
@@ -211,8 +213,8 @@ def slack(
     ] = "gpu-straggler",
     work: Annotated[
         str,
-        typer.Option(help="Part of the names of the measurements to use: V100, resnet50, ..."),
-    ] = "V100",
+        typer.Option(help="Part of the names of the measurements to use: resnet50. Default: V100."),
+    ] = "",
     curves: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Measurements of your own, see `energy choose`."),
@@ -246,7 +248,8 @@ def slack(
 
     check_file("--out", out)
     found = measured_curves() if curves is None else read_curves(curves)
-    chosen = [curve for name, curve in found.items() if curves or work.lower() in name.lower()]
+    work = work or ("V100" if curves is None else "")
+    chosen = [curve for name, curve in found.items() if work.lower() in name.lower()]
     if not chosen:
         raise InputError(f"--work {work!r}: no such measurement; there are: {'; '.join(found)}")
     if out is not None and len(chosen) > 1:
@@ -267,6 +270,10 @@ def slack(
         if out is not None:
             write_file("--out", out, cluster_to_toml(used.cluster))
     page().print(table)
+    print(f"Assumed: {model}, batch {batch}, {method}; a waiting GPU draws {watts:g} W (--idle).")
+    for curve in chosen:
+        for note in curve.notes:
+            print(f"- {curve.name}, {note}")
     return 0
 
 

@@ -79,6 +79,8 @@ def place(
         Text.assemble((found.name, "bold"), found.description and f": {found.description}")
     )
     console.print(_placement(found, best))
+    for note in found.notes:
+        console.print(Text(f"- {note}", "yellow"))
     cost = float(evaluate(found.problem, best).cost_B[0])
     least = format_energy(dual.bound)
     console.print(f"Cost: {format_energy(cost)}. No placement can cost less than {least}.")

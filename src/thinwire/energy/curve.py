@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -84,11 +85,13 @@ class Curve:
         name: of the work.
         unit: of the settings, "MHz" or "W".
         points: one for each setting.
+        notes: how the table was read.
     """
 
     name: str
     unit: str
     points: tuple[Point, ...]
+    notes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         settings = [point.setting for point in self.points]
@@ -170,7 +173,8 @@ def read_curve(path: str | os.PathLike[str]) -> Curve:
 def read_curves(path: str | os.PathLike[str]) -> dict[str, Curve]:
     """The curves in a table with a column `mhz` or `watts_limit`, and `seconds` and `joules`.
 
-    Lines that agree in `gpu` and `workload`, where there are such columns, are one curve.
+    Lines that agree in `gpu` and `workload`, where there are such columns, are one curve. A
+    setting that was measured several times gets the medians.
 
     Raises:
         InputError: names what is missing, or the line.
@@ -185,7 +189,10 @@ def read_curves(path: str | os.PathLike[str]) -> dict[str, Curve]:
             f"{sheet.name}: its first line is {sheet.rows[0].text}; it must name the columns "
             f"{' or '.join(_UNITS)}, seconds and joules"
         )
-    found: dict[str, dict[float, Point]] = {}
+    columns = {n: {row.at(names.index(n)) for row in sheet.rows[1:]} for n in _UNITS if n in names}
+    setting = next((name for name in columns if len(columns[name]) > 1), setting)
+    found: dict[str, dict[float, list[Point]]] = {}
+    others: dict[tuple[object, ...], list[str]] = {}
     for row in sheet.rows[1:]:
         named = [row.at(names.index(name)) for name in ("gpu", "workload") if name in names]
         points = found.setdefault(", ".join(named) or sheet.name, {})
@@ -194,17 +201,26 @@ def read_curves(path: str | os.PathLike[str]) -> dict[str, Curve]:
             point = Point(setting=cells[0], time=cells[1], energy=cells[2])
         except InputError as error:
             raise InputError(f"{sheet.name}:{row.line}: {error}") from None
-        if point.setting in points:
-            raise InputError(f"{sheet.name}:{row.line}: {setting} {point.setting:g} is there twice")
-        points[point.setting] = point
+        other = [row.at(names.index(name)) for name in columns if name != setting]
+        if others.setdefault((*named, point.setting), other) != other:
+            raise InputError(
+                f"{sheet.name}:{row.line}: mhz and watts_limit both vary; keep one fixed"
+            )
+        points.setdefault(point.setting, []).append(point)
     if not found:
         raise InputError(f"{sheet.name}: no measurement below the names of the columns")
-    return {
-        name: Curve(
-            name=name, unit=_UNITS[setting], points=tuple(points[key] for key in sorted(points))
-        )
-        for name, points in found.items()
-    }
+    return {name: _medians(name, _UNITS[setting], points) for name, points in found.items()}
+
+
+def _medians(name: str, unit: str, measured: dict[float, list[Point]]) -> Curve:
+    points, notes = [], []
+    for setting, repeats in sorted(measured.items()):
+        time, joules = statistics.median(p.time for p in repeats), [p.energy for p in repeats]
+        points.append(Point(setting=setting, time=time, energy=statistics.median(joules)))
+        if len(repeats) > 1:
+            spread = f"{min(joules):g} to {max(joules):g} J"
+            notes.append(f"{setting:g} {unit}: the median of {len(repeats)} measurements, {spread}")
+    return Curve(name=name, unit=unit, points=tuple(points), notes=tuple(notes))
 
 
 _UNITS = {"mhz": "MHz", "watts_limit": "W"}

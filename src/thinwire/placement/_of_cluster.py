@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from thinwire.cluster import Cluster
 from thinwire.placement.problem import Problem
-
-__all__ = ["DeviceTask", "problem_of"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,19 +71,41 @@ def problem_of(
     )
 
 
+def assumptions(
+    cluster: Cluster, tasks: Sequence[DeviceTask], edges: Sequence[int], cloud: int
+) -> Iterator[str]:
+    """What `problem_of` fills in, chooses or ignores."""
+    nodes, devices = cluster.nodes, list(dict.fromkeys(task.node for task in tasks))
+    edge_of = dict(zip(devices, _edges_of(cluster, devices, edges), strict=True))
+    used = list(dict.fromkeys(edge_of.values()))
+
+    def note(some: list[int], text: str) -> Iterator[str]:
+        if some:
+            more = f" and {len(some) - 6} more" if len(some) > 6 else ""
+            yield f"{', '.join(nodes[i].name for i in some[:6])}{more}: {text}"
+
+    free = [i for i in devices if nodes[i].power_network is None]
+    yield from note(free, 'no power_network, so uploads count as 0 J. Add power_network = "1.5 W"')
+    free = [i for i in (*used, cloud) if nodes[i].power_busy is None]
+    yield from note(free, "no power_idle and power_busy, so computing there counts as 0 J")
+    for key in ("speed", "jitter", "egress_scale", "ingress_scale", "away", "price"):
+        given = [i for i in (*devices, *used, cloud) if getattr(nodes[i], key)]
+        yield from note(given, f"placement ignores {key}")
+    given = [i for i in (*used, cloud) if nodes[i].power_network]
+    yield from note(given, "placement ignores the power_network of servers")
+    for edge in used if len(edges) > 1 else ():
+        yield from note([i for i in devices if edge_of[i] == edge], f"served by {nodes[edge].name}")
+    yield from note([i for i in edges if i not in used], "no device uses this edge")
+
+
 def _edges_of(cluster: Cluster, devices: Sequence[int], edges: Sequence[int]) -> list[int]:
-    """For each device: an edge of its site, then the fastest path, then the fewest devices."""
+    """For each device: an edge of its site, then the one where its share of the path is fastest."""
     chosen: list[int] = []
     for device in devices:
         site = cluster.nodes[device].site
         ranked = (
-            (
-                cluster.nodes[edge].site != site,
-                -cluster.rate(device, edge),
-                chosen.count(edge),
-                edge,
-            )
-            for edge in edges
+            (cluster.nodes[e].site != site, (chosen.count(e) + 1) / cluster.rate(device, e), e)
+            for e in edges
         )
         chosen.append(min(ranked)[-1])
     return chosen

@@ -17,7 +17,7 @@ from thinwire.cluster import PRESETS
 from thinwire.cluster._read import ClusterFile, read_cluster_file
 from thinwire.cluster._table import Table, number_of, text_of
 from thinwire.errors import InputError, nearest
-from thinwire.placement._of_cluster import DeviceTask, problem_of
+from thinwire.placement._of_cluster import DeviceTask, assumptions, problem_of
 from thinwire.placement.problem import Problem
 from thinwire.units import parse_count, parse_power, parse_size
 
@@ -51,6 +51,7 @@ class Scenario:
         tasks: device and task, for each task of the problem.
         load_change: a task's load is drawn from 1 - this to 1 + this; from 0, below 1.
         signal_change: a device's signal is drawn from 1 - this to 1 of what it is; as above.
+        notes: what was filled in, chosen or ignored when the file was read.
     """
 
     name: str
@@ -60,6 +61,7 @@ class Scenario:
     tasks: tuple[tuple[str, str], ...]
     load_change: float = 0.0
     signal_change: float = 0.0
+    notes: tuple[str, ...] = ()
 
     def draw(self, rng: np.random.Generator) -> Problem:
         """The problem of one moment."""
@@ -123,6 +125,7 @@ def scenario_from_toml(
         tasks=named,
         load_change=changes.get("load", _part, 0.0),
         signal_change=changes.get("signal", _part, 0.0),
+        notes=tuple(assumptions(cluster, tasks, edges, cloud)),
     )
 
 

@@ -93,7 +93,7 @@ def parts_of(
             raise InputError(f"{text} has {len(found)} lists for {size} workers")
         return [torch.from_numpy(part) for part in found]
     if rule not in ("dirichlet", "classes"):
-        targets_N = torch.zeros(len(targets_N), dtype=torch.int64)
+        targets_N = torch.zeros(len(targets_N), dtype=torch.int64, device="cpu")
     elif targets_N.dim() != 1 or targets_N.is_floating_point():
         raise InputError(f"train.parts = {text!r}: this task has no classes to divide by")
     try:
@@ -101,6 +101,18 @@ def parts_of(
     except InputError as error:
         raise InputError(f"train.parts = {text!r}: {error}") from None
     return [torch.from_numpy(part) for part in found]
+
+
+def coverage(text: str, parts: Sequence[torch.Tensor], num_samples: int) -> str:
+    """A sentence if the parts leave samples out or repeat some; else empty."""
+    used, told = len(torch.cat(list(parts)).unique()), []
+    if used < num_samples:
+        share = f"{100 * used / num_samples:.0f} %"
+        told.append(f"uses only {used:,} of {num_samples:,} training samples ({share})")
+    if repeats := sum(map(len, parts)) - used:
+        told.append(f"lists {repeats:,} samples again")
+    hint = ". Use more workers or more classes each" if text.startswith("classes:") else ""
+    return f"train.parts = {text!r} {' and '.join(told)}{hint}." if told else ""
 
 
 def divide(
@@ -231,7 +243,7 @@ def read_parts(path: str, num_samples: int) -> dict[str, np.ndarray]:
     if not isinstance(lists, dict) or not lists:
         raise InputError(f"{path}: no lists of sample numbers; {form}")
     for name, part in lists.items():
-        numbers = isinstance(part, list) and all(isinstance(i, int | float) for i in part)
+        numbers = isinstance(part, list) and all(type(i) in (int, float) for i in part)
         if not numbers or not part or not all(0 <= i < num_samples and i % 1 == 0 for i in part):
             raise InputError(
                 f"{path}, list {name}: one or more numbers from 0 to {num_samples - 1} are "
