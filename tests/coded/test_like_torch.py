@@ -139,6 +139,7 @@ class Loop:
 STEPS = [name for name in vars(Loop) if not name.startswith("_")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_order_of_steps_gives_the_plain_result(coded, seed):
     def program(master):

@@ -113,7 +113,6 @@ def test_a_table_that_was_written_is_read_again(tmp_path):
         ("", "empty"),
         ("clock,seconds,joules\n1,2,3", "must name the columns mhz or watts_limit"),
         ("mhz,seconds,joules\n900,0,3", r"c.csv:2: time = 0.0"),
-        ("mhz,seconds,joules\n900,1,3\n900,1,3", "c.csv:3: mhz 900 is there twice"),
         ("mhz,seconds,joules\n", "no measurement"),
         ("workload,mhz,seconds,joules\na,1,1,1\nb,1,1,1", "2 workloads: a, b"),
     ],

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.worker.parts import OwnSamples, parts_of
+from thinwire.worker.parts import OwnSamples, coverage, parts_of
 
 TARGETS = torch.arange(600) % 10
 

@@ -81,8 +81,8 @@ def differences(first: Card, second: Card) -> Iterator[str]:
     """Unequal conditions of two cards, and the rows that can't be compared."""
     a, b = ({**card.about, "energy meter": card.meter} for card in (first, second))
     for key in a | b:
-        if a.get(key) != b.get(key):
-            yield f"{key}: {a.get(key) or 'none'} on the first, {b.get(key) or 'none'} on the second"
+        if (one := a.get(key) or "none") != (two := b.get(key) or "none"):
+            yield f"{key}: {one} on the first, {two} on the second"
     for name, card, other in (("first", first, second), ("second", second, first)):
         both = {row.label for row in other.rows if row.times}
         if alone := [row.label for row in card.rows if row.times and row.label not in both]:

@@ -84,7 +84,7 @@ class Remote(torch.Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.__name__
         if name in _METADATA and not (name == "__get__" and func.__self__.__name__ in _VIEWS):
-            return super().__torch_function__(func, types, args, kwargs)
+            return super().__torch_function__(func, types, args, kwargs or {})
         if name.startswith("register_"):
             refuse("hooks on the weights")
         fetched: list[tuple[Remote, torch.Tensor, int]] = []

@@ -273,9 +273,10 @@ class Master:
                 else:
                     layer.backup = []
         pack = partial(torch.tensor, dtype=torch.float64, device="cpu")
-        alike = all(values == steps[0][1] and resent is None for _, values, resent in steps)
-        if steps and alike and len(steps) == sum(bool(each.factors) for each in self._layers):
-            self.pool.post(self.pool.machines("ready"), [Request.UPDATE], [pack(steps[0][1])])
+        common = steps[0][1] if steps else [0.0] * 5
+        alike = all(values == common and resent is None for _, values, resent in steps)
+        if alike and len(steps) == sum(bool(each.factors) for each in self._layers):
+            self.pool.post(self.pool.machines("ready"), [Request.UPDATE], [pack(common)])
             self._drop()
         else:
             for layer, values, resent in steps:
