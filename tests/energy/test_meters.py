@@ -63,7 +63,7 @@ def test_a_counter_and_the_same_power_added_up_agree_within_the_stated_error():
         ({0.0: 5.0, 9.0: 5.0}, {}, "the same value for 9.0 s"),
         ({0.0: 5.0, 1.0: 2.0, 2.0: 9.0}, {}, "went back in the window"),
         ({0.0: 5.0, 1.0: "permission denied"}, {}, "permission denied"),
-        ({0.0: 5.0, 500.0: 2.0}, {"wrap": 262e3}, "may have begun again more than once"),
+        ({0.0: 5.0, 500.0: 2.0}, {"wrap": 262e3}, "may have wrapped more than once"),
         ({}, {}, "same value"),
     ],
 )

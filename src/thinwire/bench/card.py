@@ -15,17 +15,6 @@ from thinwire._base.files import read_text
 from thinwire.bench.measure import Row
 from thinwire.errors import InputError
 
-__all__ = [
-    "LIST",
-    "Card",
-    "Change",
-    "attainable",
-    "compare",
-    "list_name",
-    "median_difference",
-    "read_card",
-]
-
 LIST = "thinwire-bench 1"
 """The list of works and their sizes: cards of different lists can't be compared."""
 

@@ -15,8 +15,6 @@ from thinwire.bench.mode import Mode
 from thinwire.bench.work import Work, counted_flops
 from thinwire.energy import Meter, measured
 
-__all__ = ["ROUNDS", "Row", "fastest", "measure"]
-
 ROUNDS = 7
 _FEW_ROUNDS = 3  # of a step so long that seven don't fit
 _STEADY = 0.05

@@ -11,8 +11,6 @@ import torch
 
 from thinwire.errors import InputError, nearest
 
-__all__ = ["Mode", "modes_of"]
-
 _PRECISIONS = {
     "fp32": (torch.float32, 1e-3),
     "tf32": (torch.float32, 1e-2),

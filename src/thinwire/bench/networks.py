@@ -19,8 +19,6 @@ from torch.nn import functional as F
 from thinwire.bench.mode import Mode
 from thinwire.bench.work import Ready, Work
 
-__all__ = ["networks", "training"]
-
 Build = Callable[[], nn.Module]
 
 

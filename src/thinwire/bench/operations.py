@@ -12,8 +12,6 @@ from torch.nn import functional as F
 from thinwire.bench.mode import Mode
 from thinwire.bench.work import Ready, Work, operation, relative_error
 
-__all__ = ["attention", "convolution", "matmul", "memory_bound", "operations", "recurrent"]
-
 _MATMULS = {
     "fc6": (128, 4096, 25088),
     "lstm20": (20, 6000, 3000),

@@ -19,8 +19,6 @@ from thinwire.bench.work import Work
 from thinwire.energy import Meter, measured
 from thinwire.errors import InputError
 
-__all__ = ["run_list", "works"]
-
 
 def works(device: torch.device, only: str = "") -> list[Work]:
     """The list for a device.

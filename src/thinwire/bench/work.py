@@ -11,8 +11,6 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from thinwire.bench.mode import Mode
 
-__all__ = ["Ready", "Work", "counted_flops", "operation", "relative_error"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Ready:

@@ -8,11 +8,9 @@ from typing import Annotated
 
 import typer
 
-from thinwire.cli._output import check_file, write_file
+from thinwire._base.files import check_file, write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-
-__all__ = ["add_to"]
 
 
 def add_to(app: typer.Typer) -> None:

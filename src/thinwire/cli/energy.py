@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from thinwire._base.files import check_file, write_file
 from thinwire._base.numbers import read_number
-from thinwire.cli._output import check_file, write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.units import format_energy, format_power, format_time, parse_power

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.text import Text
 
+from thinwire._base.files import check_file, write_file
 from thinwire._base.printing import page
-from thinwire.cli._output import check_file, write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.units import format_energy, format_rate, format_time

@@ -11,8 +11,8 @@ import typer
 from rich.console import RenderableType
 from rich.text import Text
 
+from thinwire._base.files import check_file, write_file
 from thinwire._base.printing import page
-from thinwire.cli._output import check_file, write_file
 from thinwire.cli.research import PANEL
 from thinwire.errors import InputError
 from thinwire.units import format_rate
@@ -20,7 +20,6 @@ from thinwire.units import format_rate
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster
 
-__all__ = ["add_to"]
 
 _MAX_WORKERS = 512
 _MAX_PRINTED = 16

@@ -17,8 +17,6 @@ from thinwire.coded._layout import Layout
 from thinwire.coded._slabs import Sums
 from thinwire.coded.shifted import unit
 
-__all__ = ["circle_for", "circular_layout"]
-
 _PADDING = 0.02
 _LARGEST = 100
 

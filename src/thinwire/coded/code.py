@@ -14,8 +14,6 @@ from thinwire.coded._layout import MAX_PATTERNS, Layout, Solver
 from thinwire.coded._slabs import Sums, stacked
 from thinwire.errors import InputError, ThinwireError
 
-__all__ = ["Code", "NotEnoughAnswersError"]
-
 _LOST = -1
 _WIDER = {torch.bfloat16: torch.float32, torch.float16: torch.float32}
 """Sums of half precision are made and kept in single precision."""

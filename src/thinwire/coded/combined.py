@@ -12,14 +12,6 @@ from thinwire.coded._layout import Layout
 from thinwire.coded._slabs import Sums
 from thinwire.seeds import seed_for
 
-__all__ = [
-    "chebyshev_layout",
-    "gaussian_layout",
-    "polynomial_layout",
-    "replicated_layout",
-    "rotation_layout",
-]
-
 _SEARCHED = 64
 _MINORS = 400_000
 

@@ -15,8 +15,6 @@ from thinwire.coded.master import Master
 from thinwire.coded.table import MIN_BLOCK
 from thinwire.errors import InputError
 
-__all__ = ["LARGE", "code_layers", "code_layers_int8"]
-
 LARGE = 2**16
 """Weights from which on a layer is coded, by default."""
 

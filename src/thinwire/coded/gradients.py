@@ -17,8 +17,6 @@ from thinwire.coded.code import NotEnoughAnswersError
 from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 
-__all__ = ["GradientCode", "cyclic_gradients", "ignored_gradients", "repeated_gradients"]
-
 _SEARCHED = 32
 
 

@@ -14,8 +14,6 @@ from thinwire.coded.layer import as_samples
 from thinwire.coded.master import Master
 from thinwire.errors import InputError
 
-__all__ = ["CodedInt8Linear"]
-
 _MAX_INPUTS = 2**17
 """So many products of two int8 fit into an int32."""
 

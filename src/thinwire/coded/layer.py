@@ -18,8 +18,6 @@ from thinwire.coded._weights import CodeOptions
 from thinwire.coded.master import Call, Master
 from thinwire.errors import InputError
 
-__all__ = ["AbstractCodedLayer", "CodedConv2d", "CodedLinear", "Update", "as_samples"]
-
 Update: TypeAlias = Literal["workers", "master"]
 _Pair: TypeAlias = int | tuple[int, int]
 

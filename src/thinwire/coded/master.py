@@ -20,8 +20,6 @@ from thinwire.coded.code import NotEnoughAnswersError
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm
 
-__all__ = ["Call", "Master"]
-
 
 @dataclass(eq=False)
 class Call:

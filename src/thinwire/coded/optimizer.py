@@ -12,8 +12,6 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.coded._remote import Remote, RemoteWeight, refuse
 from thinwire.coded.master import Master
 
-__all__ = ["CodedSGD"]
-
 
 class CodedSGD(torch.optim.SGD):
     """`torch.optim.SGD` for the master's parameters, and the same step on the workers' blocks.

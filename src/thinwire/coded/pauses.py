@@ -12,8 +12,6 @@ from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.wire.base import Comm, Work
 
-__all__ = ["Pauses"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Pauses:

@@ -16,8 +16,6 @@ import numpy as np
 from thinwire.coded._layout import Layout
 from thinwire.coded._slabs import Sums
 
-__all__ = ["CHAIN", "GUARD", "dense_layout", "sazd_layout", "unit"]
-
 CHAIN = 64
 """Slabs of a block, at most."""
 

@@ -20,8 +20,6 @@ from thinwire.coded.combined import (
 from thinwire.coded.shifted import CHAIN, dense_layout, sazd_layout
 from thinwire.errors import InputError, nearest
 
-__all__ = ["CODES", "MIN_BLOCK", "make_code"]
-
 MIN_BLOCK = 8
 MAX_LOST = 4
 

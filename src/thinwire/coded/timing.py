@@ -22,8 +22,6 @@ from thinwire.wire.base import ANY, Comm, Work
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual import World
 
-__all__ = ["LayerShape", "step_time"]
-
 _PRODUCTS = 400
 """At least so many are simulated, to average over pauses and jitter."""
 

@@ -16,8 +16,6 @@ from thinwire.errors import DeadlineError, PeerFinishedError
 from thinwire.wire.base import ANY, Comm, Work
 from thinwire.wire.packet import Packet
 
-__all__ = ["Inbox", "serve_coded"]
-
 
 class Inbox:
     """The master's requests, with a look at whether the next one has come."""

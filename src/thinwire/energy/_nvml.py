@@ -17,8 +17,6 @@ from thinwire.energy.meter import Unmeasurable
 _Card: TypeAlias = tuple[Any, str, str]
 """Handle, UUID and model."""
 
-__all__ = ["Device", "Library", "NVMLFailure", "load_library"]
-
 
 class NVMLFailure(Unmeasurable):
     """A call failed.

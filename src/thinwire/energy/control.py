@@ -11,18 +11,6 @@ from thinwire.energy import cpufreq
 from thinwire.energy._nvml import Device, NVMLFailure, load_library
 from thinwire.errors import InputError, ThinwireError, nearest
 
-__all__ = [
-    "CONTROLS",
-    "PRIVILEGE",
-    "ClockControl",
-    "Control",
-    "ControlError",
-    "FrequencyControl",
-    "PowerControl",
-    "controls_of",
-    "controls_of_uuid",
-]
-
 PRIVILEGE = "setting clocks and power limits takes root, or SYS_ADMIN in a container"
 
 

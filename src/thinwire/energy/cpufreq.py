@@ -10,8 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = ["CPUFREQ", "Processor"]
-
 CPUFREQ = Path("/sys/devices/system/cpu/cpufreq")
 
 _STEP_KHZ = 100_000

@@ -12,8 +12,6 @@ from thinwire._base.numbers import read_number
 from thinwire._base.tables import read_sheet
 from thinwire.errors import InputError, nearest
 
-__all__ = ["OBJECTIVES", "Curve", "Point", "cheapest", "cost_of", "read_curve", "read_curves"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Point:

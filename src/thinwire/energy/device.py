@@ -13,8 +13,6 @@ from thinwire.energy.sampled import SampledMeter
 from thinwire.energy.tracks import Source
 from thinwire.energy.zeus import APPLE_CPU, APPLE_GPU, amd_sources
 
-__all__ = ["DeviceMeter", "device_identity"]
-
 _ON_HOST = {"cpu": ("package", APPLE_CPU), "mps": (APPLE_GPU,)}
 """By type of device, how the names of its sensors begin."""
 

@@ -17,8 +17,6 @@ from numpy.typing import NDArray
 from thinwire.energy.curve import Curve, Point, cost_of
 from thinwire.errors import InputError
 
-__all__ = ["POWERS", "Fit", "fit"]
-
 POWERS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0, 12.0)
 """Of q: 1 is a sum, a large one the larger of both."""
 

@@ -10,8 +10,6 @@ from thinwire.energy.sampled import SampledMeter
 from thinwire.energy.tracks import Source
 from thinwire.energy.zeus import amd_sources, apple_sources, has_amd, is_apple
 
-__all__ = ["host_sources", "meter_here"]
-
 
 def meter_here(visible: str | None = None, *, powercap: Path | None = None) -> SampledMeter:
     """All of this machine's GPUs, processors and memory that say what they draw.

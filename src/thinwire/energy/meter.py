@@ -14,8 +14,6 @@ from typing import Any, Protocol
 from thinwire.errors import ThinwireError
 from thinwire.units import format_energy, format_power, format_time
 
-__all__ = ["Energy", "Meter", "Unmeasurable", "Window", "measured"]
-
 
 class Unmeasurable(ThinwireError):
     """A device says nothing about its energy; the text is the reason."""

@@ -8,8 +8,6 @@ from contextlib import suppress
 from thinwire.energy._nvml import Device, NVMLFailure, load_library
 from thinwire.energy.tracks import Source
 
-__all__ = ["nvml_sources"]
-
 _UPDATE = 0.1
 """Seconds after which the counter and the power sensor change, on most cards."""
 

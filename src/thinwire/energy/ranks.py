@@ -16,8 +16,6 @@ from thinwire._base.observing import Observer
 from thinwire.cluster import Node
 from thinwire.energy.device import DeviceMeter, device_identity
 
-__all__ = ["RankMeter", "Reading", "energy_fields", "estimated_joules"]
-
 
 class Reading(msgspec.Struct, kw_only=True):
     """What one rank has measured.

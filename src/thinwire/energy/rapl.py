@@ -14,8 +14,6 @@ from pathlib import Path
 from thinwire.energy.meter import Unmeasurable
 from thinwire.energy.tracks import Source
 
-__all__ = ["POWERCAP", "rapl_sources"]
-
 POWERCAP = Path("/sys/class/powercap")
 
 _ZONE = re.compile(r"intel-rapl:(\d+)(:\d+)?")  # not intel-rapl-mmio, which counts the same again

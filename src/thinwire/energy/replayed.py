@@ -10,8 +10,6 @@ from thinwire.energy.meter import Energy, Unmeasurable
 from thinwire.energy.sampled import energy_of
 from thinwire.energy.tracks import Kind, Source, Track
 
-__all__ = ["Recording", "ReplayedMeter"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Recording:

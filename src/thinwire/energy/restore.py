@@ -23,8 +23,6 @@ from typing import Any, NoReturn
 from thinwire.energy.control import Control, ControlError, controls_of_uuid
 from thinwire.errors import InputError
 
-__all__ = ["restore_leftovers", "restored", "state_file", "watch"]
-
 _SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 

@@ -10,8 +10,6 @@ from collections.abc import Callable, Sequence
 from thinwire.energy.meter import Energy, Unmeasurable
 from thinwire.energy.tracks import Source, Track
 
-__all__ = ["SampledMeter", "energy_of"]
-
 
 class SampledMeter:
     """Reads sensors; a thread does so within a window, where a sensor needs it.

@@ -9,8 +9,6 @@ from thinwire.energy.curve import Curve, Point, cheapest
 from thinwire.energy.fit import fit
 from thinwire.errors import InputError
 
-__all__ = ["SPREAD", "Measure", "search", "spread"]
-
 Measure = Callable[[float], Point]
 """Does the work at a setting."""
 

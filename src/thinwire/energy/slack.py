@@ -11,8 +11,6 @@ from thinwire.cluster import Cluster
 from thinwire.energy.curve import Curve, Point, read_curves
 from thinwire.errors import InputError
 
-__all__ = ["Pacing", "check_idle", "measured_curves", "pace"]
-
 _ROUNDING = 1 + 1e-12
 
 

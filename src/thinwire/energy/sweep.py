@@ -20,8 +20,6 @@ from thinwire.energy.restore import restored
 from thinwire.energy.search import SPREAD, search, spread
 from thinwire.errors import ThinwireError
 
-__all__ = ["CommandFailed", "Request", "Swept", "common_values", "run_command", "sweep", "work_of"]
-
 _DRIFT = 0.02
 _NEAR = 15  # MHz that a clock may be off
 _LOOK = 0.2  # seconds between two looks at it

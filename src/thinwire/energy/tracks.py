@@ -9,8 +9,6 @@ from typing import Literal, TypeAlias
 
 from thinwire.energy.meter import Unmeasurable
 
-__all__ = ["FEW_UPDATES", "Kind", "Source", "Total", "Track"]
-
 Kind: TypeAlias = Literal["counter", "power"]
 
 FEW_UPDATES = 50
@@ -99,7 +97,7 @@ class Track:
         if time - self.time > wrap / _MOST_POWER:
             raise Unmeasurable(
                 f"{self.source.name}: {time - self.time:.0f} s without a reading, in which the "
-                "counter may have begun again more than once"
+                "counter may have wrapped more than once"
             )
         if value >= self.last:
             return value - self.last
@@ -129,7 +127,7 @@ class Track:
             )
         if self.lost:
             notes.append(
-                f"{source.name}: too few joules: the counter began again {self.lost} times, and "
+                f"{source.name}: too few joules: the counter wrapped {self.lost} times, and "
                 "what was counted across it is left out, since its range can't be read"
             )
         if self.blind:

@@ -16,8 +16,6 @@ from typing import Any
 
 from thinwire.energy.tracks import Kind, Source
 
-__all__ = ["APPLE_CPU", "APPLE_GPU", "amd_sources", "apple_sources", "has_amd", "is_apple"]
-
 APPLE_CPU, APPLE_GPU = "Apple CPU", "Apple GPU"
 
 _APPLE_PARTS = {

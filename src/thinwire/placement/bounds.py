@@ -13,8 +13,6 @@ import numpy as np
 from thinwire.extras import needs
 from thinwire.placement.problem import PLACES, Demand, Problem
 
-__all__ = ["MixedInteger", "Priced"]
-
 
 @lru_cache(maxsize=8)
 def _options(owned: bytes, num_tasks: int) -> np.ndarray:

@@ -12,8 +12,6 @@ import numpy as np
 
 from thinwire.placement.problem import CLOUD, EDGE, LOCAL, Outcome, Problem, evaluate
 
-__all__ = ["Carried", "carry_out"]
-
 _FREE = 1e15
 """Bytes per second of a line that is none of the model's."""
 

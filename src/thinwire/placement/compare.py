@@ -16,8 +16,6 @@ from thinwire.placement.scenario import Scenario
 from thinwire.placement.solvers import Everywhere, Exhaustive, Greedy, Random, Solver
 from thinwire.seeds import seed_for
 
-__all__ = ["DEFAULT", "SOLVERS", "Score", "compare"]
-
 
 def _ddto(problem: Problem, seed: int) -> Solver:
     from thinwire.placement.learned import DDTO

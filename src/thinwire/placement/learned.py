@@ -16,8 +16,6 @@ from torch.nn.functional import cross_entropy
 from thinwire.placement.problem import PLACES, Demand, Problem, evaluate
 from thinwire.seeds import generator_for, seed_for
 
-__all__ = ["DDTO"]
-
 _HIDDEN = (120, 80)
 _MEMORY, _FIRST, _BATCH, _EVERY = 1024, 512, 128, 10
 

@@ -18,8 +18,6 @@ from functools import cached_property
 
 import numpy as np
 
-__all__ = ["CLOUD", "EDGE", "LOCAL", "PLACES", "Demand", "Outcome", "Problem", "evaluate"]
-
 PLACES = ("device", "edge", "cloud")
 LOCAL, EDGE, CLOUD = range(3)
 

@@ -21,8 +21,6 @@ from thinwire.placement._of_cluster import DeviceTask, assumptions, problem_of
 from thinwire.placement.problem import Problem
 from thinwire.units import parse_count, parse_power, parse_size
 
-__all__ = ["SCENARIOS", "Scenario", "load_scenario", "scenario_from_toml"]
-
 T = TypeVar("T")
 
 SCENARIOS = MappingProxyType(

@@ -10,8 +10,6 @@ import numpy as np
 from thinwire.errors import InputError
 from thinwire.placement.problem import PLACES, Problem, evaluate
 
-__all__ = ["Everywhere", "Exhaustive", "Greedy", "Random", "Solver", "improve"]
-
 _MOST = 3**11
 _CHUNK = 8192
 

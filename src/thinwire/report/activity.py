@@ -8,8 +8,6 @@ import numpy as np
 
 from thinwire.report.record import Activity
 
-__all__ = ["activity_lines"]
-
 _INTERVALS = 400
 _STATES = ("compute", "send", "wait")
 """Where spans overlap, the first of these counts."""

@@ -15,8 +15,6 @@ import numpy as np
 
 from thinwire.report.reader import RunRecord
 
-__all__ = ["AXES", "METRICS", "Curve", "curve_of", "run_points"]
-
 METRICS = ("accuracy", "test_loss", "loss")
 AXES = ("time", "steps", "bytes")
 

@@ -13,8 +13,6 @@ from thinwire._base.cores import num_processors
 from thinwire._version import __version__
 from thinwire.report.record import Header
 
-__all__ = ["header"]
-
 
 def header(
     settings: dict[str, Any], cluster_toml: str, command: Sequence[str] | None = None

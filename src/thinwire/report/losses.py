@@ -9,8 +9,6 @@ import numpy as np
 
 from thinwire.report.reader import Record, RunRecord
 
-__all__ = ["Losses", "loss_metric", "losses_of"]
-
 _WINDOW = 0.1
 """Share of a run's training losses that are averaged, so that one easy batch reaches no target."""
 

@@ -23,8 +23,6 @@ from thinwire.report.screen import redrawn
 from thinwire.report.table import plain
 from thinwire.report.words import accuracy_words, percent_words, size_words, time_words
 
-__all__ = ["RunView"]
-
 _WINDOW = 15.0
 """Seconds over which rates are taken."""
 

@@ -34,8 +34,6 @@ from thinwire.report.record import (
     Values,
 )
 
-__all__ = ["Follower", "Record", "RunRecord", "read_record"]
-
 _LINE: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)
 _KINDS: dict[str, type[msgspec.Struct]] = {
     str(struct.__struct_config__.tag): struct for struct in get_args(Line)

@@ -12,24 +12,6 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-__all__ = [
-    "SCHEMA",
-    "Activity",
-    "Clients",
-    "End",
-    "Eval",
-    "Header",
-    "Line",
-    "Note",
-    "Run",
-    "Sample",
-    "Scores",
-    "Span",
-    "Step",
-    "Values",
-    "waits_of",
-]
-
 SCHEMA = 1
 
 

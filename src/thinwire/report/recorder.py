@@ -25,8 +25,6 @@ from thinwire._base.observing import tell
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
 
-__all__ = ["Recorder", "TrainingRecorder", "part_name"]
-
 _TAIL = 1
 
 _KEEP_SIZE = 1

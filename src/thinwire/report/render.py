@@ -10,6 +10,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
+from thinwire._base.files import write_whole
 from thinwire._base.printing import page
 from thinwire.errors import InputError
 from thinwire.report.columns import columns_left_out, comparison_table, recommended
@@ -24,10 +25,7 @@ from thinwire.report.summary import curves_csv, summary_csv, summary_json
 from thinwire.report.table import plain
 from thinwire.report.timeline import write_trace
 from thinwire.report.verdict import remarks, verdict
-from thinwire.report.whole import write_whole
 from thinwire.report.workers import workers_tables
-
-__all__ = ["Rendered", "render"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,8 +7,6 @@ from collections.abc import Callable
 from rich.console import Console, RenderableType
 from rich.live import Live
 
-__all__ = ["redrawn"]
-
 
 def redrawn(console: Console, render: Callable[[], RenderableType]) -> Live | None:
     """Begin to show what `render` gives, four times a second; None where nothing is redrawn.

@@ -19,8 +19,6 @@ from thinwire.report.reader import Record
 from thinwire.report.verdict import remarks, verdict
 from thinwire.report.workers import workers_json
 
-__all__ = ["curves_csv", "summary_csv", "summary_json"]
-
 SCHEMA = 1
 
 

@@ -12,15 +12,6 @@ from thinwire.report.losses import loss_metric, losses_of
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.words import METRIC_NAMES, accuracy_words, loss_words
 
-__all__ = [
-    "DEFAULT_TARGET",
-    "Target",
-    "accuracies_of",
-    "parse_target",
-    "target_meaning",
-    "target_of",
-]
-
 DEFAULT_TARGET = "97%"
 
 _ACCURACY_SLACK = 0.01

@@ -14,12 +14,10 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.files import write_whole
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Span
-from thinwire.report.whole import write_whole
 from thinwire.units import format_size
-
-__all__ = ["trace_events", "write_trace"]
 
 _TRACKS = {"compute": 0, "wait": 0, "send": 1}
 _LANES = 1000

@@ -15,8 +15,6 @@ from thinwire.report.record import End, Eval, Header, Line, Note, Run, Span, Ste
 from thinwire.report.recorder import Recorder, TrainingRecorder
 from thinwire.wire.meter import Meter
 
-__all__ = ["MAX_SPANS", "RunWriter", "Totals", "columns"]
-
 MAX_SPANS = 6000
 """Timeline spans of one run: enough to see the steps, few enough to draw."""
 

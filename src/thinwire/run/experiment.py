@@ -22,7 +22,7 @@ from thinwire.wire.meter import Meter
 from thinwire.wire.virtual import World
 from thinwire.worker import Group, Learner, Optimizer, Plan, Replica, Server, Worker
 from thinwire.worker.batches import SampleStream, split_batch
-from thinwire.worker.parts import OwnSamples, Samples, parts_of
+from thinwire.worker.parts import OwnSamples, Samples, coverage, parts_of
 from thinwire.worker.plan import sites_of
 from thinwire.worker.server import Taken
 
@@ -180,12 +180,14 @@ class Programs:
         self._group = group
         self._begin = begin
         self._device = device
-        self._stream = _samples(job, learner)
+        self._stream, self._coverage = _samples(job, learner)
 
     def runner(self, comm: Comm) -> Runner:
         """A worker's runner, ready for `train`. May block."""
         replica, regroups = self._replica(comm), self.job.regroups
         node = self.job.cluster.nodes[self.job.placement[comm.rank]]
+        if self._coverage and comm.rank == 0:
+            self._record.note(0.0, self._coverage)
         if node.away and not regroups:
             replica.before_batch = lambda _: pause_while_away(comm, node)
         runner = Runner(self.job.method, replica, self._stream, None if regroups else self._group)
@@ -262,11 +264,12 @@ class Programs:
         return Replica(self.learner, self.plan, comm, log, self._device)
 
 
-def _samples(job: Job, learner: Learner) -> Samples:
+def _samples(job: Job, learner: Learner) -> tuple[Samples, str]:
     if not job.train.parts:
-        return SampleStream(learner.num_train, job.seed)
+        return SampleStream(learner.num_train, job.seed), ""
     parts = parts_of(job.train.parts, learner.train_data()[1], job.cluster.size, job.seed)
-    return OwnSamples([parts[i] for i in job.placement], job.seed)
+    note = coverage(job.train.parts, parts, learner.num_train)
+    return OwnSamples([parts[i] for i in job.placement], job.seed), note
 
 
 def run_virtual(job: Job, learner: Learner, emit: Emit) -> End:
