@@ -13,6 +13,7 @@ Draws are numbered from the seed, so `COMBINATIONS=1 COMBINATIONS_SEED=N` repeat
 import collections
 import contextlib
 import dataclasses
+import gc
 import io
 import math
 import os
@@ -20,6 +21,7 @@ import pickle
 import random
 import re
 import sys
+import time
 import traceback
 import warnings
 from pathlib import Path
@@ -50,7 +52,7 @@ REFUSALS = {
     "a loop of your own": lambda d: d.method in ("backup", "ashl", "gradcode"),
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
     "keeps the model on a server": lambda d: d.saver == "torch",
-    "GradScaler": lambda d: d.scale and d.traits.kind == "overlapped",
+    "GradScaler": lambda d: d.scale and d.method == "lags",
     "was frozen when": lambda d: d.freeze == "thaw",
 }
 """Words of an InputError, and the draws for which it is an answer."""
@@ -170,6 +172,7 @@ class Script:
                 held = passes % d.accumulate
                 with self.ddp.no_sync() if held and d.way == "ddp" else contextlib.nullcontext():
                     loss = self.net(X[rows]).mean()
+                    tw.log(loss=loss)
                     if d.scale and step == OVERFLOW_AT and tw.rank() == tw.size() - 1:
                         loss = loss * math.inf
                     self.scaler.scale(loss).backward()
@@ -238,6 +241,7 @@ class Script:
 def work(rank, size, folder):
     """One process takes its rank in many trainings."""
     torch.set_num_threads(1)
+    gc.freeze()  # collecting among torch's objects would take longer than the trainings
     found = {}
     for number, part in pickle.loads((folder / "jobs").read_bytes()):
         d = draw(number)
@@ -255,6 +259,7 @@ def work(rank, size, folder):
                 result = {"error": traceback.format_exc(-3)}
         result["warnings"] = [f"{each.category.__name__}: {each.message}" for each in told]
         found[number, part] = result
+    print(f"rank {rank} of {size}: {len(found)} trainings, {time.process_time():.1f} CPU-s")
     (folder / f"rank-{rank}").write_bytes(pickle.dumps(found))
 
 
@@ -318,6 +323,8 @@ def judge(d, parts):
         expected = (padded and "second time" in text) or (
             d.way == "ddp" and "its own model" in text
         )
+        # torch says so too when it has loaded an optimizer itself.
+        expected |= d.way == "ddp" and "`lr_scheduler.step()` before" in text
         assert expected or re.match(WARNINGS, text), text
     broken = [parts[name] for name in ("first", "resumed") if name in parts]
     passes = [x for ranks in broken for x in zip(*(r["batches"] for r in ranks), strict=True)]

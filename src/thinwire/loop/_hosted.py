@@ -181,7 +181,10 @@ class LoopHook(AbstractHook):
             saved = (own or first)[index] if first else {}
             rng, shared_rng = loop.worker.rng.get_state(), loop.worker.shared_rng.get_state()
             memory, done = {}, saved.get("steps", steps)
-            if len(set(told := loop.talk.share(done, "resumed steps"))) > 1:
+            if (
+                len(set(told := loop.talk.share(done, "resumed steps"))) > 1
+                and self.method.traits.synchronous
+            ):
                 raise InputError(f"the ranks' checkpoints are of different steps, by rank: {told}")
             loop.flat.pull()
             if own:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from thinwire._base.torch_internals import patch
 from thinwire.loop._generators import States
 from thinwire.loop._hook import open_hooks
 from thinwire.loop._running import running
@@ -244,14 +245,25 @@ def _stepped() -> None:
 
 def _watch_loops() -> None:
     """Hear of the running loops' steps, and of those that a GradScaler has skipped."""
+    for hook in open_hooks:
+        if hook not in _skipped:
+            _skipped[hook] = 0
+            hook.undo.callback(patch("GradScaler.update", _scaler_updated))
     for loop in running:
         before, _skipped[loop] = _skipped.get(loop), loop.decisions.skipped
-        if before is None:
+        if before is None and not loop.closed:
             loop.after_step.append(_stepped)
+            loop.stops.append(patch("GradScaler.update", _scaler_updated))
             for each in [each for each in _fresh if not each.open]:
                 del _fresh[each]
         if loop.steps if before is None else before != loop.decisions.skipped:
             _stepped()
+
+
+def _scaler_updated(plain: Any, *args: Any, **kwargs: Any) -> None:
+    plain(*args, **kwargs)
+    if _fresh:
+        _stepped()
 
 
 @functools.cache

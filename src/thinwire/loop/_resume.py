@@ -1,18 +1,65 @@
-"""The method's state alone, for users who save the model and the optimizer themselves."""
+"""When a loop can be saved and loaded, and the method's state for users' own checkpoints."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from thinwire._base.observing import tell
+from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError
+from thinwire.loop._body import GRADIENT
 from thinwire.loop._loop import Loop
+from thinwire.loop._stats import own_grads
 from thinwire.runtime.checkpoint import refuse_unresumable
-
-__all__ = ["load_method_state", "method_state"]
+from thinwire.runtime.frozen import listed, unwrapped
 
 _FORMAT = 1
+
+
+def can_save(loop: Loop) -> bool:
+    """Whether the loop is between two steps, of which the first may have been skipped."""
+    if loop.between_steps or loop.method.paced:
+        return loop.between_steps
+    if loop.inside_step and not (
+        loop.body.wants is GRADIENT and (loop.decisions.skipped or loop.comm.size == 1)
+    ):
+        return False
+    sizes = [grad.abs().sum() for grad in own_grads(loop.flat)]
+    return loop.decisions.void or not any(sizes) or not all(size.isfinite() for size in sizes)
+
+
+def trained_layers(loop: Loop) -> list[str]:
+    """The parameters that the method's state is laid out for."""
+    return list(unwrapped({layer.name: layer for layer in loop.flat.layers}))
+
+
+def match_layers(loop: Loop, saved: Sequence[str] | None) -> None:
+    """Lay the loop out as the saved one, which may have frozen or unfrozen layers on its way.
+
+    Raises:
+        InputError: the method can't change its layers.
+    """
+    params, own = unwrapped(dict(loop.model.named_parameters())), trained_layers(loop)
+    differ = sorted(set(saved or own) ^ set(own))
+    if not (saved and differ and params.keys() >= set(saved) and vars(loop.worker.state)):
+        return
+    words = f"the checkpoint and this model differ in what is frozen: {listed(differ)}"
+    flags = {name: params[name].requires_grad for name in (*saved, *own)}
+    try:
+        for name in flags:
+            params[name].requires_grad_(name in saved)
+        with contextlib.suppress(InputError):
+            loop._thaw()
+    finally:
+        for name, flag in flags.items():
+            params[name].requires_grad_(flag)
+    if set(trained_layers(loop)) != set(saved):
+        raise InputError(f"{words}. Freeze the same parameters before distribute()")
+    if not loop.comm.rank:
+        tell(f"{words}. The script's requires_grad counts")
 
 
 def method_state(loop: Loop) -> dict[str, Any]:
@@ -27,12 +74,13 @@ def method_state(loop: Loop) -> dict[str, Any]:
             f"state_dict(): {type(loop.method).__name__} keeps the model on a server, of which "
             "this would save nothing; tw.save() and tw.load() do"
         )
-    if not loop.between_steps:
+    if not can_save(loop):
         raise InputError(
             "state_dict() inside a step: call it after optimizer.step() and before the next "
             "forward pass, and before tw.finish()"
         )
-    return {**_identity(loop), **vars(copy.deepcopy(loop.runner.method_state()))}
+    state = vars(copy.deepcopy(loop.runner.method_state()))
+    return {**_identity(loop), **state, "layers": trained_layers(loop)}
 
 
 def load_method_state(loop: Loop, state: Mapping[str, Any]) -> None:
@@ -52,10 +100,12 @@ def load_method_state(loop: Loop, state: Mapping[str, Any]) -> None:
                 "and tw.load() allow another number)"
             )
     steps = int(state["steps"])
-    if loop.comm.size > 1:
+    if loop.comm.size > 1 and loop.method.traits.synchronous:
         told = loop.talk.share(steps, "resumed steps")
         if len(set(told)) > 1:
             raise InputError(f"the ranks' checkpoints are of different steps, by rank: {told}")
+    match_layers(loop, state.get("layers"))
+    mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
     loop.go_on(steps, state["state"], state["rng"], state["shared_rng"])
 
 

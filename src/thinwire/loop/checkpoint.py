@@ -15,6 +15,7 @@ from thinwire.loop._agree import settings_of
 from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
 from thinwire.loop._hook import open_hooks
 from thinwire.loop._loop import Loop
+from thinwire.loop._resume import can_save, match_layers, trained_layers
 from thinwire.loop._running import running
 from thinwire.loop._same_data import warn_of_unequal
 from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings
@@ -174,8 +175,9 @@ class _Training:
         loaders = {k: v for k, v in values.items() if isinstance(v, ShardedLoader)}
         reports = [each.report() for each in loaders.values()]
         places = {k: [v.epoch, v.state_dict()["done"]] for k, v in loaders.items()}
-        told = self._savers.share([self._ranks.rank, reports, places])
-        going, reports, places = zip(*told, strict=True)
+        told = self._savers.share([self._ranks.rank, reports, places, max(steps)])
+        # Asynchronous ranks may have skipped different steps, and need one name for the folder.
+        going, reports, places, steps = zip(*told, strict=True)
         if len(going) < self._ranks.size:
             self._tell_once("a rank's loop has ended", "no more checkpoints are written", going[0])
             return False
@@ -203,7 +205,7 @@ class _Training:
     def _check_place(self) -> None:
         for loop in running:
             refuse_unresumable(loop.method, "save()")
-            if not loop.between_steps:
+            if not can_save(loop):
                 raise InputError(
                     "save() inside a step: call it after optimizer.step() and before the next "
                     "forward pass; with tw.rounds(), in the outer loop"
@@ -213,6 +215,7 @@ class _Training:
         extras = {
             "settings": [note_settings(loop.optimizer) for loop in running],
             "classes": {name: type(value).__name__ for name, value in values.items()},
+            "layers": [trained_layers(loop) for loop in running],
             "places": places,
             "randomness": self._randomness.state_dict(),
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
@@ -294,6 +297,8 @@ class _Training:
                 f"{found.path} has the state of {', '.join(left)}, which load() was not given: "
                 f"add {left[0]}={left[0]}, or {left[0]}=None to start it anew"
             )
+        for loop, layers in zip(running, found.own.get("layers", ()), strict=False):
+            match_layers(loop, layers)
         if absent := [
             k for k, v in self._others(values).items() if has_state(v) and k not in objects
         ]:
