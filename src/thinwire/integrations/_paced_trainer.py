@@ -21,7 +21,7 @@ from thinwire.loop._hosted import LoopHook
 from thinwire.loop._wrappers import replaced
 from thinwire.loop.pacing import Pacer
 
-__all__ = ["PacedTrainer", "deal"]
+__all__ = ["PacedTrainer", "deal", "pacing_hint"]
 
 
 def deal(counts: Sequence[int]) -> list[int]:
@@ -33,6 +33,14 @@ def deal(counts: Sequence[int]) -> list[int]:
     """
     due = [(Fraction(k + 1, n), rank) for rank, n in enumerate(counts) for k in range(n)]
     return [rank for _, rank in sorted(due)]
+
+
+def pacing_hint(loader: Any) -> str:
+    """What the user must change for batches to be dealt out by index; "" if nothing."""
+    shard: Any = getattr(loader, "batch_sampler", None)
+    if type(shard).__name__ == "BatchSamplerShard" and not shard.split_batches:
+        return ""
+    return "use a dataset with a length, without dispatch_batches and split_batches"
 
 
 class _AllBatches:
@@ -56,19 +64,16 @@ class _AllBatches:
 
 
 class PacedTrainer:
-    """Takes a Trainer's optimizer steps until the hook is closed.
+    """Takes a Trainer's optimizer steps, once the method goes by speed, until the hook is closed.
 
     Raises:
         InputError: data of which a rank can't read the others' batches.
     """
 
     def __init__(self, trainer: Any, hook: LoopHook, loader: Any):
-        shard = getattr(loader, "batch_sampler", None)
-        if type(shard).__name__ != "BatchSamplerShard" or shard is None or shard.split_batches:
-            raise InputError(
-                'pace="speed" deals the batches out by index: it needs a dataset with a length, '
-                'without dispatch_batches and split_batches. Otherwise take pace="equal"'
-            )
+        if hint := pacing_hint(loader):
+            raise InputError(f'pace="speed" deals the batches out by index: {hint}')
+        shard, self._undo, self._active = loader.batch_sampler, hook.undo, False
         self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]
         self._pacer = Pacer(hook.loops)
         self._all = _AllBatches(shard.batch_sampler)
@@ -79,13 +84,21 @@ class PacedTrainer:
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
         self._samples, self._backward = trainer.get_batch_samples, trainer.training_step
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
+        hook.undo.enter_context(replaced(shard, batch_sampler=self._all))
+        hook.undo.enter_context(replaced(trainer, get_batch_samples=self._fetch))
+        self.take_over()
+
+    def take_over(self) -> None:
+        """Start between two steps, if the method goes by speed by now."""
+        if self._active or not self._loop.method.paced:
+            return
+        trainer, self._active = self._trainer, True
         for patch in (
-            replaced(shard, batch_sampler=self._all),
-            replaced(trainer, get_batch_samples=self._fetch, training_step=self._train),
+            replaced(trainer, training_step=self._train),
             replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._norm),
             replaced(trainer.optimizer, step=lambda closure=None: None),
         ):
-            hook.undo.enter_context(patch)
+            self._undo.enter_context(patch)
 
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
@@ -100,6 +113,8 @@ class PacedTrainer:
             done = self._trainer.state.global_step % -(-len(self._loader) // passes)
             self._epoch = epoch
             self._place = done * passes if resumes and not args.ignore_data_skip else 0
+        else:
+            self._place += len(self._own)
         self._own, num_items = self._samples(epoch, num_batches, device)
         return self._own, num_items
 
@@ -117,7 +132,6 @@ class PacedTrainer:
                 with _without_collectives(trainer.accelerator):
                     self._local_step(model, batches)
         self._loop.runner.steps = done
-        self._place += len(self._own)
         if not self._ranks:
             self._pacer.end_round()
         return self._loss

@@ -30,14 +30,14 @@ __all__ = ["ThinwireCallback"]
 class ThinwireCallback(Callback):
     """Has a Trainer train by a method, in place of DDP's all-reduce.
 
-        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback(method="diloco", every=50)])
+        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback(method="auto")])
 
     The Trainer validates and saves one model that all ranks share, and its checkpoints carry the
     method's state. Weights that are equal on all hosts are never sent. In one process it changes
     nothing. For Fabric, call `tw.ddp_hook` after `setup`.
 
     Args:
-        method: a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.
@@ -90,6 +90,8 @@ class ThinwireCallback(Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start the method on the model that the strategy has wrapped, or resume it."""
         hook = self.hook = self._settings.begin(trainer.model, trainer.optimizers)
+        steps = trainer.estimated_stepping_batches
+        hook.expect(steps, pacing_hint="train with Fabric and tw.rounds()")
         loaded, self._loaded, save = self._loaded, None, trainer.save_checkpoint
         if loaded is not None:
             hook.resume(loaded, trainer.global_step // max(len(trainer.optimizers), 1))

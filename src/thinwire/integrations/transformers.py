@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.errors import InputError
-from thinwire.integrations._paced_trainer import PacedTrainer
+from thinwire.integrations._paced_trainer import PacedTrainer, pacing_hint
 from thinwire.loop._carriers import part_file, read_parts, write_part
 from thinwire.loop._hook import AbstractHook
 from thinwire.loop._hosted import LoopHook
@@ -33,14 +33,14 @@ __all__ = ["ThinwireCallback", "last_checkpoint"]
 class ThinwireCallback(TrainerCallback):
     """Has a Trainer train by a method, in place of DDP's all-reduce.
 
-        Trainer(model, args, train_dataset=data, callbacks=[ThinwireCallback(method="diloco")])
+        Trainer(model, args, train_dataset=data, callbacks=[ThinwireCallback(method="auto")])
 
     The Trainer evaluates and saves one model that all ranks share, and its checkpoints carry the
     method's state. Weights that are equal on all hosts are never sent. In one process it changes
     nothing.
 
     Args:
-        method: a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.
@@ -95,11 +95,14 @@ class ThinwireCallback(TrainerCallback):
             )
         if checkpoint and state.global_step:
             hook.resume(read_parts(hook, checkpoint), state.global_step)
-        if not hook.method.traits.lockstep:  # or each local step would wait for all ranks' counts
+        loader = kwargs["train_dataloader"]
+        hook.expect(state.max_steps, pacing_hint(loader))
+        auto = bool(hook.loops) and hook.loops[0].chooser is not None
+        if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
         _log_losses(trainer, hook)
-        if isinstance(hook, LoopHook) and hook.method.paced:
-            self._paced = PacedTrainer(trainer, hook, kwargs["train_dataloader"])
+        if isinstance(hook, LoopHook) and (hook.method.paced or (auto and not pacing_hint(loader))):
+            self._paced = PacedTrainer(trainer, hook, loader)
         if args.eval_on_start:
             self._sharing.enter_context(hook.shared())
 
@@ -109,6 +112,8 @@ class ThinwireCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Give all ranks one model if the Trainer is about to evaluate, save or stop."""
+        if self._paced is not None:
+            self._paced.take_over()
         if control.should_training_stop:
             self._close(keep_state=control.should_save or args.save_strategy != "no")
         elif self.hook is not None and (control.should_evaluate or control.should_save):

@@ -14,8 +14,10 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop._exit import at_exit
 from thinwire.loop._journal import Values
+from thinwire.loop._loop import Loop
 from thinwire.loop._talk import LoopComm, talk_over
 from thinwire.methods import Method
+from thinwire.methods.harm import Cautions
 
 __all__ = ["AbstractHook", "Part", "close_hooks", "open_hooks"]
 
@@ -39,7 +41,7 @@ class AbstractHook(ABC):
     """What `ddp_hook` returns.
 
     Attributes:
-        method: the method at work.
+        loops: that run the method, one for each optimizer; none where it works on buckets.
         model: the module inside the wrappers.
         comm: this rank's endpoint; its `meter` counts what is sent.
         before_training: called before each training forward pass of a script's own loop.
@@ -49,12 +51,27 @@ class AbstractHook(ABC):
     comm: LoopComm
 
     def __init__(self, method: Method, model: nn.Module):
-        self.method = method
+        self._method = method
+        self.loops: list[Loop] = []
+        self._cautions: Cautions | None = None
         self.model = model
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
         self._closed = False
         self._last: Part | None = None
+
+    @property
+    def method(self) -> Method:
+        """The method at work; under `auto` it changes during the first steps."""
+        return self.loops[0].method if self.loops else self._method
+
+    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
+        """See `Loop.expect`."""
+        if self.loops:
+            self.loops[0].expect(steps, pacing_hint)
+        else:
+            self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
+            self._cautions.length(steps)
 
     def open(self) -> None:
         """Have `tw.finish()` and the program's end close it."""
@@ -115,6 +132,10 @@ class AbstractHook(ABC):
             return
         rank, talk = self.comm.rank, talk_over(self.comm)
         first = parts[min(parts)] if parts else None
+        if self.loops and self.loops[0].chooser is not None:
+            saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
+            if all(found := talk.share(saved, "saved method")):
+                self.loops[0].adopt(*found[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size
         told = talk.share([next(self._objections(first), ""), whole], "resume")
         problem = next((text for text, _ in told if text), "")
@@ -167,6 +188,8 @@ class AbstractHook(ABC):
                 open_hooks.remove(self)
             with self.undo:
                 self._end(error)
+            if error is None and not self.loops and "comm" in vars(self):
+                self.expect(self.comm.step)
 
     def __enter__(self) -> Self:
         return self

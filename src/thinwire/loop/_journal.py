@@ -45,6 +45,9 @@ class Book(ABC):
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
         """A test of the model now, after so many steps of this rank and samples of all ranks."""
 
+    def note(self, text: str) -> None:  # noqa: B027 - only rank 0 has a record
+        """Add a remark to the record."""
+
     @abstractmethod
     def end(self, steps: int, samples: int) -> None:
         """All has gone well; all ranks call. May block."""
@@ -82,6 +85,10 @@ class VirtualBook(Book):
         told = {"accuracy": accuracy, "loss": loss, "samples": samples}
         self._comm.log("evaluation", step, told)
 
+    def note(self, text: str) -> None:
+        """See `Book`."""
+        self._comm.note(text)
+
     def end(self, steps: int, samples: int) -> None:
         """See `Book`: the clock server sees it."""
 
@@ -106,6 +113,7 @@ class Journal:
 
     def __init__(self, book: Book, size: int, every: int):
         self._book = book
+        self.note = book.note
         self._size = size
         self._every = every
         self.steps = 0

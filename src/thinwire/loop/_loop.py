@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -30,7 +30,8 @@ from thinwire.loop._samplers import watch_samplers
 from thinwire.loop._stats import Counts, Stats, own_grads
 from thinwire.loop._steps import Decisions
 from thinwire.loop._talk import LoopComm, talk_over
-from thinwire.methods import Method
+from thinwire.methods import Auto, Method
+from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
 from thinwire.runtime.frozen import note_origin
 from thinwire.wire.meter import Meter
@@ -41,6 +42,33 @@ __all__ = ["Loop"]
 
 _MAX_ROUNDS = 100
 """Times that a program may ask for batches after their end before it is taken for endless."""
+
+
+class Choosing(Protocol):
+    """Switches a loop's method during its first steps. All ranks call alike; calls may block.
+
+    Attributes:
+        pending: whether the method may still change.
+        pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
+    """
+
+    pending: bool
+    pacing_hint: str
+
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""
+
+    def on_forward(self) -> None:
+        """A training forward pass begins."""
+
+    def before_step(self) -> None:
+        """The gradient is complete and not yet exchanged. May be called again for one step."""
+
+    def after_step(self, loop: Loop) -> None:
+        """An optimizer has stepped."""
+
+    def leave(self) -> None:
+        """This rank's loop has ended."""
 
 
 class Loop:
@@ -70,6 +98,8 @@ class Loop:
         stride: how many the next one counts for, see `rounds`; None where none may be taken.
         stops: called when the loop ends, however it does, before it leaves the run.
         inside_ddp: whether a hook has muted the DistributedDataParallel around the model.
+        chooser: of `method="auto"`.
+        length: steps of the whole training; 0 if unknown.
         after_step: called after each step.
         after_last_step: called when the method has ended and the ranks can still talk.
     """
@@ -97,6 +127,9 @@ class Loop:
         self._rules = rules
         self.stops: list[Callable[[], None]] = []
         self.inside_ddp = False
+        self.chooser: Choosing | None = None
+        self.cautions = Cautions(method, comm.rank, comm.size)
+        self.length = 0
         self.after_step: list[Callable[[], None]] = []
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
         self._counts = Counts(method, flat, comm)
@@ -120,11 +153,8 @@ class Loop:
         self._ends: AbstractEnds | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
         self.decisions = Decisions(self.talk, comm, flat, optimizer, rules, method)
-        if method.traits.lockstep:
-            self.body.after_exchange += [
-                self.decisions.exchanged,
-                self._first_batches.exchanged,
-            ]
+        self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
+        self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
 
     @property
     def steps(self) -> int:
@@ -156,6 +186,33 @@ class Loop:
         self.runner.advance()
         self._attach()
         self._counts.begin()
+        if not isinstance(self.method, Auto):
+            self.cautions.begin(self.model)
+
+    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
+        """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
+        self.length = int(steps) if 0 < steps < float("inf") else 0
+        self.cautions.length(steps)
+        if self.chooser is not None and pacing_hint is not None:
+            self.chooser.pacing_hint = pacing_hint
+
+    def choose(self) -> None:
+        """Let `auto` settle this step's method, before the gradient is touched. May block."""
+        if self.chooser is not None:
+            self.chooser.before_step()
+
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """Let `auto` take the method of a checkpoint; see `Choosing`."""
+        if self.chooser is not None:
+            self.chooser.adopt(saved, size, steps)
+
+    def switch(self, method: Method, rules: Rules) -> None:
+        """Continue by another synchronous method that works at the step. All ranks call."""
+        self.method, self._rules, self.stride = method, rules, None if method.paced else 1
+        self.cautions = Cautions(method, self.comm.rank, self.comm.size)
+        self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
+        self.decisions.follow(method)
+        self.runner.switch(method)
 
     def keep(self, journal: Journal) -> None:
         """Tell of the training from now on."""
@@ -208,6 +265,8 @@ class Loop:
         if not self.inside_ddp:
             refuse_wrapped(self.comm.size)
         self._drop_exchanged()
+        if self.chooser is not None:
+            self.chooser.on_forward()
         self._first_batches.see((args, kwargs))
         if self.body.wants is BATCH:
             self.runner.advance(True)
@@ -284,6 +343,7 @@ class Loop:
         follow_moves(self.flat)
         if self._changes.thawed:
             self._thaw()
+        self.choose()
 
     def _prepare(self) -> bool:
         """Bring the loop's gradient to where the method takes it; whether a step is to follow."""
@@ -295,7 +355,7 @@ class Loop:
     def _run_step(self, holds: bool = False) -> None:
         """One step of the program with the gradient in the flat buffer."""
         self._first_batches.step()
-        if self._ends is not None:
+        if self._ends is not None and not self.method.paced:
             self._ends.begin(self.steps + 1)
         self._take_step(holds)
 
@@ -320,6 +380,8 @@ class Loop:
             self.journal.stepped(self.steps, self.stride or 0)
         for call in self.after_step:
             call()
+        if self.chooser is not None:
+            self.chooser.after_step(self)
 
     # Between backward and step.
 
@@ -351,12 +413,15 @@ class Loop:
 
     def before_clipping(self, grads: list[torch.Tensor]) -> None:
         """See `Exchanging`."""
-        if self._rules.clipping == "own" or self.decisions.void:
+        choosing = self.chooser is not None and self.chooser.pending
+        if (self._rules.clipping == "own" and not choosing) or self.decisions.void:
             return
         own = {id(param.grad) for param in self.flat.params}
         # A norm that is read after the step is of what has been exchanged before.
         if any(id(grad) in own for grad in grads) and self.flat.has_news():
-            self.exchange()
+            self.choose()
+            if self._rules.clipping != "own":
+                self.exchange()
 
     def weigh(self, amount: float) -> None:
         """See `thinwire.loop.weigh`."""
@@ -425,6 +490,7 @@ class Loop:
             if self.runner.error is not None:
                 raise self.runner.error
             self._run_out()
+            self.cautions.length(self.steps)
             self.after_last_step(self)
             if self.journal is not None:
                 self.journal.end()
@@ -440,6 +506,8 @@ class Loop:
         self._drop_exchanged()
         if self._overlap is not None:
             self._overlap.end()
+        if self.chooser is not None:
+            self.chooser.leave()
         self.decisions.leave()
         self._first_batches.end()
         if self._ends is not None:

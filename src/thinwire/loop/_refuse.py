@@ -62,8 +62,8 @@ def refuse_prepared(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     instead = advice(model, optimizer) if isinstance(model, nn.Module) else None
     if instead is not None:
         raise InputError(
-            "DDP or a framework already synchronizes this model, so distribute() has no place "
-            f"here: {instead}"
+            "DDP or a framework already synchronizes this model, so distribute() can't be "
+            f"used: {instead}"
         )
 
 
@@ -111,21 +111,21 @@ def why_not_in_loops(method: Method, size: int) -> str:
     """Why a method can't run in a user's loop or framework on so many ranks; "" if it can."""
     name = type(method).__name__
     if method.traits.workers == "fastest" and size > 1:
-        return f"method {name} uses one machine, but {size} ranks have come: start 1"
+        return f"method {name} needs one process, but {size} were started"
     if isinstance(method, GradientCoding) and size > 1:
         return (
-            f"{name} computes other workers' batches, which a loop of your own doesn't give it: "
-            "use thinwire run, or another method"
+            f"{name} needs other workers' batches, which a script's loop can't provide. "
+            "Use thinwire run, or another method"
         )
     if isinstance(method, Served) and method.waits_for_faster and size > 1:
         return (
-            f"{name} makes ranks wait for each other at unequal steps, so a loop of your own would "
-            "hang where its ranks meet; take adsp or ssp here, or run it with thinwire run"
+            f"{name} blocks ranks at different steps, so a script would hang at its next barrier. "
+            "Use adsp or ssp, or train a task with thinwire run"
         )
     if not (method.num_servers or method.equal_steps or method.paced):
         return (
-            f"{method}: in a loop of your own, steps by speed need rounds in which to measure "
-            "it; take equal steps, or diloco or localsgd with tw.rounds()"
+            f"{method}: this method can't take steps by speed in a script's loop. "
+            "Use equal steps, or diloco or localsgd with tw.rounds()"
         )
     return ""
 

@@ -164,6 +164,10 @@ class WireBook(RankBook):
         self._record.evaluation(step, at, samples=samples, sent=sent, accuracy=accuracy, loss=loss)
         self._chart(step, {"accuracy": accuracy, "test_loss": loss})
 
+    def note(self, text: str) -> None:
+        """See `Book`."""
+        self._record.note(self._time(), text)
+
     def _chart(self, step: int, values: dict[str, float]) -> None:
         if self._events is not None:
             for name, value in values.items():

@@ -25,7 +25,7 @@ from thinwire.loop._same_data import divided_data, warn_of_unequal
 from thinwire.loop._talk import talk_over
 from thinwire.loop._wrappers import ddp_in, optimizers_of, ranks_of, release_frozen, unwrapped
 from thinwire.loop.public import choose_method, distribute, rank, size
-from thinwire.methods import Method
+from thinwire.methods import DDP, SSGD, Method
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size
 
@@ -49,7 +49,7 @@ def ddp_hook(
     """Train a DDP model by a method, in place of DDP's all-reduce.
 
         ddp = DistributedDataParallel(model)
-        tw.ddp_hook(ddp, method="diloco", every=50)
+        tw.ddp_hook(ddp, method="auto")
         ...  # the loop as it is
         tw.finish()
 
@@ -62,7 +62,7 @@ def ddp_hook(
 
     Args:
         model: DistributedDataParallel of all ranks without another hook, or a module around it.
-        method: a name in `thinwire methods`, `module:Class`, or a method.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method.
         deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
         interface: name or address of the network to use.
         optimizer: one or several; by default those that hold the model's parameters.
@@ -145,6 +145,8 @@ class HookSettings:
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
         chosen, passes = choose_method(method, arguments)
         idle = [key for key in options if key not in ("deadline", "interface")]
+        if chosen == DDP() and passes == 1 and not idle:
+            chosen = SSGD()  # DDP's own buckets and all-reduce, so whatever DDP takes works
         if idle and by_buckets(chosen):
             raise InputError(
                 f"{idle[0]} has no effect with ssgd, topk and gtopk, which work on DDP's buckets"
@@ -176,12 +178,11 @@ class HookSettings:
                 _point_out_frozen(model)
         if by_buckets(self.method):
             if any(model.get_parameter(name).requires_grad for name in kept):
-                raise InputError("a parameter was unfrozen after tw.keep_frozen(): call it later")
+                raise InputError("a parameter was unfrozen after tw.keep_frozen(). Unfreeze first")
             return bucket_hook(self.method, model, ddp, compare or bool(kept), **self.options)
         if ddp is not None and ddp.static_graph:
             raise InputError(
-                f"{type(self.method).__name__} can't switch off the exchange of a DDP with "
-                "static_graph=True: leave that out"
+                f"{type(self.method).__name__} doesn't support DDP's static_graph=True. Remove it"
             )
         hook = LoopHook(self.method, model, ddp, self.options)
         hook.mute_ddp()
@@ -194,10 +195,12 @@ def _begin(hook: AbstractHook, optimizers: Sequence[Optimizer]) -> None:
         return
     try:
         held = [param for each in optimizers for param in {id(p) for p in optimized(each)}]
-        if not held or len(set(held)) < len(held):
+        if not held:
+            raise InputError("no optimizer trains this model. Pass it: tw.ddp_hook(optimizer=...)")
+        if len(set(held)) < len(held):
             raise InputError(
-                f"{len(optimizers)} optimizers hold the same parameters of the model, and one is "
-                "needed: name it, as in tw.ddp_hook(model, optimizer=optimizer, ...)"
+                f"{len(optimizers)} optimizers hold the same parameters of the model. Pass the "
+                "one that trains it: tw.ddp_hook(model, optimizer=optimizer, ...)"
             )
         hook.begin(optimizers)
     except BaseException as error:

@@ -32,7 +32,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     Speeds are measured in each round and used in the next. `step` is the place in the whole
     training, from 0: a slow rank skips numbers and a fast one repeats them. A scheduler of torch
     that is stepped after each `optimizer.step()` follows that place. After `tw.load` the rounds
-    resume. Methods with equal steps give all ranks every number once.
+    resume. Methods with equal steps give all ranks every number once. With `auto`, rounds have
+    one step until it has chosen.
 
     Args:
         steps: of a rank of average speed; rounded up to whole rounds where they go by speed.
@@ -43,13 +44,16 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     for hook in open_hooks:
         hook.before_training()
     loops = running_loops("rounds()")
-    loop, period = loops[0], loops[0].method.period
-    if not loop.method.paced:
-        for first in range(loop.steps, steps, period):
-            yield iter(range(first, min(first + period, steps)))
-        return
+    loop, done = loops[0], loops[0].steps
+    loop.expect(steps, pacing_hint="")
+    while not loop.method.paced:
+        if done >= steps:
+            return
+        period = 1 if loop.chooser is not None and loop.chooser.pending else loop.method.period
+        first, done = done, min(done + period - done % period, steps)
+        yield iter(range(first, done))
     pacer, schedulers = Pacer(loops), _schedulers_of(loops)
-    while loop.steps < steps or loop.steps % period:
+    while loop.steps < steps or loop.steps % loop.method.period:
         done = loop.steps
         yield _own_steps(pacer, schedulers)
         if loop.stride is not None or loop.steps == done:

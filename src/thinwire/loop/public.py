@@ -17,6 +17,7 @@ from torch import nn
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop._ask import Asked, asked
+from thinwire.loop._auto import Chooser
 from thinwire.loop._changes import Unexchanged
 from thinwire.loop._exit import at_exit
 from thinwire.loop._hook import close_hooks, open_hooks
@@ -35,7 +36,7 @@ from thinwire.loop._resume import load_method_state, method_state
 from thinwire.loop._rules import rules_for
 from thinwire.loop._running import Ended, ended, running, running_loop
 from thinwire.loop._talk import LoopComm
-from thinwire.methods import Method, build_method, load_method
+from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
 from thinwire.wire.sockets import connect
@@ -104,7 +105,7 @@ def distribute(
 ) -> Distributed[M, O]:
     """Train as a method says, in the loop that follows.
 
-        model, optimizer = tw.distribute(model, optimizer, method="gtopk", density=0.001)
+        model, optimizer = tw.distribute(model, optimizer, method="auto")
 
     Alone it is a world of one; under torchrun each process is a rank. All ranks begin with rank 0's
     parameters and buffers, of which only those that differ are sent.
@@ -120,7 +121,7 @@ def distribute(
             dict are the same as ever. Trainable parameters of one dtype on one device cost no copy.
         optimizer: made from the model's parameters, or a list of such with parameters of their
             own, each stepped as without thinwire. Frozen parameters take no part.
-        method: a name in `thinwire methods`, `module:Class`, or a method.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method.
         name: of this pair, equal on all ranks; tells several pairs apart in messages.
         seed: of the method's random choices.
         clipping: what `torch.nn.utils.clip_grad_norm_` and `clip_grad_value_` act on between
@@ -180,6 +181,11 @@ def begin_loops(
         raise
     if loops[0].comm.size > 1:
         loops[0].after_step.append(Unexchanged(model, _exchanged))
+    if isinstance(auto := loops[0].method, Auto):
+        given = _DEFAULTS | arguments
+        chooser = Chooser(loops, auto, given["clipping"], given["non_finite"])
+        for loop in loops:
+            loop.chooser = chooser
     return loops
 
 
@@ -204,7 +210,7 @@ def _begin(
     wanted = asked(*map(settings.pop, ("record", "tensorboard", "progress", "log_every")))
     chosen, accumulate = choose_method(method, settings)
     check_method(chosen, model, size())
-    if size() > 1:
+    if size() > 1 and not isinstance(chosen, Auto):
         warn_of_lora(chosen, model)
     rules = rules_for(chosen, accumulate, clipping, non_finite)
     for group in optimizer.param_groups:
@@ -409,7 +415,7 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
         optimizer: of the pair that is meant, where there are several.
 
     Raises:
-        InputError: a method that can't be gone on with, or no such pair, or inside a step.
+        InputError: a method that can't be resumed, or no such pair, or inside a step.
     """
     return method_state(running_loop("state_dict()", optimizer))
 
@@ -417,7 +423,7 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
 def load_state_dict(
     state: Mapping[str, Any], optimizer: torch.optim.Optimizer | None = None
 ) -> None:
-    """Go on where a run was: with what `state_dict` gave, right after `distribute`. Load the
+    """Restore the method state saved by `state_dict`, right after `distribute`. Load the
     model's and the optimizer's state after `distribute`, too. All ranks call. Blocks.
 
     The run then ends with the bits of one that was never interrupted, if its data go on where they

@@ -7,6 +7,7 @@ from thinwire.methods.alone import Alone
 from thinwire.methods.asgd import ASGD
 from thinwire.methods.ashl import ASHL
 from thinwire.methods.astw import ASTW
+from thinwire.methods.auto import Auto
 from thinwire.methods.backup import BackupWorkers
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.bytescheduler import ByteScheduler
@@ -64,6 +65,7 @@ __all__ = [
     "WFBP",
     "AdaComm",
     "Alone",
+    "Auto",
     "BackupWorkers",
     "ByteScheduler",
     "ChocoSGD",

@@ -22,6 +22,7 @@ from thinwire.methods.alone import Alone
 from thinwire.methods.asgd import ASGD
 from thinwire.methods.ashl import ASHL
 from thinwire.methods.astw import ASTW
+from thinwire.methods.auto import Auto
 from thinwire.methods.backup import BackupWorkers
 from thinwire.methods.base import Method
 from thinwire.methods.bytescheduler import ByteScheduler
@@ -119,9 +120,10 @@ def load_method(name: str) -> type[Method]:
             f"method={short!r}, {name[len(short) + 1 :].replace(':', ', ')}"
         )
     if ":" not in name:
-        if name not in METHODS:
-            raise InputError(f"method = {name!r}: {nearest(name, METHODS)}, or module:Class")
-        return METHODS[name]
+        named = {**METHODS, "auto": Auto}
+        if name not in named:
+            raise InputError(f"method = {name!r}: {nearest(name, named)}, or module:Class")
+        return named[name]
     module_name, _, class_name = name.partition(":")
     if module_name in METHODS and not _defines(name, module_name, class_name):
         raise InputError(

@@ -46,9 +46,12 @@ def _nothing_to_reach(comparison: Comparison) -> str:
     if not any(row.failed or row.final for row in rows):
         if len(rows) > 1 and any(row.final_loss for row in rows):
             return "No verdict: the loss did not fall. Train longer, or change the learning rate."
-        if len(rows) > 1:
-            return "No verdict: no loss or accuracy was logged. Call tw.log(loss=...) in each step."
-        return "No verdict: the record holds costs, but no accuracy."
+        if (loss := rows[0].final_loss) is not None:
+            return (
+                f"No verdict: {rows[0].label} ended at a loss of {loss.mean:.4g}, and no other "
+                "method ran. Compare it with alone or ddp."
+            )
+        return "No verdict: no loss or accuracy was logged. Call tw.log(loss=...) in each step."
     return (
         f"No verdict: the target is {comparison.asked}, and no run of that ended well. "
         "thinwire report FOLDER --target sets another."

@@ -110,11 +110,8 @@ class _Imposed:
         own = given.pop("method", named["method"].default)
         settings = {key: given.pop(key) for key in list(given) if key not in options}
         name, settings = self._spec.name, settings_for(self._spec, own, settings)
-        if line is not distribute:
-            if name == "ddp" and not settings:
-                name = "ssgd"  # DDP's own buckets and all-reduce, so whatever DDP takes works
-            if by_buckets(hook_method(name, settings)):  # these refuse `distribute`'s options
-                given = {key: value for key, value in given.items() if key in named}
+        if line is not distribute and by_buckets(hook_method(name, settings)):
+            given = {key: value for key, value in given.items() if key in named}  # it takes no more
         return {**given, **settings, "method": name}
 
     def _with_method(self, line: Callable[..., Any]) -> Callable[..., Any]:

@@ -149,6 +149,13 @@ class Runner:
             self._fiber = None
             self.advance()
 
+    def switch(self, method: Method) -> None:
+        """Restart with another method, which inherits the state's tensors. May block."""
+        self.method, self._program = method, method.worker
+        saved = self.method_state()
+        saved.state, saved.ranks = vars(self.worker.state), {}
+        self.restart(saved)
+
     def snapshot(self) -> Snapshot:
         """The whole state between two steps; its tensors are not copied."""
         state = self.body.state_dict()

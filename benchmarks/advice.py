@@ -1,0 +1,196 @@
+"""`auto` beside a tuned grid of methods: simulated time to a held-out loss.
+
+    python benchmarks/advice.py --out advice.jsonl            15 minutes on one core; resumes
+    python benchmarks/advice.py --out advice.jsonl --losses   the table of planner/losses.py
+
+The target is DDP's loss after a workload's steps, at the best of three constant learning rates.
+`auto` keeps that rate. On seed 0 the whole grid trains with it, and the three fastest settings of
+each cluster, DDP and one machine also try half and twice the rate. The winner, one machine and
+`auto` are then compared on other seeds. Where `auto` says to use one machine, that is what counts.
+
+The loss by step doesn't depend on the link, so each setting trains once, and the simulator times it
+on each cluster. Needs Fashion-MNIST. Exits with 3 if a target is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import statistics
+import sys
+from collections.abc import Callable
+from itertools import pairwise, product
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from _advice_workloads import WORKLOADS
+from thinwire.cluster import Cluster, Node
+from thinwire.errors import NonFiniteError, ThinwireError
+from thinwire.report.record import Eval, Line
+from thinwire.run.experiment import Job, run_virtual
+from thinwire.run.settings import MethodSpec, TrainSettings
+
+LINKS = (10, 100, 1000)
+"""Mbit/s."""
+SLOWDOWNS = (1.0, 2.5, 1.0, 1.5)
+"""Of unequal machines."""
+PATIENCE = 3
+"""A training gives up after this many times DDP's samples."""
+
+OUTER = "outer_lr=1.0:outer_momentum"
+FAMILIES = [
+    "localsgd",
+    f"diloco:{OUTER}=0.5",
+    f"streaming:{OUTER}=0.0",
+    f"streaming:{OUTER}=0.5",
+    "sparseloco:density=0.25:outer_lr=1.0",
+    "sparseloco:density=0.05:outer_lr=1.0",
+    "sparseloco:density=0.25:outer_lr=1.5",
+]
+OTHERS = ["alone", "ddp", "ssgd:accumulate=4", "topk:density=0.01", "powersgd"]
+
+
+class Reached(Exception):
+    """Ends a training at its target."""
+
+
+class Bench:
+    """One workload's trainings and simulations, kept in a file."""
+
+    def __init__(self, name: str, out: Path):
+        self.name, self.work, self.out = name, WORKLOADS[name], out
+        self.known = dict(map(json.loads, out.read_text().splitlines()))
+        rates = [self.work.lr * factor for factor in (0.5, 1, 2)]
+        self.target, self.lr = min(
+            (statistics.mean(loss for _, loss in self.curve("ssgd", lr, 0, 0)[-3:]), lr)
+            for lr in rates
+        )
+
+    def cached(self, compute: Callable[[], Any], *parts: Any) -> Any:
+        key = " ".join(map(str, (self.name, *parts)))
+        if key not in self.known:
+            self.known[key] = compute()
+            with self.out.open("a") as file:
+                print(json.dumps([key, self.known[key]]), file=file)
+        return self.known[key]
+
+    def cluster(self, mbit: int, unequal: bool) -> Cluster:
+        work, rate = self.work, mbit * 1e6 / 8
+        flops = 3 * work.task.flops_per_sample * work.batch / work.step_time
+        alike = {"flops": flops, "memory_rate": 2e10, "egress": rate, "ingress": rate}
+        nodes = [
+            Node(name=f"pc-{i}", slowdown=SLOWDOWNS[i] if unequal else 1.0, **alike)
+            for i in range(work.machines)
+        ]
+        return Cluster(name="bench", nodes=tuple(nodes), default_latency=1e-4)
+
+    def job(self, spec: str, cluster: Cluster, steps: int, seed: int = 0, **more: Any) -> Job:
+        work, method = self.work, MethodSpec.parse(spec).build()
+        train = TrainSettings(
+            batch=work.batch,
+            epochs=steps * work.machines * work.batch / work.task.num_train,
+            evals=max(1, 20 * steps // work.steps),
+            optimizer=work.optimizer,
+            momentum=0.9 if work.optimizer == "sgd" else 0.0,
+            warmup=10,
+            **more,
+        )
+        return Job(
+            run="", label="", name="", method=method, cluster=cluster, train=train, seed=seed
+        )
+
+    def curve(self, spec: str, lr: float, seed: int, target: float) -> list[list[float]]:
+        """Held-out loss by samples, which are counted in DDP's steps."""
+        work, points = self.work, []
+
+        def note(line: Line) -> None:
+            if isinstance(line, Eval):
+                points.append([line.samples / work.machines / work.batch, line.loss])
+                if line.loss <= target:
+                    raise Reached
+
+        def train() -> list[list[float]]:
+            steps = work.steps * (PATIENCE if target else 1)
+            job = self.job(spec, self.cluster(1000, "pace" in spec), steps, seed, lr=lr)
+            try:
+                run_virtual(job, work.task, note)
+            except ThinwireError as error:
+                if not isinstance(error.__cause__ or error, Reached | NonFiniteError):
+                    raise
+            print(self.name, spec, lr, seed, points[-1], file=sys.stderr)
+            return points
+
+        return self.cached(train, spec, lr, seed, f"{target:.4f}")
+
+    def steps(self, spec: str, lr: float, seed: int) -> float:
+        """To the target, interpolated between two evaluations."""
+        curve = self.curve("ssgd" if spec == "ddp" else spec, lr, seed, self.target)
+        for (before, above), (after, below) in pairwise(curve):
+            if below <= self.target:
+                return before + (after - before) * (above - self.target) / (above - below)
+        return math.inf
+
+    def step_time(self, spec: str, mbit: int, unequal: bool, split: str) -> float:
+        """Simulated seconds for the samples of one of DDP's steps, in the second period."""
+        task, cluster = self.work.task, self.cluster(mbit, unequal)
+        shapes = SimpleNamespace(
+            **{key: getattr(task, key) for key in ("train_data", "num_train", "flops_per_sample")},
+            model=lambda: task.model().to("meta"),
+            timing_only=True,
+            uses_rngs=(),
+        )
+
+        def simulate() -> float:
+            period = MethodSpec.parse(spec).build().period
+            first = period if period > 1 else 3
+            jobs = (self.job(spec, cluster, n, split=split) for n in (first, first + period))
+            short, long = (run_virtual(job, shapes, lambda _: None).time for job in jobs)
+            return (long - short) / period
+
+        return self.cached(simulate, spec, mbit, unequal, split)
+
+    def seconds(self, spec: str, lr: float, seed: int, mbit: int, unequal: bool) -> float:
+        """To the target. Methods that exchange gradients divide their batches by speed."""
+        split = "by_speed" if unequal and "every" not in spec and spec != "ssgd" else "equal"
+        steps = self.steps(spec, lr, seed)
+        return steps if math.isinf(steps) else steps * self.step_time(spec, mbit, unequal, split)
+
+    def family(self, family: str) -> dict[str, float]:
+        """Steps to the target by setting. Rounds grow until they have doubled DDP's steps."""
+        found, (name, *settings) = {}, family.split(":")
+        for every in (4, 16, 64):
+            delay = [f"delay={every // 4}"] if name == "streaming" else []
+            spec = ":".join([name, f"every={every}", *delay, *settings])
+            found[spec] = self.steps(spec, self.lr, 0)
+            if found[spec] > 2 * self.steps("ddp", self.lr, 0):
+                break
+        return found
+
+    def tuned(self, mbit: int, unequal: bool) -> tuple[str, float]:
+        """The fastest setting and learning rate on seed 0."""
+        rounds = {spec: n for each in FAMILIES for spec, n in self.family(each).items()}
+        specs = [*OTHERS, *rounds]
+        if unequal:  # the two that steps by speed promise most for
+            paced = {
+                fast: steps * self.step_time(fast, mbit, unequal, "equal")
+                for spec, steps in rounds.items()
+                if "streaming" not in spec and steps < math.inf and (fast := f"{spec}:pace=speed")
+            }
+            specs += sorted(paced, key=paced.__getitem__)[:2]
+        specs.sort(key=lambda spec: self.seconds(spec, self.lr, 0, mbit, unequal))
+        return self.best_rate([specs[0], "alone"], mbit, unequal)
+
+    def best_rate(self, specs: list[str], mbit: int, unequal: bool) -> tuple[str, float]:
+        """Halves the rate while that helps; if it doesn't, doubles it."""
+        found = []
+        for spec in specs:
+            lr = self.lr
+            for factor in (0.5, 2):
+                while self.steps(spec, lr * factor, 0) < self.steps(spec, lr, 0):
+                    lr *= factor
+            found.append((spec, lr))
+        return min(found, key=lambda pair: self.seconds(*pair, 0, mbit, unequal))

@@ -1,0 +1,48 @@
+"""`auto`: stands for the method that the planner will choose."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar
+
+from thinwire.errors import InputError
+from thinwire.methods.base import Method, Traits
+from thinwire.methods.rounds import ELASTIC, average_models, local_rounds
+from thinwire.worker import Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class Auto(Method):
+    """Times the first steps and the links, then trains by the method that the planner advises.
+
+    It prints its choice, and checkpoints keep it. Until then it takes local steps, or exact ones
+    where the link keeps up. In one process it is the plain loop. For a task it chooses from the
+    cluster's description.
+
+    Args:
+        steps: optimizer steps of each rank in the whole training. 0: as the trainer, `tw.rounds`
+            or the scheduler says, or else unknown.
+    """
+
+    steps: int = 0
+
+    traits: ClassVar[Traits] = ELASTIC
+
+    def __post_init__(self) -> None:
+        if self.steps < 0:
+            raise InputError(f"steps = {self.steps}: the training's length, or 0 for unknown")
+
+    @property
+    def period(self) -> int:
+        """See `Method`. A round ends only where no choice could be made."""
+        return 32
+
+    def worker(self, w: Worker) -> None:
+        """See `Method`."""
+        if w.size > 1 and w.plan.steps < math.inf:
+            raise InputError("auto can't choose here: name the method that `thinwire plan` advises")
+        if "theta" in vars(w.state):  # the last common model, where an outer optimizer would start
+            w.remember_model("theta", on_host=True)
+        for ended in local_rounds(w, self.period):
+            average_models(w, ended)
