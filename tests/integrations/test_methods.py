@@ -6,6 +6,7 @@ Every framework trains on the same batches in the same order, with accumulation 
 from __future__ import annotations
 
 import gc
+import itertools
 import time
 import warnings
 from pathlib import Path
@@ -19,8 +20,9 @@ from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop import _auto
 from thinwire.loop._refuse import why_not_in_loops
-from thinwire.methods import METHODS
+from thinwire.methods import METHODS, load_method
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -35,7 +37,7 @@ RESUMED = ["diloco", "sparseloco", "streaming", "topk", "powersgd", "odsgd"]
 
 def line(method):
     wanted = {"every": 4, "density": 0.25, "check": 4}
-    fields = METHODS[method].__dataclass_fields__
+    fields = load_method(method).__dataclass_fields__
     more = {"streaming": {"fragments": 2, "delay": 1}}.get(method, {})
     return {"method": method, **{k: v for k, v in (wanted | more).items() if k in fields}}
 
@@ -62,7 +64,7 @@ def weights(model):
 
 
 def sgd(model, method):
-    plain = METHODS[method].traits.momentum == "method" or METHODS[method].num_servers
+    plain = load_method(method).traits.momentum == "method" or load_method(method).num_servers
     return torch.optim.SGD(model.layers.parameters(), lr=0.05, momentum=0 if plain else 0.5)
 
 
@@ -257,6 +259,33 @@ def every_method(folder):
 @pytest.mark.support("Frameworks", "every method of own loops; resuming inside a round", "works")
 def test_methods_equal_the_plain_loop_show_one_model_and_resume(tmp_path):
     on_two_hosts(every_method, str(tmp_path))
+
+
+def auto(folder):
+    global SAVED_AT
+    SAVED_AT, links = 9, []  # after the choice
+    _auto.time_all_reduce = lambda *_: (0.0, links[-1])
+    busy, clock = _auto.Chooser._busy, itertools.count()
+    _auto.Chooser._busy = lambda _: next(clock)
+    for name, link in itertools.product(("trainer", "lightning", "ddp"), (0.0, 100.0)):
+        gc.freeze()
+        links.append(link)
+        whole = weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", False)[0])
+        assert all_gathered(whole) == [whole] * 2
+        assert (whole == plain_loop("ssgd")) == (not link), name
+        links.append(100 - link)
+        assert weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", True)[0]) == whole, name
+    _auto.Chooser._busy = busy
+    trainer = trainer_for("auto", f"{folder}/unequal", max_steps=2 * STEPS)
+    trainer.model.delay = 0.1 * tw.rank()
+    trainer.train()
+    fast, slow = all_gathered(trainer.model.seen)
+    assert sorted(fast + slow) == sorted(2 * X[:, 0].tolist())
+    assert len(fast) > len(slow)
+
+
+def test_auto_chooses_resumes_and_goes_by_speed(tmp_path):
+    on_two_hosts(auto, str(tmp_path))
 
 
 def inexact_checkpoints(folder):

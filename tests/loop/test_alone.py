@@ -621,7 +621,7 @@ def doubled(model: nn.Module) -> nn.Module:
         (None, {"method": "gtopk", "densty": 0.1}, "did you mean 'density'"),
         (None, {"method": "topk", "density": 0}, "density"),
         (None, {"method": SSGD(), "accumulate": 2}, "settings go with a method's name"),
-        (None, {"method": "adpsgd", "pace": "speed"}, "pace='speed'.* need rounds"),
+        (None, {"method": "adpsgd", "pace": "speed"}, "pace='speed'.* steps by speed"),
     ],
 )
 def test_what_cannot_work_is_refused_by_name(change: Any, settings: Any, message: str):

@@ -375,7 +375,7 @@ FAILURES: dict[Callable[[int], None], tuple[str, str]] = {
         r"PeerDiedError: rank 1 .*NonFiniteError: .*step 3: the gradient of '0\.weight'",
         r"NonFiniteError: rank 1, step 3: the gradient of '0\.weight'",
     ),
-    one_machine: ("InputError: method Alone uses one machine", "InputError: method Alone uses one"),
+    one_machine: ("InputError: method Alone needs one process", "InputError: method Alone needs"),
 }
 
 

@@ -37,7 +37,7 @@ class ThinwireCallback(Callback):
     nothing. For Fabric, call `tw.ddp_hook` after `setup`.
 
     Args:
-        method: "auto", a name in `thinwire methods`, `module:Class`, or a method; see `tw.ddp_hook`.
+        method: "auto" or another method, as for `tw.ddp_hook`.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.

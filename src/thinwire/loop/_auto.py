@@ -64,7 +64,8 @@ class Chooser:
             return
         self._switch(method)
         self._apart = size > 1 and steps > 0 and not method.exact
-        self.pending = isinstance(method, Auto) or steps < TIMED_STEPS or self._comm.size == 1
+        undecided = isinstance(method, Auto) or (method.exact and steps < TIMED_STEPS)
+        self.pending = undecided or self._comm.size == 1
         if not self.pending:
             self._say(f"auto resumes with the checkpoint's method, {saved}")
 
@@ -212,14 +213,17 @@ def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
         return _slowest(comm, comm.now() - began)
 
     latency = min(probe(4 * comm.size) for _ in range(3))
-    size = min(nbytes, 16 << 10)
+    size, before = min(nbytes, 16 << 10), (0, latency)
     most = max(size, min(nbytes // 4, _PROBE_BYTES))
     while True:
         took, enough = probe(size), max(_PROBE_SECONDS, 4 * latency)
         if size == most or took >= enough:
             took = min(took, probe(size))  # one stall must not count
             if size == most or took >= enough:
-                return latency, latency + max(took - latency, 0.0) * nbytes / size
+                # The slope sees through a shaper's first burst, and latency that bytes hide.
+                slope = (took - before[1]) / (size - before[0])
+                return latency, took + max(slope, (took - latency) / size, 0) * (nbytes - size)
+        before = size, took
         size = min(most, size * (4 if 4 * took < enough else 2))
 
 

@@ -32,6 +32,8 @@ class Exchanging(Protocol):
 
     def before_clipping(self, grads: list[torch.Tensor]) -> None: ...
 
+    def choose(self) -> None: ...
+
     def exchange(self) -> None: ...
 
     def on_step(self, closure: Any) -> Any: ...
@@ -78,6 +80,7 @@ def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: 
     if loop is None:
         return plain(scaler, optimizer, *args)
     loop.body.flat.keep_unused()
+    loop.choose()
     overlap = loop.body.overlap
     if overlap is not None and overlap.exact:
         loop.decisions.compare_scales(scaler.get_scale)

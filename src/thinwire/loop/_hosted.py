@@ -40,9 +40,6 @@ class LoopHook(AbstractHook):
         model: the module inside the wrappers.
         ddp: its wrapper; None in a world of one.
         options: further arguments of `distribute`.
-
-    Attributes:
-        loops: one for each optimizer; none before `begin`.
     """
 
     def __init__(
@@ -53,7 +50,6 @@ class LoopHook(AbstractHook):
         options: Mapping[str, Any],
     ):
         super().__init__(Alone() if ddp is None else method, model)
-        self.loops: list[Loop] = []
         self._ddp = ddp
         self._options = {"progress": False, **options}
         self._sharing = self._told_mean = self._told_own = False
@@ -136,6 +132,7 @@ class LoopHook(AbstractHook):
     def _warn_of_own(self, verb: str) -> None:
         steps = self.loops[0].steps
         equal = isinstance(self.method, _EQUAL_AFTER_ROUNDS) and not steps % self.method.period
+        equal |= self.method.traits.lockstep
         if steps and not (equal or self._sharing or self._told_own):
             self._told_own = True
             warnings.warn(
@@ -150,7 +147,7 @@ class LoopHook(AbstractHook):
     @property
     def stateful(self) -> bool:
         """See `AbstractHook`."""
-        return self._ddp is not None and bool(self.loops) and not self.method.exact
+        return self._ddp is not None and bool(self.loops) and not self._method.exact
 
     def _state(self, copy: bool) -> Any:
         def kept(state: Any) -> Any:

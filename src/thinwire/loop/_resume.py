@@ -92,6 +92,7 @@ def load_method_state(loop: Loop, state: Mapping[str, Any]) -> None:
     refuse_unresumable(loop.method, "load_state_dict()")
     if loop.steps or loop.inside_step:
         raise InputError("load_state_dict() after a step: call it right after distribute()")
+    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0))
     for key, value in _identity(loop).items():
         if state.get(key) != value:
             raise InputError(

@@ -303,6 +303,8 @@ class _Training:
             k for k, v in self._others(values).items() if has_state(v) and k not in objects
         ]:
             self._say(f"{found.path} has no {', '.join(absent)}, which stays as it is")
+        for loop, saved in zip(running, found.own["runners"], strict=True):
+            loop.adopt(saved["identity"].get("method", ""), found.size, found.steps)
 
     def _say(self, text: str) -> None:
         if self._ranks.rank == 0:

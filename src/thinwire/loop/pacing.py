@@ -46,6 +46,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     loops = running_loops("rounds()")
     loop, done = loops[0], loops[0].steps
     loop.expect(steps, pacing_hint="")
+    if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
+        loop.choose()
     while not loop.method.paced:
         if done >= steps:
             return

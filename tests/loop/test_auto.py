@@ -1,0 +1,156 @@
+"""`method="auto"` in loops, on real ranks whose clocks and links are stand-ins."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import warnings
+
+import pytest
+import torch
+
+import thinwire as tw
+from thinwire.loop import _auto, pacing
+from thinwire.loop._running import running
+from thinwire.planner import quick_cluster
+from thinwire.report import read_record
+from thinwire.testing.processes import run_processes
+from thinwire.wire.virtual import World
+
+FAST, SLOW, HOPELESS = 0.001, 100.0, 1e7
+"""Seconds of an exchange; a step takes 1."""
+
+
+def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=0, **more):
+    """The weights, the method at the end, what was printed, and the number of own steps."""
+    rank, clock, taken = tw.rank(), [0.0], 0
+    rounds, overflows, split = (more.pop(key, ()) for key in ("rounds", "overflows", "split"))
+    spare = more.pop("spare", 1e9)
+    torch.manual_seed(0)
+    model = torch.nn.Linear(64, 8)
+    groups = [[model.weight], [model.bias]] if split else [model.parameters()]
+    optimizers = [torch.optim.AdamW(group, 0.01) for group in groups]
+    scaler = torch.GradScaler("cpu", enabled=bool(overflows))
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()) as said:
+        for timed in (_auto.Chooser, pacing.Pacer):
+            patch.setattr(timed, "_busy", lambda _: clock[0])
+        patch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, exchange))
+        patch.setattr(_auto, "_spare_memory", lambda: spare if rank else 1e9)
+        with tw.distribute(model, optimizers, method=method, **more):
+            first = tw.load(folder).steps if folder else 0
+            steps = itertools.chain.from_iterable(tw.rounds(stop)) if rounds else range(first, stop)
+            for step in steps:
+                x = torch.randn(4, 64, generator=torch.Generator().manual_seed(2 * step + rank))
+                factor = torch.inf if rank and step in overflows else 1.0
+                scaler.scale(model(x).square().mean() * factor).backward()
+                clock[0] += (1e6 if step < warm_up else 1) * slowdown**rank
+                for optimizer in optimizers:
+                    scaler.unscale_(optimizer)
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                for optimizer in optimizers:
+                    scaler.step(optimizer)
+                    optimizer.zero_grad()
+                scaler.update()
+                taken += 1
+            if folder:
+                tw.save(folder)
+            (chosen,) = {loop.method for loop in running}
+    return model.weight.tolist(), chosen, said.getvalue(), taken
+
+
+def trainings(rank, size, folder):
+    warnings.filterwarnings("error", "the parameters of rank")
+    found = {
+        "fast": train(FAST),
+        "ssgd": train(FAST, "ssgd"),
+        "slow": train(SLOW, record=folder / "record"),
+        "warm-up": train(SLOW, warm_up=3),
+        "hopeless": train(HOPELESS),
+        "no memory": train(SLOW, spare=0),
+        "unequal": train(FAST, slowdown=3),
+        "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
+        "more rounds": train(FAST, slowdown=3, rounds=True, stop=60, folder=folder / "rounds"),
+        "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
+    }
+    for name, link in (("fast", FAST), ("slow", SLOW)):
+        found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
+        found[f"split {name}"] = train(link, split=True)
+        found[f"short {name}"] = train(link, stop=3 + 9 * rank)
+        found[f"empty {name}"] = train(link, stop=9 * rank)
+        train(link, stop=11, folder=folder / name)
+        found[f"resumed {name}"] = train(FAST + SLOW - link, folder=folder / name)
+        train(link, stop=3, folder=folder / f"early {name}")
+        found[f"early {name}"] = train(link, folder=folder / f"early {name}")
+    return found
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("auto")
+
+
+@pytest.fixture(scope="module")
+def ranks(folder):
+    found = run_processes(trainings, 2, folder)
+    assert all(isinstance(each, dict) for each in found), found
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+class TestTwoRanks:
+    def test_all_choose_alike_and_end_with_one_model(self, ranks):
+        for name, first in ranks[0].items():
+            assert first[:2] == ranks[1][name][:2], name
+
+    def test_a_fast_link_gives_the_bits_of_ssgd(self, ranks):
+        assert ranks[0]["fast"][:2] == ranks[0]["ssgd"][:2]
+        assert ranks[0]["scaled fast"][:2] == ranks[0]["scaled ssgd"][:2]
+
+    def test_warm_up_does_not_change_the_choice(self, ranks):
+        assert ranks[0]["warm-up"][1] == ranks[0]["slow"][1]
+
+    def test_the_choice_is_printed_once_and_recorded(self, ranks, folder):
+        _, method, said, _ = ranks[0]["slow"]
+        note = read_record(folder / "record").runs[0].notes[0].text
+        assert f"every={method.every}" in note
+        assert "length is unknown" in note
+        assert (said + ranks[1]["slow"][2]).count(note) == 1
+
+    @pytest.mark.parametrize("link", ["fast", "slow"])
+    def test_resuming_keeps_the_choice_and_the_bits_on_another_link(self, ranks, link):
+        assert ranks[0][f"resumed {link}"][:2] == ranks[0][link][:2]
+        assert ranks[0][f"early {link}"][1] == ranks[0][link][1]
+
+    def test_one_process_resumes_as_the_plain_loop(self, ranks, folder):
+        _, method, _, _ = train(FAST, rounds=True, stop=80, folder=folder / "rounds")
+        assert method == _auto.Auto()
+
+    def test_one_rank_without_memory_rules_out_methods_with_state(self, ranks):
+        kinds = [type(ranks[0][name][1]).__name__ for name in ("no memory", "slow")]
+        assert kinds[0] == "LocalSGD" != kinds[1]
+
+    def test_it_says_when_one_machine_is_faster(self, ranks):
+        assert "One machine would be faster" in ranks[0]["hopeless"][2]
+        assert "One machine" not in ranks[0]["fast"][2]
+
+    def test_steps_go_by_speed_only_where_the_loop_allows_it(self, ranks):
+        assert not ranks[0]["unequal"][1].paced
+        assert "tw.rounds()" in ranks[0]["unequal"][2]
+        for name in ("rounds", "more rounds"):
+            assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
+
+
+def test_one_process_is_the_plain_loop():
+    weights, _, said, _ = train(SLOW, stop=40)
+    assert (weights, said) == (train(SLOW, "alone", stop=40)[0], "")
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
+    world = World(quick_cluster(size, 1.25e6, latency=0.005)[0])
+    found = world.run(lambda comm: _auto.time_all_reduce(comm, 10**9))
+    assert found[0] == found[size - 1]
+    assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
+    assert world.elapsed < 1
