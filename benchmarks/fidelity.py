@@ -35,6 +35,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -455,7 +456,9 @@ def run(out: Path, quick: bool, only: str, tell: Any) -> list[dict[str, Any]]:
 def main() -> int:
     """The command; 3 where a target is missed."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n\n")[0])
-    parser.add_argument("--out", type=Path, required=True, help="a folder that is not there yet")
+    parser.add_argument(
+        "--out", type=Path, help="a folder that is not there yet; default: a temporary one"
+    )
     parser.add_argument("--quick", action="store_true")
     names = [each.name for each in SITUATIONS]
     parser.add_argument("--only", default="", help=f"of a situation's name: {', '.join(names)}")
@@ -466,6 +469,7 @@ def main() -> int:
         return 2
     if not any(options.only in name for name in names):
         parser.error(f"--only {options.only!r} is in none of: {', '.join(names)}")
+    options.out = options.out or Path(tempfile.mkdtemp(prefix="thinwire-")) / "fidelity"
     if options.out.exists():
         parser.error(f"--out {options.out} is there already; name a new folder")
     options.out.mkdir(parents=True)
@@ -475,6 +479,7 @@ def main() -> int:
     def tell(text: str) -> None:
         print(f"{time.monotonic() - began:5.0f} s  {text}", file=sys.stderr, flush=True)
 
+    tell(f"writing to {options.out}")
     with awake():
         rows = run(options.out, options.quick, options.only, tell)
     total = summary(rows)

@@ -53,8 +53,8 @@ LAYERS = (
     "skin",
     "reproduce",
     "testing",
-    "cli",
     "api",
+    "cli",
     "__main__",
     *FORWARDING,
 )

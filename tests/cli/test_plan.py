@@ -9,6 +9,7 @@ import sys
 import xml.etree.ElementTree as ET
 
 import pytest
+from rich.text import Text
 
 SVG = "{http://www.w3.org/2000/svg}"
 QUICK = ("--params", "2M", "--step-time", "0.1s", "--nodes", "2", "--link", "1gbit")
@@ -17,7 +18,7 @@ QUICK = ("--params", "2M", "--step-time", "0.1s", "--nodes", "2", "--link", "1gb
 def test_a_plan_is_simulated_and_written(thinwire, tmp_path):
     code, out, err = thinwire("plan", *QUICK, "--write", "plan.toml")
     assert code == 0, err
-    assert "closed" in out
+    assert "simulated" in out
     assert "Run it: thinwire run plan.cluster.toml --processes 2 --method" in out
     assert "own model, not" in " ".join(out.split())
     assert (tmp_path / "plan.toml").read_text().startswith("# ")
@@ -41,14 +42,12 @@ def test_the_printed_command_works_as_printed(thinwire, tmp_path, link, workers)
 
 
 def test_a_simulated_plan_has_one_verdict_and_it_comes_first(thinwire):
-    # By closed forms one machine is the answer to time; by energy another one may be.
-    asked = ["plan", "office", *QUICK[:4], "--target", "energy"]
+    asked = ["plan", "office", *QUICK[:4], "--target", "energy", "--methods", "topk"]
     code, out, err = thinwire(*asked)
     assert code == 0, err
     told = " ".join(out.split())
-    assert "for the least energy per sample" in told[:200]
+    assert "for the least energy" in told[:200]
     assert out.count("› ") == 2  # the choice, and the legend
-    assert "plain DDP" not in told
     code, out, _ = thinwire(*asked, "--json")
     assert told.startswith(json.loads(out)["answer"])
 
@@ -57,9 +56,9 @@ def test_a_simulated_plan_has_one_verdict_and_it_comes_first(thinwire):
 def test_a_file_that_cannot_be_written_is_refused_before_the_work(
     thinwire, tmp_path, monkeypatch, name
 ):
-    from thinwire.cli import planning
+    from thinwire.api.plan import Planning
 
-    monkeypatch.setattr(planning, "answer", None)  # would be the work
+    monkeypatch.setattr(Planning, "answer", None)  # would be the work
     (tmp_path / "there.toml").touch()
     (tmp_path / "beside.cluster.toml").touch()
     code, out, err = thinwire("plan", *QUICK, "--write", name)
@@ -80,16 +79,16 @@ def test_json_holds_the_simulation_or_null(thinwire):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["office", "--cluster", "office"], "--cluster office has no effect"),
+        (["office", "--cluster", "office"], "--cluster has no effect"),
         (["--no-simulate", "--target", "bytes"], "--target has no effect with --no-simulate"),
-        (["--no-simulate", "--write", "x.toml"], "--write has no effect"),
+        (["--gpu", "t4", "--params", "8G", "--write", "x.toml"], "nothing is advised"),
         (["--scale", "2,4", "--write", "x.toml"], "--write has no effect with --scale"),
         (["--target", "energy"], "state no power"),
         (["--target", "price"], "state no price"),
         (["--deadline", "1 h"], "deadline without samples"),
         (["--deadline", "1", "--samples", "1M"], "no unit"),
-        (["--no-simulate", "--samples", "1M"], "--samples has no effect with --no-simulate"),
-        (["--no-simulate", "--deadline", "1 h"], "--deadline has no effect with --no-simulate"),
+        (["--steps", "9", "--samples", "1M"], "give one"),
+        (["--optimizer", "adamv"], "did you mean"),
         (["--scale", "2,4", "--no-simulate"], "--no-simulate has no effect with --scale"),
         (["--plot", "x.png"], "must end in .svg"),
         (["--plot", "nowhere/x.svg"], "a folder that exists"),
@@ -201,3 +200,29 @@ def test_a_link_by_name_brings_its_rate_and_latency_and_says_whose_they_are(thin
     code, _, err = thinwire(*asked, "2gbe-tcp")
     assert code == 2
     assert "10gbe-tcp" in err
+
+
+def test_terminal_pipe_json_and_python_give_one_answer(thinwire, monkeypatch):
+    import thinwire as tw
+
+    asked = ["plan", "three-pcs", "--params", "20M", "--step-time", "1s", "--steps", "5k"]
+    piped, told = thinwire(*asked)[1], json.loads(thinwire(*asked, "--json")[1])
+    found = tw.plan("three-pcs", params=20e6, step_time=1, steps=5000)
+    assert repr(found).split() == piped.split()
+    assert json.loads(json.dumps(found.rows)) == told["predictions"]
+    assert piped.splitlines()[-1] == told["line"]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert sorted(Text.from_ansi(thinwire(*asked)[1]).plain.split()) == sorted(piped.split())
+
+
+def test_the_written_files_hold_the_advised_settings_and_machines(thinwire, tmp_path):
+    from thinwire.cluster import load_cluster
+    from thinwire.run.settings import MethodSpec, assign, read_settings
+
+    (tmp_path / "c.toml").write_text(RENTED + '[[nodes]]\nname = "far"\nlink = "1 kbit/s"')
+    words = ["c.toml", "--model", "resnet50", "--no-simulate", "--write", "plan.toml", "--json"]
+    told = json.loads(thinwire("plan", *words)[1])
+    [row] = [row for row in told["predictions"] if row["label"] == told["best"]]
+    [done] = assign([MethodSpec(name=row["method"])], read_settings(tmp_path / "plan.toml"), {})
+    assert {key: getattr(done.method, key) for key in row["settings"]} == row["settings"] != {}
+    assert load_cluster(tmp_path / "plan.cluster.toml").size == 3

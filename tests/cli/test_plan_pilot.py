@@ -7,7 +7,6 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
-from thinwire.cli import piloting
 from thinwire.report import read_record
 from thinwire.run import pilot as training
 
@@ -36,7 +35,7 @@ def test_step_and_loss_of_a_task_are_of_one_model_and_as_long_as_its_own_runs(th
         assert [line.loss for line in run.evals] == row["curve"]["losses"]
     words = "".join(ET.fromstring((tmp_path / "steps.svg").read_text()).itertext())
     assert "Test loss of digits by virtual time" in words
-    assert all(row["label"] in words for row in pilot["rows"])
+    assert all(row["label"].split()[0] in words for row in pilot["rows"])
 
 
 @pytest.mark.distributed
@@ -100,7 +99,7 @@ def test_a_task_alone_is_planned_for_with_its_own_batch(thinwire):
         (["--task", "digits", "--pilot-seed", "0"], "--pilot-seed has no effect without --pilot"),
         (["--task", "digits", "--set", "train.lr=1"], "--set has no effect without --pilot"),
         (["--task", "digits", "--model", "resnet20"], "beside --model or --params without --pilot"),
-        (["--model", "resnet20", "--data", "here"], "--data here has no effect"),
+        (["--model", "resnet20", "--data", "here"], "--data has no effect"),
         (["--task", "digits", "--pilot", "--pilot-steps", "0"], "pilot-steps"),
         (["--task", "digits", "--pilot", "--set", "lr"], "the form is key=value"),
         (["--task", "digits", "--pilot", "--set", "train.epochs=3"], "the plan says it"),
@@ -110,7 +109,7 @@ def test_a_task_alone_is_planned_for_with_its_own_batch(thinwire):
 def test_what_a_pilot_cannot_do_is_refused_before_anything_runs(
     thinwire, monkeypatch, arguments, says
 ):
-    monkeypatch.setattr(piloting.Course, "run", lambda *_: pytest.fail("it ran"))
+    monkeypatch.setattr(training, "run_pilot", lambda *_: pytest.fail("it ran"))
     monkeypatch.delenv("THINWIRE_DATA", raising=False)
     code, _, err = thinwire("plan", *NODES, *arguments)
     assert code == 2

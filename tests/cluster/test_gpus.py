@@ -7,7 +7,7 @@ import pytest
 from thinwire.cluster import cluster_from_toml
 from thinwire.cluster.gpus import GPUS
 from thinwire.errors import InputError
-from thinwire.planner import make_workload, quick_cluster
+from thinwire.planner import make_workload, plan, quick_cluster
 
 FILE = """schema = 1
 name = "lab"
@@ -35,5 +35,5 @@ def test_another_gpu_is_not_taken_for_a_similar_one():
 @pytest.mark.parametrize(("params", "said"), [(10**9, False), (2 * 10**9, True)])
 def test_a_model_that_exceeds_the_memory_is_said(params, said):
     workload = make_workload(params=params, step_time=1.0)
-    _, assumed = quick_cluster(2, 1e8, gpu=GPUS["rtx3090"], workload=workload)
-    assert any("More memory than there is" in each for each in assumed) == said
+    cluster, _ = quick_cluster(2, 1e8, gpu=GPUS["rtx3090"], workload=workload)
+    assert ("does not fit in memory" in plan(workload, cluster).verdict) == said

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from thinwire.collectives import all_reduce, pieces
-from thinwire.planner.quick import quick_cluster
+from thinwire.planner.machines import quick_cluster
 from thinwire.wire.virtual import World
 
 

@@ -33,7 +33,7 @@ from thinwire.measure.results import (
 from thinwire.measure.sharing import Capacities, find_capacities, near_and_far, shares
 from thinwire.models import LayerTimes
 from thinwire.planner import make_workload, plan
-from thinwire.planner.measured import cautions
+from thinwire.planner.workload import cautions
 from thinwire.wire import ANY, Comm, Packet
 from thinwire.wire.virtual import World
 

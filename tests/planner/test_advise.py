@@ -1,121 +1,123 @@
-from __future__ import annotations
+"""The advice by formulas."""
 
+import csv
 import json
+from dataclasses import replace
+from importlib import resources
+from types import SimpleNamespace
 
 import pytest
 
-from thinwire.cluster import Cluster, Node, Trace, load_cluster
-from thinwire.planner import Plan, Settings, make_workload, plan, quick_cluster
+from thinwire.cluster import Cluster, Node, Site, Trace, load_cluster
+from thinwire.methods import build_method
+from thinwire.planner import Settings, make_workload, plan, quick_cluster
+from thinwire.planner.advise import advice_for
+from thinwire.planner.machines import PAYLOAD, delivered, left_out, subsets
+
+JOB = make_workload(params=2_000_000, step_time=0.2)
 
 
-def planned(job, nodes: int, link: float, **given) -> Plan:
-    cluster, assumed = quick_cluster(nodes, link, workload=job, **given)
-    return plan(job, cluster, assumptions=assumed)
+def test_a_link_that_keeps_up_gets_an_exact_method(switch):
+    found = plan(JOB, switch(1, 1, 1, 1, rate=1e10))
+    assert found.choice == "ssgd"
+    assert found.chosen.speedup_alone == pytest.approx(4, rel=0.01)
+    assert not any(row.without for row in found.predictions)
 
 
-def test_small_model_on_a_fast_lan_keeps_plain_ddp_and_says_why():
-    job = make_workload("resnet20", batch=128, step_time=0.05)
-    found = planned(job, nodes=4, link=1250e6)
-    assert found.choice == "ddp"
-    assert found.verdict.startswith("Plain DDP is fine here: it is 4.0× faster than one machine")
-    assert "hides" in found.why[0]
-    assert "nothing remains" in found.why[0]
-    assert "compute" in found.why[1]
+@pytest.mark.parametrize("rate", [1e6, 1e7, 1e8, 1e9])
+def test_the_line_to_paste_is_what_the_rule_chooses(switch, rate):
+    cluster = switch(1, 1, 1.2, rate=rate)
+    best, found = advice_for(JOB, delivered(cluster)).best, plan(JOB, cluster)
+    tw = SimpleNamespace(distribute=lambda *_, method, **given: (build_method(method, given), 0))
+    exec(found.line, scope := {"tw": tw, "model": 0, "optimizer": 0})
+    assert scope["model"] == build_method(best.method, best.settings)
+    assert found[found.choice].step_time == pytest.approx(best.step_time)
 
 
-def two_boxes() -> Cluster:
-    nodes = tuple(
-        Node(name=name, flops=1e13, memory_rate=300e9, egress=625e6 / 8, ingress=625e6 / 8)
-        for name in ("four-gpus", "two-gpus")
-    )
-    return Cluster(name="two boxes", nodes=nodes, default_latency=3e-4)
+def test_sparse_gradients_are_shown_and_not_advised():
+    found = plan(make_workload("gpt2", batch=4), quick_cluster(4, 12.5e6)[0])
+    assert found["topk"].speedup_alone > 3
+    assert found["topk"].extra is None
+    assert found.choice not in ("topk", "gtopk")
 
 
-def test_equal_boxes_on_a_thin_link_are_given_a_method_that_pays():
-    job = make_workload(params=95_000_000, batch=32, step_time=(0.5, 0.5))
-    found = plan(job, two_boxes())
-    assert found["ddp"].speedup_alone < 1
-    assert found[found.choice].speedup_alone > 1.1
-    assert "than plain DDP and" in found.verdict
+def test_a_hopeless_link_leaves_one_machine(switch):
+    found = plan(make_workload(params=10**9, step_time=0.001), switch(1, 1, rate=1e4))
+    assert (found.choice, found.line, found.proposal) == ("alone", "", None)
+    assert found.verdict.startswith("Use one machine (n0)")
 
 
-def test_thin_wire_picks_a_sparse_method_and_names_its_limits():
-    found = planned(make_workload("resnet50", batch=32), nodes=64, link=125e6)
-    assert found.choice == "gtopk"
-    assert found.verdict.startswith("gtopk: ")
-    assert found.verdict.endswith("than one machine; accuracy is not considered.")
-    host = next(text for text in found.warnings if "published gTop-k implementation" in text)
-    assert "1.56 s" in host  # 61 ns for each of 25.6 M parameters
+def test_a_single_node_has_nothing_to_exchange(switch):
+    found = plan(JOB, switch(1))
+    assert "nothing to exchange" in found.verdict
+    assert [row.label for row in found.ranked] == ["alone"]
+    assert found["ddp"].speedup_alone == 1
 
 
-def test_samples_per_second_are_never_sold_as_accuracy():
-    for nodes in (2, 8):
-        found = planned(make_workload("resnet50", batch=32), nodes=nodes, link=1e7)
-        assert any("not accuracy" in text for text in found.warnings)
-
-
-def test_hopeless_wire_says_use_one_machine():
-    job = make_workload(params=10**9, batch=1, step_time=0.001)
-    found = planned(job, nodes=2, link=1e4)
-    assert found.choice == "alone"
-    assert found.proposal is None
-    assert found.verdict.startswith("Use one machine (node-0): it is ")
-
-
-def test_single_node_has_nothing_to_exchange():
-    found = planned(make_workload("resnet50"), nodes=1, link=1e8)
-    assert found.verdict == (
-        "Use one machine: node-0 is the only node, there is nothing to exchange."
-    )
-    assert (found.why, found.warnings, found.proposal) == ((), (), None)
-
-
-def test_simplest_method_wins_when_they_are_about_equally_fast():
-    job = make_workload(params=1000, batch=32, step_time=1.0)
-    found = planned(job, nodes=4, link=125e6)
-    best = max(found.predictions, key=lambda p: p.samples_per_second)
-    assert found["ddp"].samples_per_second * 1.1 >= best.samples_per_second
-    assert found.choice == "ddp"
-
-
-def test_straggler_is_named_and_batches_by_speed_proposed():
-    nodes = tuple(
-        Node(name=f"n{i}", flops=1e12, memory_rate=1e11, egress=1e9, ingress=1e9, slowdown=s)
-        for i, s in enumerate((1.0, 1.0, 1.5, 2.0))
-    )
-    cluster = Cluster(name="straggler", nodes=nodes, default_latency=1e-4)
-    job = make_workload(params=1000, batch=32, step_time=1.0)
-    found = plan(job, cluster, Settings(local_steps="equal"))
+def test_a_straggler_is_named_and_batches_by_speed_proposed(switch):
+    found = plan(JOB, switch(1, 1, 1.5, 2, rate=1e10), Settings(local_steps="equal"))
     assert any("waits for n3" in text for text in found.warnings)
-    assert found.proposal is not None
-    assert "with batches by speed" in found.proposal.text
     assert found.proposal.settings.batch == "by_speed"
 
 
-def test_leaving_out_a_hopeless_straggler_is_proposed_when_batches_do_not_help():
-    nodes = tuple(
-        Node(name=f"n{i}", flops=1e12, memory_rate=1e11, egress=1e9, ingress=1e9, slowdown=s)
-        for i, s in enumerate((1.0, 1.0, 1.0, 50.0))
-    )
-    cluster = Cluster(name="straggler", nodes=nodes, default_latency=1e-4)
-    job = make_workload(params=1000, batch=1, step_time=(1.0, 1.0, 1.0, 50.0))
-    found = plan(job, cluster, Settings(local_steps="equal"))
-    assert found.choice == "alone"
-    assert found.proposal is not None
-    assert found.proposal.nodes == ("n0", "n1", "n2")
-    assert "without n3" in found.proposal.text
+def test_a_straggler_is_left_out_before_the_updates_are_changed(switch):
+    found = plan(JOB, switch(10, 1, 1, 1, rate=1e10))
+    assert found.verdict.startswith("Leave n0 out and use ssgd")
+    assert (found.proposal.nodes, found.proposal.instead) == (("n1", "n2", "n3"), True)
+    assert found["ddp"].limit == "the slowest node"
 
 
-def test_a_straggler_is_left_out_before_the_updates_are_changed():
-    nodes = tuple(
-        Node(name=f"n{i}", flops=5e12, memory_rate=3e11, egress=1.25e9, ingress=1.25e9, slowdown=s)
-        for i, s in enumerate([1.0] * 7 + [10.0])
-    )
-    cluster = Cluster(name="straggler", nodes=nodes, default_latency=5e-5)
-    found = plan(make_workload("resnet50", batch=32), cluster)
-    assert found.verdict.startswith("Leave n7 out, then plain DDP is fine")
-    assert found.proposal is not None
-    assert found.proposal.instead
+def test_thin_links_and_other_sites_are_left_out_by_name(switch):
+    plain = switch(1, 1, 1, 1)
+    thin = replace(plain, nodes=(*plain.nodes[:3], replace(plain.nodes[3], egress=1e6)))
+    nodes = tuple(replace(n, site=site) for n, site in zip(plain.nodes, "eeww", strict=True))
+    apart = replace(plain, nodes=nodes, sites=(Site(name="e"), Site(name="w")))
+    for cluster, gone in ((thin, "n3"), (apart, "w")):
+        assert [left_out(cluster, each) for each in subsets(cluster, [1] * 4, range(4))] == [gone]
+
+
+def test_a_plan_ignores_absences_and_says_so(switch):
+    found = plan(JOB, switch(1, 1, away=((0.0, 5.0),)))
+    assert found.predictions == plan(JOB, switch(1, 1)).predictions
+    assert "ignores `away`" in " ".join(found.assumptions)
+
+
+def test_a_plan_warns_of_one_machine_with_nearly_all_the_speed(switch):
+    assert "n0 has 95 % of the computing power" in plan(JOB, switch(1, 19)).warnings[0]
+    assert "nearly all" not in " ".join(plan(JOB, switch(1, 2)).warnings)
+
+
+@pytest.mark.parametrize(("seconds", "short"), [(0.002, True), (0.1, False)])
+def test_short_steps_are_less_certain(switch, seconds, short):
+    told = plan(replace(JOB, step_times=(seconds,)), switch(1)).how_exact
+    assert any("a few milliseconds" in each for each in told) is short
+
+
+def test_only_nominal_links_lose_headers_and_get_a_range(switch):
+    nominal, measured = plan(JOB, switch(1, 1)), plan(JOB, switch(1, 1, kernel_rates={"code": 1e9}))
+    assert measured["ddp"].transfer == pytest.approx(8e6 / 12.5e6, rel=1e-3)
+    assert nominal["ddp"].transfer == pytest.approx(measured["ddp"].transfer / PAYLOAD)
+    assert "not measured" in nominal.how_exact[0]
+    assert measured.to_dict()["predictions"][1]["step_range"] is None
+
+
+@pytest.mark.parametrize("rate", [1e7, 8e7, 1e9])  # exposed, just hidden, hidden
+def test_the_range_is_the_step_at_the_full_and_at_half_the_rate(switch, rate):
+    ends = [plan(JOB, replace(switch(1, 1, rate=r), measured_links=True)) for r in (rate, rate / 2)]
+    for row in plan(JOB, switch(1, 1, rate=rate)).predictions[:6]:
+        assert row.step_range == pytest.approx([end[row.label].step_time for end in ends])
+
+
+def test_steps_that_others_measured_on_four_gpus_lie_in_the_range():
+    text = resources.files("thinwire.reproduce").joinpath("four_l40s_grid.csv").read_text()
+    cells = [cell for cell in csv.DictReader(text.splitlines()) if cell["link_mbit_s"] != "0"]
+    assert len(cells) == 22
+    for cell in cells:
+        job = make_workload(params=30_846_720, step_time=float(cell["compute_ms"]) / 1e3)
+        cluster, _ = quick_cluster(4, int(cell["link_mbit_s"]) * 125e3, memory_rate=864e9)
+        rows = plan(job, cluster, Settings(every=int(cell["every"]))).predictions
+        low, high = rows[1 if cell["method"] == "ddp" else 5].step_range
+        assert low <= float(cell["step_ms"]) / 1e3 <= high, cell
 
 
 def test_assumptions_are_told():

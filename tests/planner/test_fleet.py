@@ -10,9 +10,9 @@ from thinwire.cluster import Cluster, Link, Node, Site, load_cluster
 from thinwire.errors import InputError
 from thinwire.methods import SSGD, GTopK, LocalSGD, Method, TopK
 from thinwire.planner import Settings, Workload
-from thinwire.planner.fleet import Fleet, _window_max, grow
+from thinwire.planner.machines import grow
 from thinwire.planner.rounds import ring, segmented_ring
-from thinwire.planner.scale import scale
+from thinwire.planner.scale import Fleet, _window_max, scale
 from thinwire.tasks.timing import Timing
 from thinwire.wire import Comm
 from thinwire.wire.virtual import World

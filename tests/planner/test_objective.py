@@ -9,10 +9,8 @@ import pytest
 from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.errors import InputError
-from thinwire.planner import Settings, Workload
-from thinwire.planner.objective import Objective, make_objective
-from thinwire.planner.refine import Refined, refine
-from thinwire.planner.refined_table import refined_report, refined_table
+from thinwire.planner import Workload, plan_report, plan_table
+from thinwire.planner.result import Objective
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.planner.timed import Load
 
@@ -41,17 +39,11 @@ def scene_of(cluster: Cluster) -> Scene:
     return Scene.of(job, cluster, LOAD)
 
 
-def ask(
-    cluster: Cluster,
-    target: str = "price",
-    *,
-    samples: int | None = None,
-    deadline: float | None = None,
-) -> Refined:
-    scene = scene_of(cluster)
-    job = Workload(name="job", num_params=NUMEL, batch=BATCH, step_times=(STEP,))
-    return refine(job, scene, Settings(), target=target, samples=samples, deadline=deadline,
-                  budget=100.0)  # fmt: skip
+@pytest.fixture
+def ask(simulated):
+    return lambda cluster, target="price", **aim: simulated(
+        cluster, target, methods=[("diloco", {})], **aim
+    )
 
 
 def test_a_training_costs_the_hours_of_the_machines_in_use():
@@ -80,7 +72,7 @@ def test_traffic_is_paid_where_it_leaves_a_site():
     assert simulate(scene_of(inside), "ddp").price_per_sample == 0.0
 
 
-def test_an_unknown_price_is_refused_with_the_names_of_the_machines():
+def test_an_unknown_price_is_refused_with_the_names_of_the_machines(ask):
     cluster = cluster_of(1.0, None, None)
     with pytest.raises(InputError, match=r"nodes 'n1' and 'n2' .* state no price; give price"):
         ask(cluster)
@@ -88,78 +80,76 @@ def test_an_unknown_price_is_refused_with_the_names_of_the_machines():
     assert simulate(scene_of(cluster), "alone").price_per_sample is not None
 
 
-def test_rows_are_ranked_by_money():
+def test_rows_are_ranked_by_money(ask):
     found = ask(cluster_of(1.0, 1.0, 1.0))
-    costs = [row.simulated.price_per_sample for row in found.rows]
-    assert costs == sorted(costs, key=lambda each: each or 0.0)
-    assert found.choice.label == "alone"
-    assert "for the least money per sample" in found.verdict
+    costs = [row.price_per_sample for row in found.ranked]
+    assert costs == sorted(costs)
+    assert found.verdict.startswith("Use one machine (n0) for the least money")
 
 
-def test_a_cheap_slow_machine_is_named_unless_it_is_late():
+def test_energy_needs_powers_and_ranks_by_joules(ask, switch):
+    with pytest.raises(InputError, match="'n0' and 'n1' of cluster 'test' state no power"):
+        ask(switch(1, 1), "energy")
+    found = ask(switch(1, 1, power_idle=50.0, power_busy=100.0), "energy")
+    costs = [row.joules_per_sample for row in found.ranked]
+    assert costs == sorted(costs)
+
+
+def test_fewer_machines_are_no_answer_to_fewest_bytes(ask, switch):
+    found = ask(switch(1, 1, 10), "bytes")
+    assert (found.choice, found.chosen.workers) == ("diloco", 3)
+
+
+def test_a_cheap_slow_machine_is_named_unless_it_is_late(ask):
     cluster = cluster_of(5.0, 1.0, slow=2.0, latency=2.0)  # together they'd do nothing but wait
-    told = ask(cluster).caveats
+    told = ask(cluster).warnings
     assert any(text.startswith("n1 by itself would need about 13.89") for text in told)
     samples = int(HOUR * BATCH / STEP)  # an hour on n0, two on n1
     late = ask(cluster, samples=samples, deadline=1.5 * HOUR)
-    assert late.choice.label == "alone"
-    assert not any("by itself" in text for text in late.caveats)
+    assert late.best == "alone"
+    assert not any("by itself" in text for text in late.warnings)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["price", "bytes"])
-def test_the_cheapest_that_is_in_time_wins(target: str):
+def test_the_cheapest_that_is_in_time_wins(ask, target: str):
     cluster = cluster_of(1.0, 1.0, 1.0, 1.0)
     samples = int(HOUR * BATCH / STEP)  # a bit over an hour on one machine
     easy = ask(cluster, target, samples=samples, deadline=2 * HOUR)
-    assert easy.choice.label == "alone"
+    assert easy.best == "alone"
     tight = ask(cluster, target, samples=samples, deadline=0.5 * HOUR)
-    assert tight.choice.label != "alone"
-    assert tight.choice.duration is not None
-    assert tight.choice.duration <= 0.5 * HOUR
-    in_time = [row for row in tight.rows if not row.late and not row.candidate.longer]
-    assert tight.choice.cost <= 1.1 * min(row.cost for row in in_time)
+    assert tight.best != "alone"
+    assert tight.aim.duration(tight.chosen) <= 0.5 * HOUR
     assert "It meets the deadline of 30 min" in tight.verdict
 
 
-def test_what_is_late_comes_after_all_that_is_not():
+def test_what_is_late_comes_after_all_that_is_not(ask):
     found = ask(cluster_of(1.0, 1.0, 1.0), samples=int(HOUR * BATCH / STEP), deadline=0.6 * HOUR)
-    late = [row.late > 0 for row in found.rows]
+    late = [found.aim.late(row) > 0 for row in found.ranked]
     assert late == sorted(late)
     assert 0 < sum(late) < len(late)
-    for row in found.rows:
-        assert row.duration is not None
-        assert row.late == max(0.0, row.duration - 0.6 * HOUR)
 
 
-def test_where_all_are_late_the_fastest_says_by_how_much():
+def test_where_all_are_late_the_fastest_says_by_how_much(ask):
     found = ask(cluster_of(1.0, 1.0), "time", samples=int(HOUR * BATCH / STEP), deadline=60.0)
-    asked = [row for row in found.rows if not row.candidate.longer]
-    assert found.choice.duration == min(row.duration or 0.0 for row in asked)
-    assert found.verdict.startswith(
-        f"No simulated method meets the deadline of 60 s: the fastest, {found.choice.label}, takes "
-    )
+    assert found.choice == "diloco"
+    assert found.verdict.startswith("No advised method meets the deadline of 60 s")
     assert "too long" in found.verdict
 
 
-@pytest.mark.slow
-def test_a_longer_period_that_would_be_in_time_is_named_and_not_chosen():
-    cluster = cluster_of(1.0, 1.0, 1.0, 1.0, latency=0.5)
-    samples = int(HOUR * BATCH / STEP)
-    rows = ask(cluster, "time", samples=samples).rows
-    least = min(row.duration or 0.0 for row in rows if not row.candidate.longer)
-    longer = min(row.duration or 0.0 for row in rows if row.candidate.longer)
-    assert longer < least  # or this says nothing
-    found = ask(cluster, "time", samples=samples, deadline=(longer + least) / 2)
-    assert not found.choice.candidate.longer
-    assert "with a longer period than asked for" in found.verdict
+def test_a_method_of_unknown_loss_that_would_be_in_time_is_named_and_not_chosen(simulated):
+    found = simulated(
+        cluster_of(1.0, 1.0), "time", int(HOUR * BATCH / STEP), 0.6 * HOUR, methods=[]
+    )
+    assert found.choice == "alone"
+    assert "topk density=0.001 would be in time" in found.verdict
 
 
-def test_a_deadline_that_is_only_just_met_is_a_caveat():
+def test_a_deadline_that_is_only_just_met_is_a_caveat(ask):
     samples = int(HOUR * BATCH / STEP)
     found = ask(cluster_of(1.0), samples=samples, deadline=1.05 * HOUR)
-    assert "of it to spare" in found.caveats[0]
-    assert ask(cluster_of(1.0), samples=samples, deadline=2 * HOUR).caveats == ()
+    assert "of it to spare" in found.warnings[0]
+    assert ask(cluster_of(1.0), samples=samples, deadline=2 * HOUR).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -173,45 +163,47 @@ def test_a_deadline_that_is_only_just_met_is_a_caveat():
 )
 def test_objectives_that_mean_nothing_are_refused(given: dict, says: str):
     with pytest.raises(InputError, match=says):
-        make_objective(cluster_of(1.0), **given)
+        Objective(**given)
 
 
-def test_json_says_what_it_costs_and_whether_it_is_in_time():
-    told = ask(cluster_of(1.0, 1.0), samples=10**6, deadline=10 * HOUR).to_dict()
+def test_json_says_what_it_costs_and_whether_it_is_in_time(ask):
+    told = ask(cluster_of(1.0, 1.0), samples=10**6, deadline=10 * HOUR).to_dict()["simulation"]
     assert (told["samples"], told["deadline"], told["target"]) == (10**6, 36000.0, "price")
     for row in told["rows"]:
         assert row["price"] == pytest.approx(1e6 * row["price_per_sample"])
         assert row["meets_deadline"] is (row["duration"] <= 36000.0)
-    assert ask(cluster_of(1.0), "time").to_dict()["rows"][0]["meets_deadline"] is None
+    assert ask(cluster_of(1.0), "time").to_dict()["simulation"]["rows"][0]["meets_deadline"] is None
 
 
-def test_the_table_marks_what_is_late_and_cuts_nothing(capsys: pytest.CaptureFixture[str]):
+def test_the_table_marks_what_is_late_and_cuts_nothing(ask, capsys: pytest.CaptureFixture[str]):
     from rich.console import Console
 
     found = ask(cluster_of(1.0, 1.0, 1.0), samples=int(HOUR * BATCH / STEP), deadline=0.6 * HOUR)
-    Console(width=80).print(refined_report(found, ""))
+    Console(width=80).print(plan_report(found))
     told = capsys.readouterr().out
     assert "✗ misses the deadline of 36 min" in told
     assert sum(line.startswith("✗ ") for line in told.splitlines()) == sum(
-        row.late > 0 for row in found.rows
+        found.aim.late(row) > 0 for row in found.ranked
     )
     assert "price" in told
     assert "…" not in told
 
 
-def test_the_choice_keeps_its_cross_where_it_is_late():
-    found = ask(cluster_of(1.0, 1.0), samples=int(HOUR * BATCH / STEP), deadline=60.0)
-    marked = [str(cell) for cell in refined_table(found).columns[0].cells]
-    assert all(text.startswith("✗") for text in marked)
-    assert sum(text.startswith("✗›") for text in marked) == 1
+def test_the_choice_keeps_its_cross_where_it_is_late(ask):
+    import rich
+
+    with rich.get_console().capture() as capture:
+        rich.print(plan_table(ask(cluster_of(1.0, 1.0), samples=10**6, deadline=60.0)))
+    assert capture.get().count("✗›") == 1
 
 
 def test_without_an_amount_the_price_is_that_of_a_million_samples(
+    ask,
     capsys: pytest.CaptureFixture[str],
 ):
     from rich.console import Console
 
-    Console(width=80).print(refined_report(ask(cluster_of(3.6)), ""))
+    Console(width=80).print(plan_report(ask(cluster_of(3.6))))
     told = capsys.readouterr().out
     assert "price/M" in told
     assert "a million samples" in told

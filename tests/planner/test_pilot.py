@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from thinwire._base.flat import Layer
+from thinwire import planner
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError
-from thinwire.planner import Settings, Workload
+from thinwire.planner import Plan, Workload
 from thinwire.planner.pilot import (
     Curve,
     Pilot,
@@ -23,29 +23,24 @@ from thinwire.planner.pilot import (
     pilot_steps,
     trained_as,
 )
-from thinwire.planner.pilot_table import pilot_report, pilot_table
-from thinwire.planner.refine import Refined, refine
-from thinwire.planner.simulate import Scene
-from thinwire.planner.timed import Load
+from thinwire.planner.render import pilot_report
 
 START = 2.0
 
 
-def planned(size: int = 4) -> Refined:
+def planned(size: int = 4) -> Plan:
     """A thin wire, on which dense methods wait and sparse ones do not."""
     nodes = tuple(
         Node(name=f"n{i}", flops=1e10, memory_rate=100e9, egress=12.5e6, ingress=12.5e6)
         for i in range(size)
     )
     cluster = Cluster(name="thin", nodes=nodes, default_latency=1e-4)
-    load = Load(layers=(Layer("a", 0, 2_000_000, (2000, 1000)),), order=(0,), forward=(1.0,),
-                backward=(1.0,))  # fmt: skip
     job = Workload(name="job", num_params=2_000_000, batch=8, step_times=(0.05,))
-    return refine(job, Scene.of(job, cluster, load), Settings(density=0.001), budget=100.0)
+    return planner.plan(job, cluster)
 
 
 @pytest.fixture(scope="module")
-def plan() -> Refined:
+def plan() -> Plan:
     return planned()
 
 
@@ -59,11 +54,11 @@ def falling(
                  **more)  # fmt: skip
 
 
-def judged(plan: Refined, curves: dict[str, Curve], **more: Any) -> Pilot:
+def judged(plan: Plan, curves: dict[str, Curve], **more: Any) -> Pilot:
     return judge(plan, pilot_rows(plan), curves, task="toy", steps=100, batch=8, **more)
 
 
-def alike(plan: Refined, per_step: float = 0.05) -> dict[str, Curve]:
+def alike(plan: Plan, per_step: float = 0.05) -> dict[str, Curve]:
     """All methods learn the same by steps; one machine by four times as many."""
     curves = {trained_as(row): falling(trained_as(row), per_step) for row in pilot_rows(plan)}
     return {**curves, "alone": falling("alone", per_step / 4, steps=400)}
@@ -73,17 +68,17 @@ def test_the_dense_baseline_the_best_lossy_rows_and_one_machine_are_trained(plan
     rows = pilot_rows(plan, best=2)
     assert trained_as(rows[0]) == "ssgd"
     assert rows[-1].label == "alone"
-    assert [row.candidate.lossy for row in rows] == [False, True, True, False]
-    assert rows[1] is next(row for row in plan.rows if row.candidate.lossy)
+    assert [row.lossy for row in rows] == [False, True, True, False]
+    assert rows[2] is next(row for row in plan.ranked if row.lossy and row is not plan.chosen)
 
 
 def test_the_advice_is_always_among_them(plan):
     for best in (1, 2, 4):
-        assert plan.choice in pilot_rows(plan, best)
+        assert plan.chosen in pilot_rows(plan, best)
 
 
 def test_rows_with_the_updates_of_ssgd_share_its_curve(plan):
-    exact = [row for row in plan.rows if not row.candidate.lossy and row.label != "alone"]
+    exact = [row for row in plan.ranked if not row.lossy and row.label != "alone"]
     assert {trained_as(row) for row in exact} == {"ssgd"}
     assert trained_as(plan["gtopk density=0.001"]) == "gtopk density=0.001"
 
@@ -100,21 +95,20 @@ def test_fewer_than_one_method_is_refused(plan):
 
 def test_methods_that_learn_alike_by_steps_are_ranked_by_their_step_times(plan):
     pilot = judged(plan, alike(plan))
-    lossy = [row for row in pilot.rows if row.row.candidate.lossy]
-    times = [each.row.simulated.step_time for each in lossy]
+    lossy = [row for row in pilot.rows if row.row.lossy]
+    times = [each.row.step_time for each in lossy]
     assert times == sorted(times)
     steps = (START - 0.1) / 0.05
     for each in lossy:
-        assert each.reached == pytest.approx(steps * each.row.simulated.step_time, rel=0.06)
-    assert "it leads, too" in pilot.verdict or plan.rows[0].label in pilot.verdict
+        assert each.reached == pytest.approx(steps * each.row.step_time, rel=0.06)
+    assert f"{lossy[0].row.short} leads" in pilot.verdict
 
 
 def test_a_method_that_learns_less_by_step_loses_what_it_won_by_step_time(plan):
-    curves, fastest = alike(plan), pilot_rows(plan)[1]
+    curves, fastest = alike(plan), plan.ranked[0]
     curves[trained_as(fastest)] = falling(trained_as(fastest), 0.019)
     pilot = judged(plan, curves)
     assert pilot.rows[0].label != fastest.label
-    assert f"by samples per second {plan.rows[0].label} leads" in pilot.verdict
     behind = pilot[fastest.label].reached
     assert behind is not None
     assert behind > (pilot.rows[0].reached or math.inf)
@@ -158,16 +152,16 @@ def test_losses_are_compared_when_the_first_has_done_its_samples(plan):
     pilot = judged(plan, alike(plan, per_step=0.01))
     assert pilot.common_time == min(each.times[-1] for each in pilot.rows)
     dense = pilot[pilot.dense]
-    done = (pilot.common_time or 0.0) / dense.row.simulated.step_time
+    done = (pilot.common_time or 0.0) / dense.row.step_time
     assert dense.loss == pytest.approx(START - 0.01 * done)
     assert dense.accuracy == pytest.approx(1 - (START - 0.01 * done) / 2)
 
 
 def test_the_advice_that_falls_behind_is_named(plan):
     curves = alike(plan)
-    curves[plan.choice.label] = falling(plan.choice.label, 0.001)
+    curves[plan.best] = falling(plan.best, 0.001)
     pilot = judged(plan, curves)
-    assert f"The advice above, {plan.choice.label}, did not reach that loss." in pilot.verdict
+    assert "the advice did not reach it" in pilot.verdict
 
 
 def test_a_curve_ends_where_its_loss_is_no_number_and_comes_last(plan):
@@ -199,7 +193,7 @@ def test_a_pilot_that_was_stopped_says_so_far(plan):
                                                        accuracies=(0.1,))}])  # fmt: skip
 def test_without_a_tested_method_there_is_no_verdict(plan, curves):
     pilot = judged(plan, curves)
-    assert pilot.verdict.startswith("No second verdict: the pilot ended")
+    assert pilot.verdict.startswith("No result: the pilot ended")
     assert pilot.rows == ()
 
 
@@ -228,7 +222,6 @@ def test_the_report_fits_a_terminal_and_json_is_plain(plan):
     assert max(len(line) for line in lines) <= 80
     assert any(line.startswith("›") for line in lines)
     assert "- a note" in capture.get()
-    assert pilot_table(pilot).row_count == len(pilot.rows)
     told = json.loads(json.dumps(pilot.to_dict()))
     assert told["rows"][0]["label"] == pilot.rows[0].label
     assert told["rows"][0]["time_to_common_loss"] == pilot.rows[0].reached

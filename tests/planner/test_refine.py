@@ -1,110 +1,51 @@
-"""Situations with answers that are known."""
-
-from __future__ import annotations
-
-from pathlib import Path
-from typing import Any
+"""Simulated plans."""
 
 import pytest
 
-from thinwire._base.flat import Layer
-from thinwire.cluster import Cluster, Node, cluster_from_toml
+from thinwire.cluster import cluster_from_toml
 from thinwire.errors import InputError
-from thinwire.planner import Settings, Workload
-from thinwire.planner.chosen import Chosen
-from thinwire.planner.refine import Refined, refine
-from thinwire.planner.refined_table import refined_report
-from thinwire.planner.simulate import Scene
-from thinwire.planner.timed import Load
-from thinwire.run.settings import MethodSpec, assign, read_settings
-
-BATCH = 8
-
-
-def cluster_of(
-    size: int, rate: float, latency: float = 1e-4, slow: float = 1.0, **node: Any
-) -> Cluster:
-    """Machines on one switch, the last one slower."""
-    nodes = tuple(
-        Node(name=f"n{i}", flops=1e10, memory_rate=100e9, egress=rate, ingress=rate,
-             slowdown=slow if i == size - 1 else 1.0, **node)
-        for i in range(size)
-    )  # fmt: skip
-    return Cluster(name="test", nodes=nodes, default_latency=latency)
-
-
-def ask(
-    cluster: Cluster,
-    *,
-    numel: int = 2_000_000,
-    step: float = 0.2,
-    first: float = 0.5,
-    target: str = "time",
-    budget: float = 100.0,
-    **more: Any,
-) -> Refined:
-    """A model of two tensors, the first of them a part of all parameters."""
-    edge = int(first * numel)
-    load = Load(
-        layers=(
-            Layer("a", 0, edge, (edge // 100, 100)),
-            Layer("b", edge, numel, (numel - edge,)),
-        ),
-        order=(1, 0),
-        forward=(0.1, 0.9),
-        backward=(0.9, 0.1),
-    )
-    job = Workload(name="job", num_params=numel, batch=BATCH, step_times=(step,))
-    scene = Scene.of(job, cluster, load)
-    return refine(job, scene, Settings(density=0.001), target=target, budget=budget, **more)
-
-
-def test_with_endless_bandwidth_dense_is_fine():
-    found = ask(cluster_of(4, 1e15, latency=0.0))
-    assert not found.choice.candidate.lossy
-    assert found.verdict.startswith("Dense is fine here")
-    assert found.choice.simulated.limit == "compute"
-    assert found.caveats == ()
-
-
-def test_one_straggler_is_what_limits_a_dense_step():
-    found = ask(cluster_of(4, 1e10, slow=4.0))
-    assert found["ddp"].simulated.limit == "the slowest node"
-    assert found.choice.label.endswith("without n3")
+from thinwire.planner import make_workload, plan
 
 
 @pytest.mark.slow
-def test_messages_that_are_all_latency_are_called_so():
-    found = ask(cluster_of(8, 1e9, latency=0.05), numel=1000, step=0.02)
-    assert found["ddp"].simulated.limit == "latency"
-    assert found.choice.simulated.settings.keys() & {"every", "accumulate"} or (
-        found.choice.label == "alone"
-    )
+@pytest.mark.parametrize(("slow", "rate"), [(1, 1e6), (2, 12.5e6), (4, 1e10)])
+def test_simulating_confirms_the_formulas_and_keeps_the_advice(simulated, switch, slow, rate):
+    cluster = switch(1, 1, slow, rate=rate)
+    found = simulated(cluster)
+    assert found.line == plan(found.workload, cluster).line
+    for row in found.predictions:
+        if row.method not in ("ddp", "accumulate"):  # a single tensor can't overlap
+            assert row.closed_form_step_time == pytest.approx(row.step_time, rel=0.1), row.label
 
 
-def test_a_huge_embedding_on_a_thin_wire_is_not_sent_whole():
-    found = ask(cluster_of(4, 12.5e6), numel=60_000_000, first=0.95)
-    assert found["ddp"].simulated.limit == "bandwidth"
-    assert found.choice.candidate.lossy
-    assert found.choice.simulated.settings.keys() <= {"density", "rank"}
-    assert found.choice.simulated.bytes_per_step < 0.1 * found["ddp"].simulated.bytes_per_step
-    assert any(each.label == "ssgd accumulate=8" for each in found.skipped) or (
-        found["ssgd accumulate=8"].cost > found.choice.cost
-    )
+def test_rows_on_which_formula_and_simulation_disagree_are_named(simulated, switch):
+    assert "ddp (0.6" in simulated(switch(1, 1, rate=7e7), methods=[]).how_exact[-1]
 
 
-def test_one_worker_has_nothing_to_exchange():
-    found = ask(cluster_of(1, 12.5e6))
-    assert [row.label for row in found.rows] == ["alone"]
-    assert "nothing to exchange" in found.verdict
+def test_messages_that_are_all_latency_are_called_so(simulated, switch):
+    job = make_workload(params=1000, step_time=0.02)
+    assert simulated(switch(1, 1, latency=0.05), job=job, methods=[])["ddp"].limit == "latency"
 
 
-def test_a_slow_second_box_slows_down():
-    found = ask(cluster_of(2, 1.25e6, slow=12.0))
-    assert found.choice.label == "alone"
-    assert found.verdict.startswith("Use one machine (n0)")
-    dense = found["ddp"].simulated
-    assert dense.samples_per_second < 0.5 * found["alone"].simulated.samples_per_second
+def test_what_the_budget_leaves_no_time_for_keeps_its_formula(simulated, switch):
+    found = simulated(switch(1, 1, rate=1e6), budget=0.0, every_method=True)
+    assert {row.label for row in found.predictions if row.steps} == {"alone", "ddp", found.best}
+    assert "was used up" in found.skipped[found["topk"].label]
+    assert "times slower" in found.skipped["wfbp groups=merged"]
+
+
+def test_a_named_method_can_be_advised_and_its_loss_is_called_unknown(simulated, switch):
+    found = simulated(switch(1, 1), methods=[("topk", {"density": 0.002})])
+    assert found.line.endswith('method="topk", density=0.002)')
+    assert "is not known" in " ".join(found.why)
+    assert "122 ms" in found.warnings[-1]  # the published implementation: 61 ns a parameter
+    assert simulated(switch(1, 1, rate=1e10), methods=[("topk", {})]).choice == "ssgd"
+
+
+def test_a_method_that_leaves_the_work_to_one_machine_is_named(simulated, switch):
+    job = make_workload(params=200_000, step_time=0.02)
+    found = simulated(switch(1, 1, rate=1e6), job=job, methods=[("asgd", {})])
+    assert "with asgd, n0 trains on" in " ".join(found.warnings)
 
 
 def test_machines_without_a_common_route_are_refused():
@@ -127,70 +68,3 @@ def test_machines_without_a_common_route_are_refused():
     """
     with pytest.raises(InputError, match="no route"):
         cluster_from_toml(text, "apart.toml")
-
-
-def test_energy_needs_powers_and_ranks_by_joules():
-    with pytest.raises(InputError, match="'n0' and 'n1' of cluster 'test' state no power"):
-        ask(cluster_of(2, 12.5e6), target="energy")
-    power = {"power_idle": 50.0, "power_busy": 100.0}
-    found = ask(cluster_of(2, 12.5e6, **power), target="energy")
-    assert [row.cost for row in found.rows] == sorted(row.cost for row in found.rows)
-    assert found.rows[0].cost == found.rows[0].simulated.joules_per_sample
-
-
-@pytest.mark.slow
-def test_fewest_bytes_are_not_those_of_one_machine_that_is_slower():
-    found = ask(cluster_of(4, 12.5e6), target="bytes")
-    assert found.choice.label != "alone"
-    assert found["alone"].cost == 0
-    faster = [r for r in found.rows if r.simulated.samples_per_second
-              > 1.1 * found["alone"].simulated.samples_per_second
-              and not r.candidate.longer]  # fmt: skip
-    assert found.choice.cost <= 1.1 * min(row.cost for row in faster)
-
-
-def test_an_unknown_target_names_the_nearest():
-    with pytest.raises(InputError, match="energy"):
-        ask(cluster_of(2, 12.5e6), target="enrgy")
-
-
-def test_what_the_budget_leaves_no_time_for_is_named():
-    found = ask(cluster_of(4, 12.5e6), budget=0.0)
-    assert {row.label for row in found.rows} == {"alone", "ddp"}
-    assert any("was used up" in each.reason for each in found.skipped)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("real", [True, False])
-def test_the_written_file_sets_the_choice(tmp_path: Path, real: bool):
-    cluster = cluster_of(4, 12.5e6)
-    found = ask(cluster, numel=60_000_000)
-    path = tmp_path / "plan.toml"
-    written = Chosen(refined=found, cluster=cluster, named="mine.toml", batch=24, model="job",
-                     path=path)  # fmt: skip
-    written.write()
-    chosen = found.choice.simulated
-    done = assign([MethodSpec(name=chosen.method)], read_settings(path), {}, real=real)[0]
-    assert {key: getattr(done.method, key) for key in chosen.settings} == chosen.settings
-    assert done.train.batch == 24
-    command = f"thinwire run mine.toml --processes 4 --method {chosen.method}"
-    assert command in path.read_text()
-    with pytest.raises(InputError, match="is there already"):
-        written.write()
-
-
-def test_the_report_names_choice_limit_and_error(capsys: pytest.CaptureFixture[str]):
-    from rich.console import Console
-
-    found = ask(cluster_of(4, 12.5e6))
-    Console(width=80).print(refined_report(found, ["off by a little"]))
-    told = capsys.readouterr().out
-    assert "off by a little" in told
-    assert found.verdict.split(":")[0] in told
-    assert "…" not in told
-
-
-def test_a_method_that_leaves_the_work_to_one_machine_is_named():
-    found = ask(cluster_of(2, 1e6), numel=200_000, step=0.02, methods=[("asgd", {})])
-    assert "with asgd, n0 trains on" in " ".join(found.caveats)
-    assert "accuracy is not considered" in found.verdict

@@ -41,14 +41,10 @@ def test_steps_of_minutes_cut_no_heading_of_the_table_by_workers():
     assert "…" not in text
 
 
-def test_chosen_and_fastest_are_marked():
+def test_the_advice_is_marked():
     found = plan(make_workload("resnet50"), quick_cluster(16, 125e6)[0])
     lines = text_of(plan_table(found)).splitlines()
     assert [line.split()[1] for line in lines if line.startswith("›")] == [found.choice]
-    fastest = max(found.predictions, key=lambda p: p.samples_per_second)
-    starred = [line for line in lines if "*" in line]
-    assert len(starred) == 1
-    assert starred[0].lstrip("› ").startswith(fastest.method)
 
 
 def test_report_begins_with_the_verdict_and_shows_every_part():
@@ -63,7 +59,7 @@ def test_report_begins_with_the_verdict_and_shows_every_part():
 def test_planning_imports_no_torch():
     program = (
         "import sys; from thinwire.planner import *; "
-        "plan_report(plan(make_workload('resnet50'), quick_cluster(4, 125e6)[0])); "
+        "plan_report(plan(make_workload('qwen3-8b+lora16'), quick_cluster(4, 125e6)[0])); "
         "print('torch' in sys.modules)"
     )
     done = subprocess.run(

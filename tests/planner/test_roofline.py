@@ -6,15 +6,12 @@ import dataclasses
 
 import pytest
 
-from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Trace, load_cluster
 from thinwire.models import LayerRow, ModelTable, TensorRow, describe
-from thinwire.planner import Settings, Workload, make_workload, plan, predict, quick_cluster
-from thinwire.planner.refine import refine
-from thinwire.planner.roofline import memory_extra
+from thinwire.planner import Workload, make_workload, plan, predict
 from thinwire.planner.simulate import Scene, simulate
-from thinwire.planner.timed import Load, load_of_table
-from thinwire.planner.workload import compute_times
+from thinwire.planner.timed import load_of_table
+from thinwire.planner.workload import compute_times, memory_extra
 
 NODE = Node(name="n", flops=5e12, memory_rate=300e9, egress=125e6, ingress=125e6)
 ROWS, BATCH = 320_000_000, 256
@@ -58,26 +55,9 @@ def test_a_huge_embedding_costs_its_gradient_and_its_update():
     assert own == pytest.approx(4 * ROWS / 300e9, rel=0.01)
 
 
-def test_methods_that_beat_one_machine_on_a_huge_embedding_are_simulated():
-    job, table = recommender()
-    cluster = calm("gigabit", 8)
-    scene = Scene.of(job, cluster, load_of_table(table))
-    assert plan(job, cluster).choice in ("topk", "gtopk")
-    found = refine(job, scene, budget=0.0)  # only asks what would have been simulated
-    reasons = {each.label: each.reason for each in found.skipped}
-    assert "was used up" in reasons["gtopk density=0.001"]
-    assert "closed form" in reasons["localsgd every=8"]
-
-
-def test_the_best_that_was_asked_for_is_not_left_out_for_a_longer_period():
-    """Which is never chosen, but three times as fast here."""
-    numel = 25_000_000
-    load = Load(layers=(Layer("all", 0, numel),), order=(0,), forward=(1.0,), backward=(1.0,))
-    job, cluster = make_workload(params=numel, step_time=0.2), quick_cluster(16, 12.5e6)[0]
-    found = refine(job, Scene.of(job, cluster, load), Settings(density=0.1), budget=0.0)
-    reasons = {each.label: each.reason for each in found.skipped}
-    assert "was used up" in reasons["localsgd every=8"]
-    assert "closed form" in reasons["gtopk density=0.1"]
+def test_sparse_methods_beat_one_machine_on_a_huge_embedding():
+    found = plan(recommender()[0], calm("gigabit", 8))
+    assert found["gtopk"].speedup_alone > 1 > found["ddp"].speedup_alone
 
 
 def test_alexnet_with_a_small_batch_is_limited_by_its_parameters():

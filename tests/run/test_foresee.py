@@ -7,7 +7,7 @@ import pytest
 from thinwire.cluster import load_cluster
 from thinwire.methods import SSGD, Alone, GTopK, LocalSGD, Method
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
-from thinwire.planner.measured import cautions
+from thinwire.planner.workload import cautions
 from thinwire.report.record import End
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.foresee import foresee

@@ -9,10 +9,10 @@ import pytest
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError
 from thinwire.methods import Method
-from thinwire.planner.candidates import Candidate
 from thinwire.report import read_record
 from thinwire.run import pilot
-from thinwire.run.pilot import Piloting, _shortened, own_batch, spec_of, train_pilot
+from thinwire.run.pilot import Piloting, _shortened, train_pilot
+from thinwire.run.settings import MethodSpec
 from thinwire.tasks import TASKS, Split
 from thinwire.testing.toys import Moons
 
@@ -25,14 +25,11 @@ CLUSTER = Cluster(
     ),
     default_latency=1e-3,
 )
-DENSE = Candidate(method="wfbp", settings={"groups": "buckets"})
-PLAIN = Candidate(method="ssgd")
-SPARSE = Candidate(method="topk", settings={"density": 0.5}, lossy=True)
-ALONE = Candidate(method="alone")
+PLAIN, SPARSE, ALONE = map(MethodSpec.parse, ("ssgd", "topk:density=0.5", "alone"))
 
 
-def request(*candidates: Candidate, task: str = MOONS, **more) -> Piloting:
-    return Piloting(cluster=CLUSTER, task=task, candidates=candidates, processes=1, **more)
+def request(*methods: MethodSpec, task: str = MOONS, **more) -> Piloting:
+    return Piloting(cluster=CLUSTER, task=task, methods=methods, processes=1, **more)
 
 
 @pytest.mark.distributed
@@ -74,22 +71,14 @@ def test_a_task_without_the_setting_is_tested_whole(monkeypatch):
 
 
 @pytest.mark.distributed
-def test_methods_with_the_updates_of_ssgd_are_trained_once(tmp_path):
-    found = train_pilot(request(DENSE, PLAIN, steps=4), tmp_path)
-    assert list(found.curves) == ["ssgd"]
-    assert spec_of(DENSE).label == "ssgd"
-    assert spec_of(SPARSE).label == SPARSE.label
-
-
-@pytest.mark.distributed
 def test_tuned_settings_are_those_of_a_comparison(tmp_path):
-    gtopk = Candidate(method="gtopk", settings={"density": 0.01}, lossy=True)
+    gtopk = MethodSpec(name="gtopk", settings={"density": 0.01})
     found = train_pilot(request(gtopk, ALONE, task="digits", steps=2, seed=5), tmp_path)
     trained = {run.start.label: run.start for run in read_record(tmp_path).runs}
     rates = {label: start.settings["train"]["lr"] for label, start in trained.items()}
     assert rates == {"gtopk density=0.01": 0.2, "alone": 0.05}
     assert {start.seed for start in trained.values()} == {5}
-    assert found.batch == own_batch("digits") == 8
+    assert found.batch == 8
     assert found.notes[0].startswith("Learning rates are tuned for digits")
 
 
@@ -115,7 +104,7 @@ class Mistaken(Method):
 
 @pytest.mark.distributed
 def test_a_method_that_fails_is_told_and_the_others_stay(tmp_path):
-    broken = Candidate(method=f"{__name__}:Mistaken", lossy=True)
+    broken = MethodSpec(name=f"{__name__}:Mistaken")
     found = train_pilot(request(PLAIN, broken, steps=8, batch=4), tmp_path)
     assert found.curves["ssgd"].whole
     assert not found.curves[broken.label].whole

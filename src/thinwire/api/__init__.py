@@ -1,6 +1,7 @@
 """`compare`, `plan` and `simulate` for Python programs and notebooks."""
 
+from thinwire.api.plan import plan
 from thinwire.api.results import Figure, PlanResult, RunResult
-from thinwire.api.verbs import compare, plan, simulate
+from thinwire.api.verbs import compare, simulate
 
 __all__ = ["Figure", "PlanResult", "RunResult", "compare", "plan", "simulate"]

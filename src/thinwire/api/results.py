@@ -120,14 +120,14 @@ class PlanResult(AbstractResult):
         self,
         *,
         verdict: str,
-        best: str,
+        best: str | None,
         rows: list[dict[str, Any]],
         report: RenderableType,
         draw: Callable[[], str],
     ):
         self.verdict, self.best, self.rows, self._draw = verdict, best, rows, draw
         console = _recording()
-        console.print(report)
+        console.print(report, crop=False)
         self._text = console.export_text(clear=False).strip()
         self._html = console.export_html(inline_styles=True, code_format="<pre>{code}</pre>")
 

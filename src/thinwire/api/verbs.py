@@ -1,8 +1,7 @@
-"""The commands `compare`, `plan` and `simulate` as functions."""
+"""The commands `compare` and `simulate` as functions."""
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import shlex
 import warnings
@@ -15,19 +14,16 @@ from rich.console import Console
 from thinwire.api._arguments import File, class_name, cluster_name, method_specs, setting_text
 from thinwire.api._command import run_command
 from thinwire.api._jobs import compare_task
-from thinwire.api.results import PlanResult, RunResult
-from thinwire.cli import planning
-from thinwire.cli.plan_picture import timelines_svg
+from thinwire.api.results import RunResult
 from thinwire.cluster import Cluster
-from thinwire.errors import InputError, ThinwireError, nearest
-from thinwire.planner import Plan, plan_report
+from thinwire.errors import InputError, ThinwireError
 from thinwire.run.folders import refuse_used
 
 if TYPE_CHECKING:
     from thinwire.methods import Method
     from thinwire.tasks import Task
 
-__all__ = ["compare", "plan", "simulate"]
+__all__ = ["compare", "simulate"]
 
 
 def compare(
@@ -142,100 +138,6 @@ def simulate(
     cluster, script = _in_order(cluster, script)
     words = _options(workers=workers, link_model=link_model, seed=seed)
     return _run_script("simulate", cluster, script, args, words, None if out is None else Path(out))
-
-
-def plan(
-    cluster: File | Cluster = "",
-    *,
-    model: str = "",
-    batch: int | None = None,
-    nodes: int = 0,
-    link: str = "",
-    methods: str | Sequence[str | Method | type[Method]] = (),
-    simulate: bool | None = None,
-    **options: Any,
-) -> PlanResult:
-    """Predict each method's speed and traffic, without training. Accuracy is not considered.
-
-        tw.plan(model="resnet50", nodes=4, link="1gbit")
-        tw.plan("two-sites", params=124e6, step_time=0.4, methods=["diloco"])
-
-    Args:
-        cluster: a preset, a TOML file or a `Cluster`; or give `nodes` and `link`.
-        model: a known model, or "module:function" that returns a torch module.
-        batch: samples per worker and step; by default 32, or a task's own.
-        nodes: number of equal machines on one switch.
-        link: each machine's link: "1gbit", "100 Mbit/s".
-        methods: simulate these beside the baselines.
-        simulate: simulate the methods' messages (up to a minute) instead of using formulas. By
-            default only where another argument needs it.
-        options: as in `thinwire plan -h`: params, step_time, latency, gpu, device_flops, sequence,
-            task, data, density, accumulate, every, target, samples, deadline, layer_times. Times
-            are seconds, or text with a unit.
-
-    Raises:
-        InputError: an argument that is wrong or has no effect.
-    """
-    options |= {
-        "model": model,
-        "nodes": nodes,
-        "link": link,
-        "methods": ",".join(method_specs(methods)),
-    }
-    with cluster_name(cluster) as name:
-        question = _question(name, batch, options)
-        needing = [k for k in ("methods", "samples", "deadline", "layer_times") if options.get(k)]
-        needing += ["target"] * (question.target != "time")
-        if needing and simulate is False:
-            raise InputError(f"{needing[0]} has no effect with simulate=False")
-        first, asked = planning.answer(question)
-        return _simulated(question, asked, first) if simulate or needing else _closed(asked, first)
-
-
-def _question(cluster: str, batch: int | None, options: Mapping[str, Any]) -> planning.Question:
-    defaults = dataclasses.asdict(planning.Question())
-    typed: dict[str, Any] = {}
-    for key, value in options.items():
-        if key not in defaults:
-            raise InputError(f"plan() has no argument {key!r}: {nearest(key, defaults)}")
-        if key in ("step_time", "latency", "deadline") and isinstance(value, int | float):
-            value = f"{value} s"
-        if value is not None:
-            typed[key] = value if isinstance(defaults[key], int | float) else str(value)
-    found = planning.Question(cluster=cluster, **typed)
-    if (found.task or found.data) and not found.of_task:
-        raise InputError("task and data have no effect beside model or params")
-    return dataclasses.replace(found, batch=planning.batch_of(batch, found.task))
-
-
-def _closed(asked: planning.Asked, found: Plan) -> PlanResult:
-    from thinwire.planner.steps import closed_timelines
-
-    labels = {p.method: "alone" if p.method == "alone" else p.label for p in found.predictions}
-    return PlanResult(
-        verdict=found.verdict,
-        best=labels[found.choice],
-        rows=[{**dataclasses.asdict(p), "label": labels[p.method]} for p in found.predictions],
-        report=plan_report(found),
-        draw=lambda: timelines_svg(asked.title, closed_timelines(found, asked.cluster)),
-    )
-
-
-def _simulated(question: planning.Question, asked: planning.Asked, first: Plan) -> PlanResult:
-    from thinwire.planner.exactness import how_exact
-    from thinwire.planner.traced import traced_timelines
-
-    found, scene = planning.refined(question, asked, lambda *_: None)
-    return PlanResult(
-        verdict=found.verdict,
-        best=found.choice.label,
-        rows=[
-            {**values, "label": row.label}
-            for row, values in zip(found.rows, found.to_dict()["rows"], strict=True)
-        ],
-        report=planning.simulation_report(found, how_exact(found, scene), first, asked),
-        draw=lambda: timelines_svg(asked.title, traced_timelines(found, scene, lambda *_: None)),
-    )
 
 
 def _run_script(

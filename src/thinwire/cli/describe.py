@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from thinwire._base.columns import WrappingTable
+from thinwire._base.files import write_file
 from thinwire._base.printing import NARROW, page
-from thinwire.cli._output import write_file
 from thinwire.cli.everyday import PANEL
 from thinwire.units import format_compute, format_size
 
@@ -73,6 +72,8 @@ def model(
 
 
 def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
+    from thinwire.report.table import Table
+
     console = page(NARROW)
     console.print(
         f"{table.name}: {table.num_params:,} parameters in {len(table.tensors)} tensors, "
@@ -80,8 +81,8 @@ def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
         highlight=False,
         markup=False,
     )
-    shown = WrappingTable()
-    shown.add_column("layer", overflow="fold")
+    shown = Table()
+    shown.add_column("layer")
     for title in ("parameters", "forward", "backward", "kept", "gradient"):
         shown.add_column(title, justify="right")
     ordered = sorted(row.order for row in rows if row.order is not None)

@@ -174,7 +174,7 @@ def probe(
     from thinwire.measure.links import WireLimits
     from thinwire.measure.request import Request
     from thinwire.models.times import layers_beside
-    from thinwire.run.pilot import own_batch
+    from thinwire.run.pilot import own_settings
 
     if model and (task or data):
         raise InputError(f"--{'task' if task else 'data'} has no effect with --model")
@@ -190,7 +190,7 @@ def probe(
         model=model,
         task=task,
         data=data,
-        batch=batch or (32 if model else own_batch(task)),
+        batch=batch or (32 if model else own_settings(task).batch),
         threads=threads,
         interface=interface or None,
         deadline=deadline,

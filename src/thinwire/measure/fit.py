@@ -16,7 +16,7 @@ from thinwire.errors import ThinwireError
 from thinwire.measure.results import Computing, Flow, Spread, Survey, Wire
 from thinwire.measure.sharing import Capacities, Edge, find_capacities
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
-from thinwire.planner.quick import ASSUMED_LATENCY
+from thinwire.planner.machines import ASSUMED_LATENCY
 from thinwire.units import format_rate, format_size, format_time
 
 _Key = tuple[str, str, str]

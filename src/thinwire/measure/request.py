@@ -11,7 +11,7 @@ from thinwire.measure.host import with_timeout
 from thinwire.measure.links import WireLimits
 from thinwire.measure.results import Computing, Kernel, spread_of
 from thinwire.measure.steps import Subject, model_subject, step_subject, task_subject
-from thinwire.planner.of_task import model_of
+from thinwire.planner.workload import model_of
 
 
 @dataclass(frozen=True, kw_only=True)

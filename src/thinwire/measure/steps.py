@@ -20,7 +20,7 @@ from thinwire.measure.results import Computing, drift_of, spread_of
 from thinwire.methods import build_method
 from thinwire.models import describe
 from thinwire.models._subject import Sizes, runnable
-from thinwire.planner.of_task import model_of
+from thinwire.planner.workload import model_of
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.table import import_named
 from thinwire.wire.base import Comm, Work

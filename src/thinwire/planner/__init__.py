@@ -1,20 +1,21 @@
-"""What a run will cost before it runs: step times, bytes and advice from closed forms."""
+"""What a run will cost before it runs: time, traffic and memory, and one advice."""
 
-from __future__ import annotations
-
-from thinwire.planner.advise import Plan, plan
-from thinwire.planner.better import WORTH, Proposal, choose
-from thinwire.planner.crossover import (
+from thinwire.planner.advise import plan
+from thinwire.planner.machines import WORTH, quick_cluster
+from thinwire.planner.predict import (
+    METHODS,
+    Prediction,
+    Settings,
     accumulation_where_dense_pays,
     batch_where_dense_pays,
+    choose,
     nodes_where_gtopk_wins,
+    predict,
 )
-from thinwire.planner.models import MODELS, Model, find_model
-from thinwire.planner.predict import METHODS, Prediction, Settings, predict
-from thinwire.planner.quick import quick_cluster
 from thinwire.planner.render import plan_report, plan_table, scale_table
+from thinwire.planner.result import Plan, Proposal
 from thinwire.planner.scale import SCALED_METHODS, Scaled, scale
-from thinwire.planner.workload import Workload, make_workload
+from thinwire.planner.workload import MODELS, Model, Workload, find_model, make_workload
 
 __all__ = [
     "METHODS",

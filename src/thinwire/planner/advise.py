@@ -1,87 +1,74 @@
-"""From predictions to advice: which method, why, and what to beware of."""
+"""A plan: the rule's advice beside the other methods, held against memory, targets and deadlines.
+
+`rule.advise` chooses the method and its settings, as it does for `method="auto"`. A plan adds what
+a running script can't do: leave machines out, and aim at money, energy or a deadline.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TypeAlias
 
-from thinwire.cluster.balance import imbalance_warnings
-from thinwire.planner._words import PER_SAMPLE, faster_text, listed, name_of, percent, ratio_text
-from thinwire.planner.better import Proposal, choose, find_better
+from thinwire.cluster import Cluster
+from thinwire.planner.explain import explained
+from thinwire.planner.losses import COMMAND
+from thinwire.planner.machines import WORTH, delivered, left_out, links_measured, subsets
+from thinwire.planner.memory import able_nodes, memory_by_node
 from thinwire.planner.predict import (
-    BACKWARD_SHARE,
+    METHODS,
     Prediction,
     Settings,
-    cheapest_all_reduce,
-    predict,
+    compared,
+    formula,
+    make_row,
+    split,
+    update_times,
 )
-from thinwire.planner.rounds import Wire
-from thinwire.planner.workload import Workload, compute_times
-from thinwire.units import format_size, format_time
+from thinwire.planner.result import Objective, Plan
+from thinwire.planner.rounds import Cost, Wire
+from thinwire.planner.rule import Advice, Option, Situation, advise
+from thinwire.planner.workload import Workload, compute_times, memory_time
 
-if TYPE_CHECKING:
-    from thinwire.cluster import Cluster
-
-__all__ = ["HOST_TIME", "Plan", "host_warnings", "left_out", "over_time", "plan"]
-
-HOST_TIME = 61e-9
-"""Seconds per parameter that the published gTop-k implementation took beside wire and compute: 6 to
-select, 55 for copies to the host and merging there, nearly the same for 15 to 61 million parameters
-and for 4 to 32 workers. A plan says what its advice would be worth with such an implementation."""
-
-SCHEMA = 1
-
-_WORTH_NAMING = 0.8
-"""An all-reduce that takes at most this part of the usual one's time is worth a line."""
+Refine: TypeAlias = Callable[
+    [Sequence[Prediction], Settings, str], tuple[list[Prediction], dict[str, str]]
+]
 
 
-@dataclass(frozen=True, kw_only=True)
-class Plan:
-    """The answer of `thinwire plan`.
+def situation_of(
+    workload: Workload, cluster: Cluster, optimizer: str = "", steps: int | None = None
+) -> Situation:
+    """What the rule needs to know, at the cluster's stated rates; by default with the workload's
+    optimizer and steps."""
+    wire, updates = Wire(cluster), update_times(workload, cluster)
+    return Situation(
+        step_times=tuple(map(sum, zip(compute_times(workload, cluster), updates, strict=True))),
+        num_params=workload.num_params,
+        value_bytes=workload.storage.value_bytes,
+        exchange=wire.all_reduce(workload.nbytes).seconds,
+        latency=wire.all_reduce(4).seconds,
+        optimizer=optimizer or workload.optimizer,
+        steps=steps or workload.steps,
+        adapters=workload.storage.frozen_params > workload.num_params,
+        pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
+    )
 
-    Args:
-        workload: what is trained.
-        cluster: name of the cluster.
-        nodes: names of its nodes, one worker each.
-        fastest: the node that `alone` means.
-        settings: of the methods.
-        predictions: one per method, in the order of `METHODS`.
-        choice: the method to use.
-        verdict: one sentence.
-        why: what limits plain DDP, and the choice.
-        proposal: a change of settings or nodes that would do clearly better; None: there is none.
-        warnings: what a reader must not overlook.
-        assumptions: what was not given and had to be assumed, and how to change it.
-    """
 
-    workload: Workload
-    cluster: str
-    nodes: tuple[str, ...]
-    fastest: str
-    settings: Settings
-    predictions: tuple[Prediction, ...]
-    choice: str
-    verdict: str
-    why: tuple[str, ...]
-    proposal: Proposal | None
-    warnings: tuple[str, ...]
-    assumptions: tuple[str, ...]
-
-    def __getitem__(self, method: str) -> Prediction:
-        """The prediction of that method; "ssgd" is the older name of "ddp"."""
-        method = "ddp" if method == "ssgd" else method
-        return next(p for p in self.predictions if p.method == method)
-
-    def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON, with a `schema` number; times in seconds, sizes in bytes."""
-        job = dataclasses.replace(self.workload, layers=())
-        told = dataclasses.asdict(dataclasses.replace(self, workload=job))
-        del told["workload"]["layers"]  # of the model, and not what was asked for
-        for found in told["predictions"]:
-            found["speedup_ssgd"] = found["speedup_ddp"]  # its older name
-        return {"schema": SCHEMA, **told}
+def advice_for(
+    workload: Workload,
+    cluster: Cluster,
+    optimizer: str = "",
+    steps: int | None = None,
+    allowed: Callable[[Option], bool] = lambda option: True,
+    by_speed: bool = True,
+) -> Advice:
+    """The rule's advice, without methods whose own state would overflow a node's memory."""
+    nodes = cluster.nodes
+    room = len(able_nodes(workload, nodes, "ssgd"))
+    situation = replace(situation_of(workload, cluster, optimizer, steps), by_speed=by_speed)
+    fits = functools.cache(lambda method: len(able_nodes(workload, nodes, method)) >= room)
+    return advise(situation, lambda option: allowed(option) and fits(option.method))
 
 
 def plan(
@@ -89,210 +76,162 @@ def plan(
     cluster: Cluster,
     settings: Settings | None = None,
     assumptions: tuple[str, ...] = (),
+    *,
+    aim: Objective | None = None,
+    methods: Sequence[str] | None = None,
+    refine: Refine | None = None,
 ) -> Plan:
-    """Predict every method on the cluster and say which one to use.
+    """Predict the methods on a cluster and say which one to use.
 
     Args:
         workload: what is trained.
-        cluster: one worker per node.
-        settings: of the methods.
+        cluster: one worker per node. Rates that were not measured lose TCP/IP's headers.
+        settings: of the rows of `METHODS`.
         assumptions: made before this call, to be shown with the result.
+        aim: by default the least time to a loss.
+        methods: those that the rule may advise beside the exact ones; None: all.
+        refine: replaces the formulas' figures, see `refine.Simulation`.
 
     Raises:
-        InputError: step times that do not fit the cluster.
+        InputError: step times or a target that do not fit the cluster.
     """
-    settings = settings or Settings()
-    predictions = predict(workload, cluster, settings)
-    choice = choose(predictions)
-    times = compute_times(workload, cluster)
-    fastest = cluster.nodes[times.index(min(times))].name
-    proposal = find_better(workload, cluster, settings, choice)
-    several = len(times) > 1
-    return Plan(
+    settings, aim, real = settings or Settings(), aim or Objective(), delivered(cluster)
+    aim.check(cluster)
+    job = replace(workload, step_times=compute_times(workload, cluster))
+    times, able = job.step_times, able_nodes(job, cluster.nodes)
+    fastest = min(able or range(cluster.size), key=lambda i: times[i])
+    alone = formula("alone", *_part(job, real, [fastest]), settings)
+    rows, picks = [replace(alone, nodes=(fastest,), extra=1.0)], {}
+    if cluster.size > 1:
+        for nodes in [(), *subsets(cluster, times, able_nodes(job, cluster.nodes, "ssgd"))]:
+            found, pick, advice = _rows_on(job, real, nodes, settings, methods)
+            rows += found
+            picks[pick] = advice
+    rows = [_with_memory(row, job, cluster) for row in rows]
+    advised, skipped = _advised(rows, picks), {}
+    if refine is not None:
+        rows, skipped = refine(rows, settings, advised)
+        rows = [_with_memory(row, job, cluster) for row in rows]
+    if cluster.size == 1:  # every method is the plain loop
+        rows += [replace(rows[0], method=name, label=name, extra=None) for name in METHODS[1:]]
+    rows = compared(rows, job)
+    chosen = _chosen(rows, advised, aim)
+    found = Plan(
         workload=workload,
         cluster=cluster.name,
         nodes=tuple(node.name for node in cluster.nodes),
-        fastest=fastest,
+        fastest=cluster.nodes[fastest].name,
         settings=settings,
-        predictions=predictions,
-        choice=choice.method,
-        verdict=(
-            _verdict(predictions, choice, fastest, proposal)
-            if several
-            else f"Use one machine: {fastest} is the only node, there is nothing to exchange."
-        ),
-        why=tuple(_why(predictions, choice)) if several else (),
-        proposal=proposal,
-        warnings=(
-            tuple(_warnings(workload, cluster, predictions, choice, proposal, times))
-            if several
-            else ()
-        ),
-        assumptions=(*assumptions, *_assumed(workload, cluster), *left_out(cluster)),
+        predictions=rows,
+        choice=chosen.method if chosen else "",
+        best=chosen.label if chosen else None,
+        assumptions=assumptions,
+        aim=aim,
+        skipped=skipped,
+        measured_links=links_measured(cluster),
     )
+    return explained(found, real, picks.get(found.best or ""))
 
 
-def _verdict(
-    predictions: tuple[Prediction, ...],
-    choice: Prediction,
-    fastest: str,
-    proposal: Proposal | None,
-) -> str:
-    if proposal is not None and proposal.instead:
-        return f"{proposal.text} {PER_SAMPLE}"
-    ddp = next(p for p in predictions if p.method == "ddp")
-    others = [p for p in predictions if p.method not in ("alone", "ddp")]
-    best = max(others, key=lambda p: p.samples_per_second)
-    if choice.method == "alone":
-        only = "" if proposal is None else " with these settings"
-        told = (
-            f"Use one machine ({fastest}){only}: it is "
-            f"{faster_text(1 / ddp.speedup_alone, 'plain DDP')} and "
-            f"{faster_text(1 / best.speedup_alone, name_of(best))}, the best of the others."
-        )
-        but = "" if proposal is None else f" But {proposal.text}"
-        return f"{told}{but} {PER_SAMPLE}"
-    if choice.method == "ddp":
-        return (
-            f"Plain DDP is fine here: it is {faster_text(choice.speedup_alone, 'one machine')} and "
-            f"{faster_text(1 / best.speedup_ddp, name_of(best))}, the best of the others. "
-            f"{PER_SAMPLE}"
-        )
-    return (
-        f"{name_of(choice)}: {ratio_text(choice.speedup_ddp)} faster per sample than plain DDP "
-        f"and {ratio_text(choice.speedup_alone)} faster than one machine; accuracy is not "
-        "considered."
-    )
+def _part(job: Workload, cluster: Cluster, nodes: Sequence[int]) -> tuple[Workload, Cluster]:
+    """The same training on some of the machines."""
+    steps = job.steps and job.steps * cluster.size // len(nodes)
+    times = tuple(job.step_times[i] for i in nodes)
+    return replace(job, step_times=times, steps=steps), cluster.select(nodes)
 
 
-def _why(predictions: tuple[Prediction, ...], choice: Prediction) -> Iterator[str]:
-    ddp = next(p for p in predictions if p.method == "ddp")
-    text = (
-        f"Plain DDP sends {format_size(ddp.bytes_per_step)} per worker and step, which takes "
-        f"{format_time(ddp.communication)} ({ddp.algorithm} all-reduce). The backward pass hides "
-        f"up to {format_time(BACKWARD_SHARE * ddp.compute)} of it"
-    )
-    if ddp.exposed > 0:
-        text += f"; {format_time(ddp.exposed)} remain, {percent(ddp.exposed_share)} of the step"
-    else:
-        text += ", so nothing remains"
-    yield f"{text}. Without overlap a step would take {format_time(ddp.bsp_step_time)}."
-    yield f"What limits plain DDP is {_limit_text(ddp)}."
-    if choice.method not in ("alone", "ddp"):
-        yield (
-            f"{name_of(choice)} sends {format_size(choice.bytes_per_step)} per worker and step; "
-            f"what limits it is {_limit_text(choice)}."
-        )
-
-
-def _limit_text(p: Prediction) -> str:
-    return f"{p.limit} ({percent(p.parts[p.limit] / p.step_time)} of the step)"
-
-
-def _warnings(
-    workload: Workload,
+def _rows_on(
+    job: Workload,
     cluster: Cluster,
-    predictions: tuple[Prediction, ...],
-    choice: Prediction,
-    proposal: Proposal | None,
-    times: tuple[float, ...],
-) -> Iterator[str]:
-    by_name = {p.method: p for p in predictions}
-    ddp = by_name["ddp"]
-    yield from imbalance_warnings(cluster, [1 / time for time in times])
-    if ddp.speedup_alone < 1:
-        size, fastest = len(times), cluster.nodes[times.index(min(times))].name
-        others = "the second machine" if size == 2 else f"the other {size - 1} machines"
-        yield (
-            f"Adding {others} slows plain DDP down, to {ratio_text(ddp.speedup_alone)} of the "
-            f"samples per second of {fastest} by itself{_epochs_text(ddp, by_name['alone'])}."
-        )
-    lost = ddp.parts["the slowest node"] / ddp.compute
-    if lost > 0.1:
-        slowest = cluster.nodes[times.index(max(times))].name
-        yield (
-            f"Everybody waits for {slowest}: {percent(lost)} of the computing power is lost to "
-            "waiting in a synchronous step with these batches."
-        )
-    yield from _faster_all_reduce(workload, cluster, ddp)
-    advised = choice if proposal is None else proposal.prediction
-    if advised.method in ("topk", "gtopk"):
-        yield _host_warning(workload, advised, by_name)
-    yield (
-        "Samples per second are not accuracy: topk, gtopk and localsgd change the updates, and "
-        f"{by_name['accumulate'].label} makes the batch {by_name['accumulate'].period} times "
-        "larger; each may need more samples. `thinwire compare` trains and shows it."
+    nodes: tuple[int, ...],
+    settings: Settings,
+    methods: Sequence[str] | None,
+) -> tuple[list[Prediction], str, Advice]:
+    """All rows of the whole cluster, or the rule's best for some `nodes`; and that one's label."""
+    gone = left_out(cluster, nodes) if nodes else ""
+    job, cluster = _part(job, cluster, nodes) if nodes else (job, cluster)
+    advice = advice_for(
+        job,
+        cluster,
+        allowed=lambda option: methods is None or option.method in ("alone", "ssgd", *methods),
+        by_speed=settings.local_steps == "by_speed",
+    )
+    ddp = formula("ddp", job, cluster, settings)
+    options = [_option_row(each, advice, job, ddp) for each in advice.options]
+    if nodes:
+        label = f"{options[0].label} without {gone}"
+        return [replace(options[0], label=label, nodes=nodes, without=gone)], label, advice
+    rows = [replace(ddp, extra=1 / advice.alone.extra)]
+    rows += [formula(name, job, cluster, settings) for name in METHODS[2:]]
+    rows += [options[0], *(row for row in options if row.lossy)]
+    if max(job.step_times) > 1.05 * min(job.step_times) and settings.batch == "equal":
+        uneven = formula("ddp", job, cluster, replace(settings, batch="by_speed"))
+        rows.append(replace(uneven, label="ddp with batches by speed", extra=rows[0].extra))
+    return list({row.label: row for row in rows}.values()), options[0].label, advice
+
+
+def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
+    """The rule's own figures as a row."""
+    settings, cover = option.settings, 0.0
+    if option.method == "streaming":
+        cover = settings.get("delay", 1) * settings.get("fragments", 4) / settings["every"]
+    transfer = min(option.communication, ddp.transfer * option.sent / ddp.bytes_per_step)
+    update = option.compute * ddp.update / (ddp.compute + ddp.update)
+    return make_row(
+        option.method,
+        settings,
+        job.step_times,
+        job.batch,
+        compute=option.compute - update,
+        update=update,
+        overhead=option.codec,
+        cost=Cost(option.communication - transfer, transfer, option.sent * len(job.step_times)),
+        exposed=max(0.0, option.step_time - option.compute - option.codec),
+        cover=cover * option.compute,
+        extra=option.extra / advice.alone.extra,
+        extrapolated=bool(option.family) and COMMAND not in replace(advice, options=(option,)).loss,
     )
 
 
-def _epochs_text(ddp: Prediction, alone: Prediction) -> str:
-    if ddp.epoch_time is None or alone.epoch_time is None:
-        return ""
-    slow, fast = format_time(ddp.epoch_time), format_time(alone.epoch_time)
-    return f": an epoch takes {slow} instead of {fast}"
+def _with_memory(row: Prediction, job: Workload, cluster: Cluster) -> Prediction:
+    used = row.nodes or range(cluster.size)
+    nodes = [cluster.nodes[i] for i in used]
+    batches = split(job.batch, [job.step_times[i] for i in used], row.split)
+    method = "accumulate" if row.method == "ssgd" and row.period > 1 else row.method
+    needs = list(zip(memory_by_node(job, nodes, method, batches), nodes, strict=True))
+    fits = all(need.fits(node) for need, node in needs)
+    return replace(row, memory=max(need.on(node) for need, node in needs), fits=fits)
 
 
-def host_warnings(found: Plan, method: str) -> tuple[str, ...]:
-    """What `method` would be worth with the published implementation, where that is known.
-
-    Args:
-        found: the plan.
-        method: to be used, a name in `thinwire.methods.METHODS`.
-    """
-    if method not in ("topk", "gtopk"):
-        return ()
-    by_name = {p.method: p for p in found.predictions}
-    return (_host_warning(found.workload, by_name[method], by_name),)
+def _advised(rows: Sequence[Prediction], picks: dict[str, Advice]) -> str:
+    """The label of the rule's pick on all machines, unless fewer do clearly better, or as well
+    with an exact method."""
+    paying = [label for label, advice in picks.items() if not advice.one_machine]
+    able = [row for row in rows if row.label in paying and row.fits]
+    able = [row for row in able if row.progress >= rows[0].progress]
+    most = max((row.progress for row in able), default=0.0)
+    near = [row for row in able if row.progress * WORTH >= most]
+    return min(near, key=lambda row: row.lossy, default=rows[0]).label
 
 
-def _host_warning(workload: Workload, advised: Prediction, by_name: dict[str, Prediction]) -> str:
-    lost = HOST_TIME * workload.num_params
-    rate = advised.samples_per_step / (advised.step_time - advised.overhead + lost)
-    ours = format_time(advised.overhead)
-    return (
-        f"Selecting and merging are counted as good kernels do them, {ours} a step. The published "
-        f"gTop-k implementation would take {format_time(lost)} (copies to the host, merging "
-        f"there); with it {advised.method} would be at "
-        f"{ratio_text(rate / by_name['ddp'].samples_per_second)} of plain DDP's and "
-        f"{ratio_text(rate / by_name['alone'].samples_per_second)} of one machine's samples per "
-        "second. Measure before relying on it."
-    )
-
-
-def _faster_all_reduce(workload: Workload, cluster: Cluster, ddp: Prediction) -> Iterator[str]:
-    wire = Wire(cluster)
-    rounds, name = cheapest_all_reduce(wire, cluster.size, workload.num_params)
-    seconds = wire.cost(rounds).seconds
-    if seconds < _WORTH_NAMING * ddp.communication:
-        yield (
-            f"Here {name} would take {format_time(seconds)} for the all-reduce and not "
-            f"{format_time(ddp.communication)}: methods choose by size and know no latency. One "
-            f'of your own can name it: `all_reduce(..., algorithm="{name.replace("-", "_")}")`.'
-        )
-
-
-def _assumed(workload: Workload, cluster: Cluster) -> Iterator[str]:
-    if len(workload.step_times) == 1 and len(cluster.nodes) > 1:
-        yield (
-            "The step time is the fastest node's; the others' follow from their rates "
-            "(step_time takes one value per node)."
-        )
-    yield from over_time(cluster)
-
-
-def over_time(cluster: Cluster) -> Iterator[str]:
-    """What no plan follows, simulated or not."""
-    traced = [n.name for n in cluster.nodes if n.speed or n.egress_scale or n.ingress_scale]
-    if traced:
-        yield f"Changing speed or bandwidth counts by its average: {listed(traced)}."
-    if away := [node.name for node in cluster.nodes if node.away]:
-        yield (
-            f"The plan ignores `away` and counts {listed(away)} as always there. "
-            "`thinwire compare` follows it."
-        )
-
-
-def left_out(cluster: Cluster) -> Iterator[str]:
-    """What closed forms know nothing of; a simulation does."""
-    if cluster.latency_jitter or any(n.jitter for n in cluster.nodes):
-        yield "Jitter is left out: every step waits for the slowest, so real steps are longer."
+def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Prediction | None:
+    """The advised row, unless the user's methods, target or deadline favour another one."""
+    able = [
+        row
+        for row in rows
+        if row.fits
+        and row.split == "equal"
+        and (row.extra or (row.named and not row.longer_period))
+    ]
+    in_time = [row for row in able if not aim.late(row)]
+    if not in_time:
+        return min(able, key=aim.late, default=None)
+    able = sorted(in_time, key=lambda row: (row.label != advised, row.lossy))
+    if aim.target == "time" and able[0].label == advised:
+        able = [able[0], *(row for row in able if row.named)]
+    elif aim.target == "bytes" and aim.deadline is None:  # fewer machines always send less
+        able = [r for r in able if r.speedup_alone >= WORTH and not r.without] or able[:1]
+    else:
+        able.sort(key=lambda row: (row.method != "alone", row.lossy))
+    costs = [aim.cost(row) * (row.extra or rows[1].extra or 1.0) for row in able]
+    return next(row for row, cost in zip(able, costs, strict=True) if cost <= WORTH * min(costs))

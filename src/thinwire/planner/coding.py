@@ -69,7 +69,7 @@ class CodingPlan:
             return (
                 f"Coding pays only if the layers don't fit one machine: {alone}, {best}, {split}."
             )
-        return f"Coding saves no time here: {alone}, {split}. To go on when a worker dies, {best}."
+        return f"Coding saves no time here: {alone}, {split}. To survive a dead worker, {best}."
 
 
 def large_layers(table: ModelTable) -> list[LayerShape]:

@@ -1,39 +1,26 @@
-"""Loss per second: how methods learn by steps, laid on the time that a plan says a step takes.
+"""A pilot's result: loss by step from short trainings, times the plan's seconds per step.
 
-A plan ranks methods by samples per second, and a lossy method's sample may be worth less. A pilot
-trains the best few for a short while. Their curves (loss after so many steps) times the plan's
-seconds per step are loss over time. Compared is the time to a loss that all which learn come to and
-keep, and the loss at the time when the first has done all its samples. A curve that touches a loss
-and rises again has not come to it: whoever is noisiest would win.
+Methods are ranked by the time from which they stay below a common loss. Touching that loss doesn't
+count, or the noisiest would win.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import itertools
 import math
-from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
+
 from thinwire.errors import InputError
-from thinwire.planner.pilot_words import pilot_notes, pilot_verdict
-from thinwire.planner.refine import Refined, Row
-
-__all__ = [
-    "BASELINE",
-    "BEST",
-    "Curve",
-    "Learned",
-    "Pilot",
-    "curve_of_points",
-    "judge",
-    "pilot_rows",
-    "pilot_steps",
-    "trained_as",
-]
-
-SCHEMA = 1
+from thinwire.planner.explain import faster_text
+from thinwire.planner.machines import WORTH
+from thinwire.planner.predict import Prediction
+from thinwire.planner.result import Plan
+from thinwire.planner.workload import check_count
+from thinwire.units import format_time
 
 BEST = 4
 """Lossy methods that are trained, beside one machine and the dense baseline."""
@@ -89,7 +76,7 @@ class Learned:
         reached: virtual seconds until it stays at the common loss or below; None: it doesn't.
     """
 
-    row: Row
+    row: Prediction
     curve: Curve
     times: tuple[float, ...]
     loss: float | None = None
@@ -118,12 +105,13 @@ class Pilot:
         verdict: one or two sentences.
         notes: what a reader must not overlook.
         folder: where the record lies.
+        stopped: by the user.
     """
 
     task: str
     steps: int
     batch: int
-    seed: int
+    seed: int = 0
     rows: tuple[Learned, ...]
     common_loss: float | None
     common_time: float | None
@@ -131,22 +119,19 @@ class Pilot:
     verdict: str
     notes: tuple[str, ...]
     folder: str = ""
+    stopped: bool = False
 
     def __getitem__(self, label: str) -> Learned:
         """The row of that label."""
-        for row in self.rows:
-            if row.label == label:
-                return row
-        raise KeyError(label)
+        return {row.label: row for row in self.rows}[label]
 
     def to_dict(self) -> dict[str, Any]:
         """Plain values for JSON, with a `schema` number; virtual seconds."""
-        told = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
         rows = [
             {
                 "label": each.label,
                 "trained_as": each.curve.label,
-                "step_time": each.row.simulated.step_time,
+                "step_time": each.row.step_time,
                 "loss": each.loss,
                 "accuracy": each.accuracy,
                 "time_to_common_loss": each.reached,
@@ -161,39 +146,28 @@ class Pilot:
             }
             for each in self.rows
         ]
-        return {"schema": SCHEMA, **told, "rows": rows, "notes": list(self.notes)}
+        return {"schema": 1, **vars(self), "rows": rows, "notes": list(self.notes)}
 
 
-def pilot_rows(refined: Refined, best: int = BEST) -> tuple[Row, ...]:
-    """The rows to train: the fastest dense one, the best lossy ones, one machine.
-
-    Longer periods than asked for are among them: a pilot shows what they cost. It trains on all
-    machines with equal batches, so what is simulated on others, or with others, is not.
-
-    Args:
-        refined: the plan.
-        best: lossy rows, 1 or more.
+def pilot_rows(plan: Plan, best: int = BEST) -> tuple[Prediction, ...]:
+    """The rows to train, all with equal batches on all machines: the fastest exact one, so many
+    lossy ones, the advice among them, and one machine.
 
     Raises:
         InputError: `best` below 1, or a plan for one machine.
     """
-    if best < 1:
-        raise InputError(f"pilot best = {best}; allowed: a whole number, 1 or more")
-    rows = [row for row in refined.rows if row.candidate.variant is None]
-    exact = [row for row in rows if trained_as(row) == BASELINE]
-    if not exact:
+    check_count("pilot best", best)
+    rows = [row for row in plan.ranked if not row.nodes and row.split == "equal"]
+    if not rows:
         raise InputError("a pilot compares methods, and one machine has nothing to exchange")
-    dense = max(exact, key=lambda row: row.simulated.samples_per_second)
-    lossy = [row for row in rows if row.candidate.lossy]
-    if refined.choice in lossy[best:]:
-        lossy = [*lossy[: best - 1], refined.choice]
-    return (dense, *lossy[:best], refined["alone"])
+    dense = min((row for row in rows if not row.lossy), key=lambda row: row.step_time)
+    lossy = sorted((r for r in rows if r.lossy), key=lambda r: (r is not plan.chosen, not r.named))
+    return dense, *lossy[:best], plan["alone"]
 
 
-def trained_as(row: Row) -> str:
-    """The label of the training whose curve is this row's: rows with the same updates share one."""
-    candidate = row.candidate
-    return candidate.label if candidate.lossy or candidate.method == "alone" else BASELINE
+def trained_as(row: Prediction) -> str:
+    """The label of the training whose curve is this row's: exact methods share one."""
+    return row.label if row.lossy or row.method == "alone" else BASELINE
 
 
 def pilot_steps(flops: float, batch: int, workers: int, runs: int) -> int:
@@ -211,88 +185,98 @@ def pilot_steps(flops: float, batch: int, workers: int, runs: int) -> int:
 
 
 def curve_of_points(
-    label: str, points: Iterable[tuple[float, float, float]], *, whole: bool
+    label: str, points: Sequence[tuple[float, float, float]], *, whole: bool
 ) -> Curve:
-    """A curve up to its first loss that is no finite number.
-
-    Args:
-        label: of `trained_as`.
-        points: steps, loss, accuracy; steps rise.
-        whole: whether the run came to its end.
-    """
-    kept: list[tuple[float, float, float]] = []
-    diverged = False
-    for point in points:
-        diverged = not math.isfinite(point[1])
-        if diverged:
-            break
-        kept.append(point)
-    return Curve(
-        label=label,
-        steps=tuple(p[0] for p in kept),
-        losses=tuple(p[1] for p in kept),
-        accuracies=tuple(p[2] for p in kept),
-        diverged=diverged,
-        whole=whole,
-    )
+    """A curve from (steps, loss, accuracy), up to its first loss that is not finite."""
+    kept = list(itertools.takewhile(lambda point: math.isfinite(point[1]), points))
+    steps, losses, accuracies = (tuple(point[i] for point in kept) for i in range(3))
+    return Curve(label=label, steps=steps, losses=losses, accuracies=accuracies,
+                 diverged=len(kept) < len(points), whole=whole)  # fmt: skip
 
 
 def judge(
-    refined: Refined,
-    rows: Sequence[Row],
+    plan: Plan,
+    rows: Sequence[Prediction],
     curves: Mapping[str, Curve],
-    *,
-    task: str,
-    steps: int,
-    batch: int,
-    seed: int = 0,
     notes: Sequence[str] = (),
-    folder: str = "",
+    **facts: Any,
 ) -> Pilot:
-    """Lay the curves on the plan's times, rank them, and say what that comes to.
+    """Lay the curves on the plan's times and rank them.
 
     Args:
-        refined: the plan.
+        plan: that is tested.
         rows: of `pilot_rows`.
         curves: by label of `trained_as`; what is missing was not trained.
-        task: that was trained.
-        steps: asked for, of each run with all workers.
-        batch: samples per worker and step of the training.
-        seed: of the training.
         notes: put before those that follow from the curves.
-        folder: of the record.
+        facts: the fields of `Pilot` that describe the training.
     """
-    found, untrained = [], []
+    found: list[Learned] = []
+    notes = list(notes)
     for row in rows:
         curve = curves.get(trained_as(row))
-        if curve is None or len(curve.steps) < 2:
-            untrained.append(_untrained(row, curve))
-        else:
-            times = tuple(row.simulated.step_time * step for step in curve.steps)
+        if curve and len(curve.steps) > 1:
+            times = tuple(row.step_time * step for step in curve.steps)
             found.append(Learned(row=row, curve=curve, times=times))
-    loss, until = _common_loss(found), _common_time(found)
-    measured = [_measured(each, loss, until) for each in found]
-    ranked = tuple(sorted(measured, key=_place))
-    dense = rows[0].label
-    return Pilot(
-        task=task,
-        steps=steps,
-        batch=batch,
-        seed=seed,
-        rows=ranked,
-        common_loss=loss,
-        common_time=until,
-        dense=dense,
-        verdict=pilot_verdict(refined, ranked, loss, dense, len(rows)),
-        notes=(*notes, *untrained, *pilot_notes(ranked, loss)),
-        folder=folder,
+        elif curve and curve.diverged:
+            notes.append(f"{row.label}: its loss was infinite or NaN from the start.")
+        else:
+            notes.append(f"{row.label}: not trained, or not to its first test.")
+    fine = [each for each in found if not each.curve.diverged]
+    ends = [each.times[-1] for each in [each for each in fine if each.curve.whole] or fine]
+    loss, until = _common_loss(found), min(ends, default=None)
+
+    def measured(each: Learned) -> Learned:
+        curve, times = each.curve, each.times
+        if until is not None and until <= times[-1]:
+            then = [float(np.interp(until, times, y)) for y in (curve.losses, curve.accuracies)]
+            each = replace(each, loss=then[0], accuracy=then[1])
+        return (
+            each if loss is None else replace(each, reached=_below_from(times, curve.losses, loss))
+        )
+
+    ranked = sorted(
+        map(measured, found),
+        key=lambda r: (r.curve.diverged, r.reached is None, r.reached or 0.0, min(r.curve.losses)),
     )
+    for each in ranked:
+        least, last = min(each.curve.losses), each.curve.losses[-1]
+        if each.curve.diverged:
+            notes.append(f"{each.label}: its loss diverged; it needs a smaller learning rate.")
+        elif loss is not None and each.reached is None:
+            end = f"; it ended at {last:.2g}" if least <= loss else ""
+            missed = "did not keep" if end else _missed(each)
+            notes.append(f"{each.label}: {missed} that loss; its least was {least:.2g}{end}.")
+    verdict = _verdict(plan, rows, ranked, loss)
+    return Pilot(rows=tuple(ranked), common_loss=loss, common_time=until, dense=rows[0].label,
+                 verdict=verdict, notes=tuple(notes), **facts)  # fmt: skip
 
 
-def _untrained(row: Row, curve: Curve | None) -> str:
-    if curve is not None and curve.diverged:
-        return f"{row.label}: its loss was no finite number from the beginning."
-    return f"{row.label}: not trained, or not to its first test."
+def _verdict(
+    plan: Plan, rows: Sequence[Prediction], ranked: Sequence[Learned], loss: float | None
+) -> str:
+    if not ranked:
+        return "No result: the pilot ended before a method had been tested."
+    best, soonest = ranked[0], ranked[0].reached
+    if loss is None or soonest is None:
+        return "No result: no method learned anything; give more steps or another learning rate."
+    whole = len(ranked) == len(rows) and all(r.curve.whole or r.curve.diverged for r in ranked)
+    told = [
+        f"By loss per second{'' if whole else ' so far'} {best.row.short} leads: a test loss of "
+        f"{loss:.2g} after {format_time(soonest)}"
+    ]
+    names = {rows[0].label: "ssgd", "alone": "one machine", plan.best: "the advice"}
+    for each in ranked[1:]:
+        name, ratio = names.get(each.label), (each.reached or math.inf) / max(soonest, 1e-12)
+        if ratio <= WORTH:
+            told.append(f"about as soon as {name or each.row.short}")
+        elif name:
+            told.append(faster_text(ratio, name) if each.reached else f"{name} {_missed(each)} it")
+    return f"{', '.join(told)}."
+
+
+def _missed(each: Learned) -> str:
+    ended = each.curve.whole or each.curve.diverged
+    return "did not reach" if ended else "was stopped before it reached"
 
 
 def _common_loss(found: Sequence[Learned]) -> float | None:
@@ -307,34 +291,6 @@ def _common_loss(found: Sequence[Learned]) -> float | None:
     return max(loss for loss in last if loss <= start - _MOST * (start - floor))
 
 
-def _common_time(found: Sequence[Learned]) -> float | None:
-    """When the first has done all its samples; of a pilot stopped before, the first last test."""
-    fine = [each for each in found if not each.curve.diverged]
-    ended = [each for each in fine if each.curve.whole] or fine
-    return min((each.times[-1] for each in ended), default=None)
-
-
-def _measured(each: Learned, loss: float | None, until: float | None) -> Learned:
-    curve = each.curve
-    return dataclasses.replace(
-        each,
-        loss=None if until is None else _at(each.times, curve.losses, until),
-        accuracy=None if until is None else _at(each.times, curve.accuracies, until),
-        reached=None if loss is None else _below_from(each.times, curve.losses, loss),
-    )
-
-
-def _at(times: Sequence[float], values: Sequence[float], when: float) -> float | None:
-    """The value at a time, between two points by a straight line; None after the last."""
-    place = bisect_left(times, when)
-    if place == len(times):
-        return None
-    if place == 0:
-        return values[0]
-    share = (when - times[place - 1]) / (times[place] - times[place - 1])
-    return values[place - 1] + share * (values[place] - values[place - 1])
-
-
 def _below_from(times: Sequence[float], losses: Sequence[float], loss: float) -> float | None:
     """From when on the curve stays at a loss or below."""
     above = [place for place, value in enumerate(losses) if value > loss]
@@ -345,8 +301,3 @@ def _below_from(times: Sequence[float], losses: Sequence[float], loss: float) ->
         return None
     share = (losses[last] - loss) / (losses[last] - losses[last + 1])
     return times[last] + share * (times[last + 1] - times[last])
-
-
-def _place(each: Learned) -> tuple[bool, float, float]:
-    reached = math.inf if each.reached is None else each.reached
-    return each.curve.diverged, reached, min(each.curve.losses)

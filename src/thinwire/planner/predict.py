@@ -1,36 +1,21 @@
-"""Step time, bytes and exposed communication of each method, from closed forms.
+"""A plan's row, and the formulas that fill it for the classic methods (docs/plan_model.md).
 
-What is predicted, and how (docs/fidelity.md says how far to trust it):
-
-* `ddp` is plain DDP: its all-reduce runs beside the backward pass, so only
-  max(0, communication - 2/3 of compute) is exposed. That is the best DDP can do; `bsp_step_time`
-  is the time without any overlap, and the truth lies between.
-* `accumulate` hides one exchange behind the last of its n backward passes.
-* `topk`, `gtopk` and `localsgd` act when the gradient is complete, so nothing is hidden.
-* A synchronous step takes as long as its slowest node.
-* The optimizer's step moves parameters and momentum through memory: after each exchange, or with
-  each step of one machine or of `localsgd`. Nothing hides it.
-
-Times and bytes are per step of one batch: a method that exchanges every n-th step shows the n-th
-part of its exchange.
+Rates are taken as the cluster states them. Times and bytes are per step of one batch: a method
+that exchanges every n-th step shows the n-th part of its exchange.
 """
 
 from __future__ import annotations
 
+import bisect
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
 
-from thinwire._base.passes import (
-    merge_bytes,
-    packed_code_bytes,
-    packed_size,
-    scatter_bytes,
-    selection_bytes,
-    step_bytes,
-)
+from thinwire._base import passes
+from thinwire.cluster import Cluster
 from thinwire.errors import InputError
+from thinwire.planner.machines import PAYLOAD, WORTH
 from thinwire.planner.rounds import (
     Cost,
     Round,
@@ -40,29 +25,14 @@ from thinwire.planner.rounds import (
     gtopk_tree,
     usual_all_reduce,
 )
-from thinwire.planner.workload import Workload, compute_times, mean_of
-
-if TYPE_CHECKING:
-    from thinwire.cluster import Cluster, Node
-
-__all__ = [
-    "BACKWARD_SHARE",
-    "METHODS",
-    "Prediction",
-    "Settings",
-    "cheapest_all_reduce",
-    "num_kept",
-    "predict",
-    "split",
-]
+from thinwire.planner.workload import Workload, check_count, compute_times, memory_time
 
 BACKWARD_SHARE = 2 / 3
 """Part of a step's compute that is backward, and so can hide an all-reduce."""
 
-METHODS = ("alone", "ddp", "accumulate", "topk", "gtopk", "localsgd")
-"""In the order in which a plan prefers them when they are equally fast: the simplest first."""
 
-_VALUE = 4  # bytes of a float32
+METHODS = ("alone", "ddp", "accumulate", "topk", "gtopk", "localsgd")
+"""The rows of `predict`, the simplest first. "accumulate" is DDP with accumulated batches."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,10 +56,8 @@ class Settings:
     def __post_init__(self) -> None:
         if not 0 < self.density <= 1:
             raise InputError(f"density = {self.density!r}; allowed: above 0, up to 1")
-        for key, least in (("accumulate", 2), ("every", 1)):
-            value = getattr(self, key)
-            if isinstance(value, bool) or not isinstance(value, int) or value < least:
-                raise InputError(f"{key} = {value!r}; allowed: a whole number, {least} or more")
+        check_count("accumulate", self.accumulate, 2)
+        check_count("every", self.every)
         for key in ("batch", "local_steps"):
             if getattr(self, key) not in ("equal", "by_speed"):
                 raise InputError(f"{key} = {getattr(self, key)!r}; allowed: equal, by_speed")
@@ -97,29 +65,50 @@ class Settings:
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """One method on one cluster. Times are seconds per step of one batch, averaged over a period.
+    """One method on some machines, by formula or simulated. Times are seconds per step of a batch.
 
     Args:
-        method: a name in `METHODS`.
-        label: the method with its settings, as a table shows it.
+        method: its name.
+        label: with its settings and machines; unique in a plan.
         period: steps per exchange.
-        samples_per_step: samples of the whole cluster.
+        samples_per_step: of all machines in use.
         step_time: `compute + overhead + update + exposed`.
-        bsp_step_time: the same if nothing were hidden behind backward.
-        compute: forward and backward on the node that everybody waits for.
-        overhead: selecting and merging of sparse methods.
+        bsp_step_time: the same if no communication were hidden.
+        compute: forward and backward on the node that the others wait for.
+        overhead: compressing and merging.
         update: the optimizer's step.
         communication: the exchange, start to end.
         exposed: the part of it that no computation hides.
-        bytes_per_step: sent per worker, mean over the workers.
+        bytes_per_step: sent, mean over the workers; a server's count, too.
         algorithm: the collective.
-        samples_per_second: of the whole cluster.
-        speedup_alone: samples per second against the fastest machine by itself.
-        speedup_ddp: samples per second against plain DDP.
-        epoch_time: seconds, where the size of an epoch is known.
-        parts: seconds of `step_time` by what they go to; the keys are the possible limits.
-        limit: the key of the largest of them: "compute", "the slowest node", "selection
-            and merging", "updating parameters", "bandwidth" or "latency".
+        samples_per_second: of all machines in use.
+        speedup_alone: samples per second over those of one machine.
+        speedup_ddp: the same over plain DDP's.
+        epoch_time: where the size of an epoch is known.
+        parts: seconds of `step_time` by what they go to.
+        limit: the largest part: "compute", "the slowest node", "selection and merging",
+            "updating parameters", "bandwidth" or "latency".
+        workers: machines in use.
+        settings: of the method, where they are not its defaults.
+        transfer: the part of `communication` that the links' rates decide.
+        cover: the computation that can hide communication.
+        lossy: whether its updates differ from those of synchronous SGD.
+        nodes: indices of the machines in use; empty: all.
+        without: names of the machines that are left out, in prose.
+        split: "equal" batches, or the same sum "by_speed".
+        extra: samples that it needs for the same loss, over one machine's; None: unknown.
+        extrapolated: whether `extra` lies outside the table of losses.
+        named: the user asked for it.
+        longer_period: than the user asked for.
+        memory: peak bytes on the fullest device.
+        fits: whether every machine in use can hold it, as far as memories are known.
+        steps: that were simulated; 0 for a formula, which leaves the following fields empty.
+        closed_form_step_time: by the formula, where there is one.
+        shares: each worker's part of all samples.
+        computing: each worker's seconds of forward and backward.
+        waiting: the part of their time in which workers wait.
+        joules_per_sample: None where a node states no power.
+        price_per_sample: of the machines in use and of traffic between sites; None where unknown.
     """
 
     method: str
@@ -136,11 +125,53 @@ class Prediction:
     bytes_per_step: float
     algorithm: str
     samples_per_second: float
-    speedup_alone: float
-    speedup_ddp: float
-    epoch_time: float | None
+    speedup_alone: float = 1.0
+    speedup_ddp: float = 1.0
+    epoch_time: float | None = None
     parts: dict[str, float]
     limit: str
+    settings: dict[str, Any] = field(default_factory=dict)
+    workers: int = 1
+    transfer: float = 0.0
+    cover: float = 0.0
+    lossy: bool = False
+    nodes: tuple[int, ...] = ()
+    without: str = ""
+    split: Literal["equal", "by_speed"] = "equal"
+    extra: float | None = None
+    extrapolated: bool = False
+    named: bool = False
+    longer_period: bool = False
+    memory: float = 0.0
+    fits: bool = True
+    steps: int = 0
+    closed_form_step_time: float | None = None
+    shares: tuple[float, ...] = ()
+    computing: tuple[float, ...] = ()
+    waiting: float | None = None
+    joules_per_sample: float | None = None
+    price_per_sample: float | None = None
+
+    @property
+    def program(self) -> str:
+        """The name that `tw.distribute` takes, together with `settings`."""
+        return "ssgd" if self.method == "accumulate" else self.method
+
+    @property
+    def short(self) -> str:
+        """The method with only those settings that decide its traffic."""
+        words = {"density": "{:.2g}", "groups": "{}", "pace": "by {}"}
+        shown = [
+            words.get(key, key + " {}").format(value)
+            for key, value in self.settings.items()
+            if self.named or key in (*words, "every", "accumulate", "rank")
+        ]
+        return " ".join([self.program, *shown, *["by speed"] * (self.split != "equal")])
+
+    @property
+    def progress(self) -> float:
+        """Samples per second, weighed by what they are worth for the loss where that is known."""
+        return self.samples_per_second / (self.extra or 1.0)
 
     @property
     def speedup_ssgd(self) -> float:
@@ -152,180 +183,157 @@ class Prediction:
         """Part of the step spent in exposed communication, 0..1."""
         return self.exposed / self.step_time
 
+    @property
+    def step_range(self) -> tuple[float, float]:
+        """For links that were not measured: the step at their nominal rate, and at half of it."""
+        return self.step_if(links=PAYLOAD), self.step_if(links=2 * PAYLOAD)
 
-_FREE = Cost()
+    def step_if(self, machines: float = 1.0, links: float = 1.0) -> float:
+        """The step if machines or links were so many times slower."""
+        spare = max(0.0, self.cover - self.communication) + (machines - 1) * self.cover
+        exposed = max(0.0, self.exposed + (links - 1) * self.transfer - spare)
+        return machines * (self.step_time - self.exposed) + exposed
 
-
-@dataclass(frozen=True)
-class _Raw:
-    """One period of a method before it is compared with the others."""
-
-    method: str
-    label: str
-    samples: float
-    compute: float
-    update: float
-    overhead: float = 0.0
-    cost: Cost = _FREE
-    hidden: float = 0.0
-    period: int = 1
-    algorithm: str = ""
+    def price_of(self, samples: int | None) -> float | None:
+        """What so many samples cost; None where that is unknown."""
+        each = self.price_per_sample
+        return None if each is None or samples is None else each * samples
 
 
-def num_kept(density: float, num_params: int) -> int:
-    """Entries that a sparse method sends: max(1, floor(density · num_params))."""
-    return max(1, math.floor(density * num_params))
+def label_of(method: str, settings: Mapping[str, Any]) -> str:
+    """A method with its settings, as runs are labelled too."""
+    return " ".join([method, *(f"{key}={value}" for key, value in settings.items())])
+
+
+def make_row(
+    method: str,
+    settings: Mapping[str, Any],
+    times: Sequence[float],
+    batch: float,
+    *,
+    compute: float,
+    update: float,
+    overhead: float,
+    cost: Cost,
+    exposed: float,
+    **fields: Any,
+) -> Prediction:
+    """A row from the parts of one step on machines with these compute `times`."""
+    step, size = fields.get("step_time", compute + overhead + update + exposed), len(times)
+    balanced = min(compute, size / sum(1 / each for each in times)) if size > 1 else compute
+    latency = exposed * cost.latency / cost.seconds if cost.seconds else 0.0
+    parts = {
+        "compute": balanced,
+        "the slowest node": compute - balanced,
+        "selection and merging": overhead,
+        "updating parameters": update,
+        "bandwidth": exposed - latency,
+        "latency": latency,
+    }
+    row = Prediction(
+        method=method,
+        settings=dict(settings),
+        label=label_of("ssgd" if method == "accumulate" else method, settings),
+        period=settings.get("every", settings.get("accumulate", 1)),
+        lossy=method not in ("alone", "ddp", "ssgd"),
+        samples_per_step=float(batch * size),
+        samples_per_second=batch * size / step,
+        step_time=step,
+        bsp_step_time=step + cost.seconds - exposed,
+        compute=compute,
+        overhead=overhead,
+        update=update,
+        communication=cost.seconds,
+        transfer=cost.transfer,
+        exposed=exposed,
+        bytes_per_step=cost.total_bytes / size,
+        algorithm="",
+        workers=size,
+        parts=parts,
+        limit=max(parts, key=lambda part: parts[part]),
+    )
+    return replace(row, **fields)
+
+
+def compared(rows: Sequence[Prediction], workload: Workload) -> tuple[Prediction, ...]:
+    """The rows with their speed-ups over the first two, one machine and DDP, and epoch times."""
+    epoch, alone, ddp = workload.samples_per_epoch, rows[0], rows[:2][-1]
+    return tuple(
+        replace(
+            row,
+            speedup_alone=row.samples_per_second / alone.samples_per_second,
+            speedup_ddp=row.samples_per_second / ddp.samples_per_second,
+            epoch_time=epoch and epoch / row.samples_per_second,
+        )
+        for row in rows
+    )
 
 
 def predict(
     workload: Workload, cluster: Cluster, settings: Settings | None = None
 ) -> tuple[Prediction, ...]:
-    """Every method of `METHODS`, in that order.
-
-    Args:
-        workload: what is trained.
-        cluster: where; one worker per node.
-        settings: of the methods.
+    """Every method of `METHODS`, in that order, with one worker per node.
 
     Raises:
         InputError: step times that do not fit the cluster.
     """
-    settings = settings or Settings()
-    times = compute_times(workload, cluster)
-    wire = Wire(cluster)
-    moved = {"step": step_bytes(workload.num_params)}
-    updates = [_memory_time(node, moved) for node in cluster.nodes]
-    update = max(updates)  # all begin it together
-    raws = [_alone(workload, times, updates)]
-    if len(times) == 1:
-        raws += [_like_alone(raws[0], method, settings) for method in METHODS[1:]]
+    rows = [formula(method, workload, cluster, settings or Settings()) for method in METHODS]
+    return compared(rows, workload)
+
+
+def formula(method: str, job: Workload, cluster: Cluster, given: Settings) -> Prediction:
+    """One method of `METHODS`. All wait for the slowest, and DDP gets the best possible overlap."""
+    times, nodes, numel = compute_times(job, cluster), cluster.nodes, job.num_params
+    paced = given.local_steps == "by_speed" and max(times) > 1.05 * min(times)
+    settings: dict[str, Any] = {
+        "accumulate": {"accumulate": given.accumulate},
+        "localsgd": {"every": given.every, **({"pace": "speed"} if paced else {})},
+        **{name: {"density": given.density} for name in ("topk", "gtopk")},
+    }.get(method, {})
+    updates, size = update_times(job, cluster), len(times)
+    if method == "alone" or size == 1:
+        i = times.index(min(times))
+        return make_row(method, settings, [times[i]], job.batch, compute=times[i], overhead=0.0,
+                        update=updates[i], cost=Cost(), exposed=0.0, nodes=(i,))  # fmt: skip
+    k, moved = num_kept(given.density, numel), {}
+    select, code = passes.selection_bytes(numel), passes.packed_code_bytes(k)
+    if method == "topk":
+        rounds, algorithm = all_gather(size, passes.packed_size(k, numel)), "all-gather"
+        moved = {"select": select, "scatter": passes.scatter_bytes(k * size), "code": code * size}
+    elif method == "gtopk":
+        rounds, algorithm = gtopk_tree(size, passes.packed_size(k, numel)), "top-k tree"
+        merges = (size - 1).bit_length()  # each writes and reads a code, and so does the result
+        moved = {"select": select, "scatter": passes.scatter_bytes(k)}
+        moved |= {"merge": passes.merge_bytes(2 * k) * merges, "code": 2 * code * (merges + 1)}
     else:
-        nbytes = _VALUE * workload.num_params
-        algorithm = usual_all_reduce(len(times), nbytes)
-        dense = wire.cost(all_reduces(len(times), nbytes)[algorithm])
-        batches = split(workload.batch, times, settings.batch)
-        step = max(b / workload.batch * t for b, t in zip(batches, times, strict=True))
-        raws += [
-            _ddp(float(sum(batches)), step, update, dense, algorithm),
-            _accumulate(float(sum(batches)), step, update, dense, algorithm, settings.accumulate),
-            _topk(workload, cluster, settings, wire, times, batches, update),
-            _gtopk(workload, cluster, settings, wire, times, batches, update),
-            _localsgd(workload, settings, dense, algorithm, times, updates),
-        ]
-    balanced = 1.0 / sum(workload.batch / t for t in times)  # seconds per sample, shared by speed
-    return _compare(raws, workload, times, balanced)
+        algorithm = usual_all_reduce(size, job.nbytes)
+        rounds = all_reduces(size, job.nbytes)[algorithm]
+    period, local = settings.get("every", settings.get("accumulate", 1)), method == "localsgd"
+    if local:
+        loads = [steps / period for steps in split(period, times, given.local_steps)]
+        busy = [(n * t, 0.0, n * u) for n, t, u in zip(loads, times, updates, strict=True)]
+    else:
+        loads = [samples / job.batch for samples in split(job.batch, times, given.batch)]
+        update = max(updates) / period  # all begin it together
+        busy = [(n * times[i], memory_time(nodes[i], **moved), update) for i, n in enumerate(loads)]
+    compute, overhead, update = max(busy, key=sum)
+    whole = Wire(cluster).cost(rounds)
+    cost = Cost(whole.latency / period, whole.transfer / period, whole.total_bytes / period)
+    cover = BACKWARD_SHARE * compute / period if method in ("ddp", "accumulate") else 0.0
+    return make_row(method, settings, times, job.batch, compute=compute, overhead=overhead,
+                    update=update, cost=cost, exposed=max(0.0, cost.seconds - cover), cover=cover,
+                    algorithm=algorithm, split="equal" if local else given.batch)  # fmt: skip
 
 
-def _alone(workload: Workload, times: Sequence[float], updates: Sequence[float]) -> _Raw:
-    fastest = times.index(min(times))
-    return _Raw("alone", "alone (fastest node)", float(workload.batch), times[fastest],
-                updates[fastest])  # fmt: skip
+def update_times(job: Workload, cluster: Cluster) -> list[float]:
+    """Seconds of the optimizer's step, by node."""
+    moved = passes.step_bytes(job.num_params, job.storage.value_bytes)
+    return [memory_time(node, step=moved) for node in cluster.nodes]
 
 
-def _like_alone(alone: _Raw, method: str, settings: Settings) -> _Raw:
-    """With one worker there is nobody to exchange with, and every method is the plain loop."""
-    return _Raw(method, _label(method, settings), alone.samples, alone.compute, alone.update)
-
-
-def _ddp(samples: float, step: float, update: float, dense: Cost, algorithm: str) -> _Raw:
-    return _Raw("ddp", "ddp", samples, step, update, cost=dense, algorithm=algorithm,
-                hidden=min(dense.seconds, BACKWARD_SHARE * step))  # fmt: skip
-
-
-def _accumulate(
-    samples: float, step: float, update: float, dense: Cost, algorithm: str, count: int
-) -> _Raw:
-    return _Raw("accumulate", f"ddp, accumulate {count}", samples * count, step * count, update,
-                cost=dense, algorithm=algorithm, period=count,
-                hidden=min(dense.seconds, BACKWARD_SHARE * step))  # fmt: skip
-
-
-def _topk(
-    workload: Workload,
-    cluster: Cluster,
-    settings: Settings,
-    wire: Wire,
-    times: Sequence[float],
-    batches: Sequence[int],
-    update: float,
-) -> _Raw:
-    k, size = num_kept(settings.density, workload.num_params), len(times)
-    moved = {
-        "select": selection_bytes(workload.num_params),
-        "scatter": scatter_bytes(k * size),
-        # One's own set is written, all others are read.
-        "code": packed_code_bytes(k) * size if size > 1 else 0.0,
-    }
-    compute, overhead = _critical(workload, cluster, times, batches, moved)
-    return _Raw("topk", _label("topk", settings), float(sum(batches)), compute, update, overhead,
-                wire.cost(all_gather(size, packed_size(k, workload.num_params))),
-                algorithm="all-gather")  # fmt: skip
-
-
-def _gtopk(
-    workload: Workload,
-    cluster: Cluster,
-    settings: Settings,
-    wire: Wire,
-    times: Sequence[float],
-    batches: Sequence[int],
-    update: float,
-) -> _Raw:
-    k, numel = num_kept(settings.density, workload.num_params), workload.num_params
-    merges = (len(times) - 1).bit_length()
-    moved = {
-        "select": selection_bytes(numel),
-        "merge": merge_bytes(2 * k) * merges,
-        "scatter": scatter_bytes(k),
-        # Written and read again at each merge, and once more for the result.
-        "code": 2 * packed_code_bytes(k) * (merges + 1) if merges else 0.0,
-    }
-    compute, overhead = _critical(workload, cluster, times, batches, moved)
-    return _Raw("gtopk", _label("gtopk", settings), float(sum(batches)), compute, update, overhead,
-                wire.cost(gtopk_tree(len(times), packed_size(k, numel))),
-                algorithm="top-k tree")  # fmt: skip
-
-
-def _localsgd(
-    workload: Workload,
-    settings: Settings,
-    dense: Cost,
-    algorithm: str,
-    times: Sequence[float],
-    updates: Sequence[float],
-) -> _Raw:
-    every = settings.every
-    steps = split(every, times, settings.local_steps)
-    compute, update = max(
-        ((h * t, h * u) for h, t, u in zip(steps, times, updates, strict=True)), key=sum
-    )
-    return _Raw("localsgd", _label("localsgd", settings), float(workload.batch * sum(steps)),
-                compute, update, cost=dense, algorithm=algorithm, period=every)  # fmt: skip
-
-
-def _label(method: str, settings: Settings) -> str:
-    return {
-        "alone": "alone (fastest node)",
-        "ddp": "ddp",
-        "accumulate": f"ddp, accumulate {settings.accumulate}",
-        "topk": f"topk, density {settings.density:g}",
-        "gtopk": f"gtopk, density {settings.density:g}",
-        "localsgd": f"localsgd, every {settings.every}",
-    }[method]
-
-
-def cheapest_all_reduce(wire: Wire, size: int, num_params: int) -> tuple[list[Round], str]:
-    """The rounds and the name of the cheapest algorithm, which need not be the one that methods
-    take.
-
-    Args:
-        wire: of the cluster.
-        size: workers.
-        num_params: summed, 4 bytes each.
-    """
-    found = all_reduces(size, _VALUE * num_params)
-    best = min(found, key=lambda name: wire.cost(found[name]).seconds)
-    return found[best], best
+def num_kept(density: float, num_params: int) -> int:
+    """Entries that a sparse method sends: max(1, floor(density · num_params))."""
+    return max(1, math.floor(density * num_params))
 
 
 def split(each: int, times: Sequence[float], rule: str) -> list[int]:
@@ -351,77 +359,68 @@ def split(each: int, times: Sequence[float], rule: str) -> list[int]:
     return shares
 
 
-def _critical(
+def choose(predictions: tuple[Prediction, ...]) -> Prediction:
+    """The first row within `WORTH` of the most samples per second. `plan` also weighs the loss."""
+    best = max(p.samples_per_second for p in predictions)
+    return next(p for p in predictions if p.samples_per_second * WORTH >= best)
+
+
+def nodes_where_gtopk_wins(
+    num_params: int, density: float, latency: float, rate: float, max_nodes: int = 4096
+) -> int | None:
+    """Fewest workers whose gtopk exchange is shorter than topk's; None up to `max_nodes`.
+
+    Only the wire counts: `latency` in seconds one way, `rate` in bytes per second. gtopk grows with
+    ceil(log2 P), so just above a power of two topk may win again.
+
+    >>> nodes_where_gtopk_wins(25_000_000, 0.001, latency=0.0, rate=125e6)
+    8
+    """
+    if not rate > 0 or not latency >= 0:
+        raise InputError(f"rate = {rate!r}, latency = {latency!r}; allowed: above 0, and 0 or more")
+    nbytes, sizes = 8 * num_kept(density, num_params), range(2, max_nodes + 1)
+
+    def seconds(rounds: list[Round]) -> float:
+        return sum((latency + each.nbytes / rate) * each.repeat for each in rounds)
+
+    wins = (n for n in sizes if seconds(gtopk_tree(n, nbytes)) < seconds(all_gather(n, nbytes)))
+    return next(wins, None)
+
+
+def batch_where_dense_pays(
+    workload: Workload, cluster: Cluster, speedup: float = 1.0, max_batch: int = 1 << 20
+) -> int | None:
+    """Smallest batch per worker with which DDP is `speedup` times as fast as one machine.
+
+    A measured step time grows in proportion to the batch. None if `max_batch` is not enough.
+    """
+
+    def pays(batch: int) -> bool:
+        times = tuple(t * batch / workload.batch for t in workload.step_times)
+        job = replace(workload, batch=batch, step_times=times)
+        return predict(job, cluster)[1].speedup_alone >= speedup
+
+    return _least(pays, max_batch)
+
+
+def accumulation_where_dense_pays(
     workload: Workload,
     cluster: Cluster,
-    times: Sequence[float],
-    batches: Sequence[int],
-    moved: Mapping[str, float],
-) -> tuple[float, float]:
-    """Compute and sparse overhead of the node whose sum of both is largest."""
-    both = (
-        (b / workload.batch * t, _memory_time(node, moved))
-        for b, t, node in zip(batches, times, cluster.nodes, strict=True)
-    )
-    return max(both, key=sum)
+    speedup: float = 1.0,
+    settings: Settings | None = None,
+    max_accumulate: int = 1 << 16,
+) -> int | None:
+    """Fewest accumulated batches with which DDP is `speedup` times as fast as one machine.
+
+    Of `settings`, the `batch` rule counts. None if `max_accumulate` is not enough.
+    """
+
+    def pays(count: int) -> bool:
+        given = replace(settings or Settings(), accumulate=max(2, count))
+        return predict(workload, cluster, given)[min(2, count)].speedup_alone >= speedup
+
+    return _least(pays, max_accumulate)
 
 
-def _memory_time(node: Node, moved: Mapping[str, float]) -> float:
-    """Seconds for so many bytes of each kind of work."""
-    nbytes = sum(amount * node.passes(kind) for kind, amount in moved.items())
-    return nbytes * node.slowdown / (node.memory_rate * mean_of(node.speed))
-
-
-def _compare(
-    raws: Sequence[_Raw], workload: Workload, times: Sequence[float], balanced: float
-) -> tuple[Prediction, ...]:
-    """Per step instead of per period, and each against alone and plain DDP."""
-    rates = {raw.method: raw.samples / _total(raw) for raw in raws}
-    found = []
-    for raw in raws:
-        rate, period, epoch = rates[raw.method], raw.period, workload.samples_per_epoch
-        least = raw.compute if raw.method == "alone" else min(raw.compute, balanced * raw.samples)
-        parts = _parts(raw, least)
-        found.append(
-            Prediction(
-                method=raw.method,
-                label=raw.label,
-                period=period,
-                samples_per_step=raw.samples / period,
-                step_time=_total(raw) / period,
-                bsp_step_time=(_total(raw) + raw.hidden) / period,
-                compute=raw.compute / period,
-                overhead=raw.overhead / period,
-                update=raw.update / period,
-                communication=raw.cost.seconds / period,
-                exposed=(raw.cost.seconds - raw.hidden) / period,
-                bytes_per_step=raw.cost.total_bytes / len(times) / period,
-                algorithm=raw.algorithm,
-                samples_per_second=rate,
-                speedup_alone=rate / rates["alone"],
-                speedup_ddp=rate / rates["ddp"],
-                epoch_time=None if epoch is None else epoch / rate,
-                parts=parts,
-                limit=max(parts, key=lambda part: parts[part]),
-            )
-        )
-    return tuple(found)
-
-
-def _parts(raw: _Raw, least_compute: float) -> dict[str, float]:
-    """Where a step's time goes."""
-    exposed = raw.cost.seconds - raw.hidden
-    latency = exposed * raw.cost.latency / raw.cost.seconds if raw.cost.seconds else 0.0
-    period = {
-        "compute": least_compute,
-        "the slowest node": raw.compute - least_compute,
-        "selection and merging": raw.overhead,
-        "updating parameters": raw.update,
-        "bandwidth": exposed - latency,
-        "latency": latency,
-    }
-    return {part: seconds / raw.period for part, seconds in period.items()}
-
-
-def _total(raw: _Raw) -> float:
-    return raw.compute + raw.overhead + raw.update + raw.cost.seconds - raw.hidden
+def _least(pays: Callable[[int], bool], most: int) -> int | None:
+    return 1 + bisect.bisect_left(range(1, most), True, key=pays) if pays(most) else None

@@ -1,132 +1,211 @@
-"""A plan on the terminal."""
+"""Plans, pilots, slack and scaling on the terminal."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Group, RenderableType
-from rich.table import Table
+from rich.segment import Segment, Segments
 from rich.text import Text
 
-from thinwire._base.columns import WrappingTable
-from thinwire.planner._words import percent, ratio_text
-from thinwire.planner.advise import Plan
+from thinwire.planner.explain import money, percent, ratio_text, whole_time
+from thinwire.planner.pilot import Pilot
 from thinwire.planner.predict import Prediction
+from thinwire.planner.result import Plan
 from thinwire.planner.scale import Scaled
-from thinwire.units import format_count, format_size, format_time
+from thinwire.report.table import Table
+from thinwire.units import format_count, format_energy, format_power, format_size, format_time
 
-__all__ = ["brief", "plan_report", "plan_table", "plan_title", "scale_table", "three"]
+if TYPE_CHECKING:
+    from thinwire.planner.coding import CodingPlan
 
 
 def plan_table(plan: Plan) -> Table:
-    """The methods as a table: a row each, the chosen one marked.
-
-    Times and bytes are per step of one batch; "exposed" is communication that nothing hides.
-    """
-    table = WrappingTable()
-    table.add_column("method", no_wrap=True)
-    for name in ("samples/s", "step", "exposed", "bytes/step", "vs DDP", "vs one"):
-        table.add_column(name, justify="right", no_wrap=True)
-    best = max(p.samples_per_second for p in plan.predictions)
-    instead = plan.proposal is not None and plan.proposal.instead
-    for p in plan.predictions:
-        chosen = p.method == plan.choice and not instead
-        table.add_row(
-            Text(f"{'›' if chosen else ' '} {_short(p)}", style="bold" if chosen else ""),
-            three(p.samples_per_second) + ("*" if p.samples_per_second == best else " "),
-            brief(p.step_time),
-            percent(p.exposed_share) if p.communication else "–",
-            format_size(p.bytes_per_step),
-            ratio_text(p.speedup_ddp),
-            ratio_text(p.speedup_alone),
-        )
+    """A row for each method, the advised one marked; those of unknown cost in loss last."""
+    aim, columns = plan.aim, _columns(plan)
+    table = Table("simulated" if plan.simulated else "method", *columns, gap=1)
+    for row in sorted(plan.ranked, key=lambda row: row.lossy and not (row.extra or row.named)):
+        chosen, out = row is plan.chosen, not row.fits or aim.late(row) > 0
+        mark = "✗" * out + "›" * chosen + "~" * (plan.simulated and not row.steps)
+        name = row.short + (f" on {len(row.nodes)}" if row.without else "")
+        cells = (cell(row) for cell in columns.values())
+        table.add_row(f"{mark:1} {name}", *cells, style="bold" if chosen else "dim" * out)
     return table
 
 
-def plan_title(plan: Plan) -> str:
-    """What is trained, and where."""
-    job = plan.workload
-    return (
-        f"{job.name} ({format_count(job.num_params)} parameters), batch {job.batch} per worker, "
-        f"on {plan.cluster}"
-    )
+def _columns(plan: Plan) -> dict[str, Callable[[Prediction], str]]:
+    """Time, price and energy take the places of other columns, so that 80 characters do."""
+    aim = plan.aim
+    columns: dict[str, Callable[[Prediction], str]] = {"step": lambda r: brief(r.step_time)}
+    if aim.samples:
+        columns["takes"] = lambda r: brief(aim.duration(r))
+    else:
+        columns["samples/s"] = lambda r: format_count(r.samples_per_second)
+    columns["vs one"] = lambda r: ratio_text(r.speedup_alone)
+    columns["sent"] = lambda r: _cell(r.bytes_per_step or None, format_size)
+    if aim.target == "energy":
+        columns["J/sample"] = lambda r: _cell(r.joules_per_sample, format_energy)
+    elif aim.target == "price" or plan.predictions[0].price_of(aim.samples) is not None:
+        name = "price" if aim.samples else "price/M"
+        columns[name] = lambda r: _cell(r.price_of(aim.samples or 10**6), money)
+    else:
+        columns["exposed"] = lambda r: percent(r.exposed_share) if r.communication else "–"
+    columns["memory"] = lambda r: format_size(r.memory)
+    columns["extra"] = lambda r: _extra(r, plan.predictions[1]) if r.lossy else "exact"
+    return columns
 
 
-def plan_report(plan: Plan) -> RenderableType:
-    """Everything a plan says: verdict, table, reasons, proposals, warnings, assumptions."""
-    better = plan.proposal
-    parts: list[RenderableType] = [Text(plan.verdict, style="bold"), Text()]
-    parts.append(Text(plan_title(plan)))
-    parts += [plan_table(plan), Text(_LEGEND, style="dim")]
-    epochs = [
-        f"{p.method} {format_time(p.epoch_time)}"
-        for p in plan.predictions
-        if p.epoch_time is not None
-    ]
-    for heading, lines in (
-        ("An epoch", [", ".join(epochs)] if epochs else ()),
-        ("Why", plan.why),
-        ("Better", [better.text] if better and not better.instead else ()),
-        ("Beware", plan.warnings),
-        ("Assumed", plan.assumptions),
+def _extra(row: Prediction, ddp: Prediction) -> str:
+    if not (row.extra and ddp.extra):
+        return "?"
+    return percent(max(0.0, row.extra / ddp.extra - 1)) + "?" * row.extrapolated
+
+
+def _legend(plan: Plan) -> Iterator[str]:
+    aim, rows = plan.aim, plan.predictions
+    if plan.best:
+        yield "› advised."
+    out = ["does not fit in memory"] * any(not row.fits for row in rows)
+    if out := out + (
+        [f"misses the deadline of {whole_time(aim.deadline)}"] if aim.deadline else []
     ):
-        if lines:
-            parts += [Text(), Text(heading, style="bold"), *(Text(f"- {x}") for x in lines)]
+        yield f"✗ {', or '.join(out)}."
+    if any(row.label in plan.skipped for row in rows):
+        yield "~ by formula."
+    yield "Step and sent are per batch and worker."
+    meanings = {
+        "takes": f"Takes: for {format_count(aim.samples or 0)} samples.",
+        "price": "Price: of these, in the cluster file's currency.",
+        "price/M": "Price: of a million samples, in the cluster file's currency.",
+        "exposed": "Exposed: communication that no computing hides.",
+        "extra": "Extra: more samples than DDP for the same loss, estimated from small trainings; "
+        "? is outside of what was measured.",
+    }
+    yield from filter(None, map(meanings.get, _columns(plan)))
+    yield from (f"On {len(row.nodes)}: without {row.without}." for row in rows if row.without)
+
+
+def plan_report(plan: Plan, *more: RenderableType) -> RenderableType:
+    """All that a plan says: the verdict first, and after `more` the line to paste."""
+    better, row = plan.proposal, plan.chosen
+    shown = filter(None, (*plan.predictions[:2], row))
+    epochs = {r.label: f"{r.short} {format_time(r.epoch_time)}" for r in shown if r.epoch_time}
+    sections = {
+        "An epoch": [", ".join(epochs.values())] if epochs else (),
+        "Why": plan.why,
+        "Better": [better.text] if better and not better.instead else (),
+        "Beware": plan.warnings,
+        "Assumed": plan.assumptions,
+        "How exact": plan.how_exact,
+        "Not simulated": [f"{label}: {reason}" for label, reason in plan.skipped.items()],
+    }
+    parts = [Text(plan.verdict, "bold"), Text(), Text(plan.title), plan_table(plan)]
+    parts += [Text(" ".join(_legend(plan)), "dim"), bullets(sections), *more]
+    if row and plan.line:
+        paced = row.settings.get("pace") == "speed"
+        how = ", which takes its steps from tw.rounds (docs/rounds.md)" if paced else ""
+        parts += [Text(f"\nIn your script{how}:", "bold"), unbroken(plan.line)]
+    elif row:
+        parts.append(Text(f"\nRun your script unchanged, on {plan.fastest}.", "bold"))
     return Group(*parts)
 
 
-_LEGEND = (
-    "› recommended: the simplest within 10 % of the most samples/s (*). Step and bytes are per "
-    "batch and worker. Exposed: the share of a step spent communicating and not computing (ddp: "
-    "with the best possible overlap)."
-)
+def bullets(sections: Mapping[str, Sequence[str]]) -> RenderableType:
+    """Lists under their headings, without the empty ones."""
+    parts = []
+    for heading, lines in sections.items():
+        if lines:
+            parts += [Text(), Text(heading, "bold"), *(Text(f"- {line}") for line in lines)]
+    return Group(*parts)
 
 
-def _short(p: Prediction) -> str:
-    return p.label.replace(", density ", " ").replace(" (fastest node)", "")
+def unbroken(line: str) -> RenderableType:
+    """A line to be copied, which is never wrapped. Print it with `crop=False`."""
+    return Segments([Segment(line), Segment.line()])
+
+
+def pilot_report(pilot: Pilot) -> RenderableType:
+    """What a pilot adds to a plan: its rows, the soonest at the common loss first."""
+    loss = _cell(pilot.common_loss, "{:.2g}".format)
+    table = Table("pilot", "step", "loss", "accuracy", f"to {loss}", "vs ssgd", gap=1)
+    dense = next((each.reached for each in pilot.rows if each.label == pilot.dense), None)
+    for each in pilot.rows:
+        leads = each is pilot.rows[0] and each.reached is not None
+        table.add_row(
+            Text(f"{'›' if leads else ' '} {each.row.short}", "bold" * leads),
+            brief(each.row.step_time),
+            _cell(each.loss, "{:.3g}".format),
+            _cell(each.accuracy, lambda share: f"{100 * share:.1f} %"),
+            _cell(each.reached, brief),
+            _cell(dense / each.reached if dense and each.reached else None, ratio_text),
+        )
+    legend = (
+        f"Real gradients of {pilot.task}, {pilot.steps} steps of {pilot.batch} samples a worker "
+        f"(one machine: as many samples), seed {pilot.seed}. Loss, accuracy: on the test data "
+        f"after {_cell(pilot.common_time, brief)} of virtual time. To {loss}: virtual time until "
+        "the test loss stays below the lowest that every converging method reaches."
+    )
+    notes = bullets({"About the pilot": pilot.notes})
+    return Group(Text(f"\n{pilot.verdict}\n", "bold"), table, Text(legend, "dim"), notes)
+
+
+def slack_report(slack: Mapping[str, Any]) -> RenderableType:
+    """The result of `slack.slack_of_plan`."""
+    lines = []
+    for row in slack["rows"]:
+        nodes: dict[float, list[str]] = {}
+        for name, setting in row["settings"].items():
+            nodes.setdefault(setting, []).append(name)
+        settings = "; ".join(f"{k:g} {slack['unit']} on {', '.join(v)}" for k, v in nodes.items())
+        joules = f"{format_energy(row['joules_per_sample'])} a sample"
+        lines.append(
+            f"{row['label']}: {100 * row['saving']:.1f} % less energy ({joules}), "
+            f"{100 * row['slowdown']:.1f} % longer. Set {settings}."
+            if row["saving"] > 0
+            else f"{row['label']}: no lower setting saves energy in that time ({joules})."
+        )
+    assumed = (
+        f"Joules are the GPUs' alone: each as measured in {slack['curve']!r}, and "
+        f"{format_power(slack['idle'])} while it waits (--slack-idle)."
+    )
+    lines = lines or ["none: no machine waits for another."]
+    return bullets({"Slack, with steps at most 1 % longer": [*lines, assumed]})
+
+
+def coding_table(plan: CodingPlan) -> Table:
+    """The step of coded layers by k and s."""
+    most = max(split.s for split in plan.splits)
+    table = Table("k", "no code", *(f"s = {s}" for s in range(1, most + 1)), left=0)
+    for k, splits in itertools.groupby(plan.splits, lambda split: split.k):
+        table.add_row(str(k), *(format_time(split.step_time) for split in splits))
+    return table
+
+
+def scale_table(results: Sequence[Scaled], title: str) -> Table:
+    """Step time and efficiency by number of workers and method, the best of each row marked."""
+    methods = list(dict.fromkeys(each.method for each in results))
+    texts = {each: f"{brief(each.step_time)} {percent(each.efficiency):>5}" for each in results}
+    wide = len("workers") + len(methods) * (2 + max(map(len, texts.values())))
+    table = Table("workers", *methods, left=0, gap=2 if wide <= 80 else 1)
+    for size in dict.fromkeys(each.size for each in results):
+        row = [each for each in texts if each.size == size]
+        best = max(row, key=lambda each: each.efficiency)
+        table.add_row(f"{size:,}", *(Text(texts[r], "bold green" * (r is best)) for r in row))
+    table.title = f"{title}: step time and efficiency"
+    table.caption = (
+        "Efficiency: samples per second over what the machines would do with nothing to exchange. "
+        "Samples are not accuracy: all but ddp change the updates."
+    )
+    return table
+
+
+def _cell(value: float | None, text: Callable[[float], str]) -> str:
+    return "–" if value is None else text(value)
 
 
 def brief(seconds: float) -> str:
     """A time that is short enough for a column."""
     text = format_time(seconds).replace(" h", "h")
     return text.replace(" min", "m").replace(" s", "s") if " min" in text else text
-
-
-def three(value: float) -> str:
-    """Three significant digits, without an exponent."""
-    digits = 2 if value < 10 else 1 if value < 100 else 0
-    return f"{value:,.{digits}f}"
-
-
-def scale_table(results: Sequence[Scaled], title: str) -> Table:
-    """Efficiency and step time by number of workers and method, the best of each row marked.
-
-    Args:
-        results: of `scale`.
-        title: above the table.
-    """
-    methods = list(dict.fromkeys(each.method for each in results))
-    texts = {
-        (each.size, each.method): f"{brief(each.step_time)} {percent(each.efficiency):>5}"
-        for each in results
-    }
-    # Two spaces between columns, or one where minutes would not fit 80 columns.
-    wide = len("workers") + len(methods) * (2 + max(map(len, texts.values())))
-    table = WrappingTable(gap=2 if wide <= 80 else 1)
-    table.title = f"{title}: step time and efficiency"
-    table.add_column("workers", justify="right", no_wrap=True)
-    for method in methods:
-        table.add_column(method, justify="right", no_wrap=True)
-    for size in dict.fromkeys(each.size for each in results):
-        row = [each for each in results if each.size == size]
-        best = max(row, key=lambda each: each.efficiency).method
-        cells = [
-            Text(texts[size, method], style="bold green" if method == best else "")
-            for method in methods
-        ]
-        table.add_row(f"{size:,}", *cells)
-    table.caption = (
-        "Efficiency: samples per second over what the machines would do with nothing to exchange. "
-        "Samples are not accuracy: all but ddp change the updates."
-    )
-    return table

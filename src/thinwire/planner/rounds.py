@@ -22,19 +22,6 @@ from thinwire.planner.workload import mean_of
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster
 
-__all__ = [
-    "Cost",
-    "Round",
-    "Wire",
-    "all_gather",
-    "all_reduces",
-    "gtopk_tree",
-    "halving_doubling",
-    "ring",
-    "segmented_ring",
-    "tree",
-    "usual_all_reduce",
-]
 
 # The segmented ring's segments of a chunk, and from which sizes of a chunk on all-reduces choose a
 # ring and that one, as in collectives/.
@@ -100,6 +87,17 @@ class Wire:
         latency = self._elapsed(rounds, size_matters=False)
         seconds = self._elapsed(rounds, size_matters=True)
         return Cost(latency, max(0.0, seconds - latency), total)
+
+    def all_reduce(self, nbytes: int) -> Cost:
+        """By the algorithm that the methods take."""
+        size = self._cluster.size
+        return self.cost(all_reduces(size, nbytes)[usual_all_reduce(size, nbytes)])
+
+    def cheapest_all_reduce(self, nbytes: int) -> tuple[list[Round], str]:
+        """The rounds and the name of the fastest algorithm."""
+        found = all_reduces(self._cluster.size, nbytes)
+        best = min(found, key=lambda name: self.cost(found[name]).seconds)
+        return found[best], best
 
     def _elapsed(self, rounds: Sequence[Round], size_matters: bool) -> float:
         """Seconds until the last node has what it needs."""

@@ -10,21 +10,17 @@ would be looked at in another hour.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from thinwire.cluster import Trace
 from thinwire.errors import InputError
 from thinwire.methods import Method, build_method
+from thinwire.planner.predict import Prediction, make_row, split
+from thinwire.planner.rounds import Cost, Wire
 from thinwire.planner.timed import Load, Pace, TimedBody, paces_of, with_extra
-from thinwire.planner.totals import (
-    Totals,
-    joules_per_sample,
-    line_time,
-    price_per_sample,
-    totals_of,
-)
 from thinwire.planner.workload import Workload, compute_times, extra_times, mean_of
 from thinwire.wire.base import Comm
 from thinwire.wire.virtual import World
@@ -45,50 +41,7 @@ _LATE = 32
 """Steps that are averaged where workers don't wait for each other."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Simulated:
-    """One method on one cluster. Seconds and bytes are per step of one batch, as in `Prediction`.
-
-    Args:
-        method: its name.
-        settings: those that are not its defaults.
-        label: both, as a table shows them.
-        steps: that were simulated and counted.
-        step_time: seconds.
-        samples_per_second: of the whole cluster.
-        shares: part of all samples that each worker takes, 0..1, by rank: by the batches, or by
-            their own speed and links where workers wait for nobody.
-        bytes_per_step: sent per worker, mean over the workers; a server's count, too.
-        computing: seconds of forward and backward, by rank.
-        waiting: part of their time in which workers wait, 0..1, mean over the workers.
-        exposed: seconds in which even the worker that waits least waits for messages.
-        joules_per_sample: of the whole cluster; None where a node states no power.
-        price_per_sample: of the nodes in use and of the traffic that leaves sites; None where one
-            of these nodes states no price.
-        parts: seconds of `step_time` by what they go to; the keys are the possible limits.
-        limit: the key of the largest of them.
-    """
-
-    method: str
-    settings: dict[str, Any]
-    label: str
-    steps: int
-    step_time: float
-    samples_per_second: float
-    shares: tuple[float, ...]
-    bytes_per_step: float
-    computing: tuple[float, ...]
-    waiting: float
-    exposed: float
-    joules_per_sample: float | None
-    price_per_sample: float | None
-    parts: dict[str, float]
-    limit: str
-
-    def price_of(self, samples: int | None) -> float | None:
-        """What so many samples cost; None where that is unknown."""
-        each = self.price_per_sample
-        return None if each is None or samples is None else each * samples
+Simulated = Prediction
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,6 +93,13 @@ class Scene:
             for pace, node in zip(self.paces, self.cluster.nodes, strict=True)
         ]
 
+    def of_row(self, row: Prediction) -> Scene:
+        """The same on the machines of a plan's row, with its batches."""
+        nodes = row.nodes or range(self.cluster.size)
+        paces = tuple(self.paces[i] for i in nodes)
+        scene = replace(self, cluster=self.cluster.select(nodes), paces=paces)
+        return replace(scene, shares=tuple(split(self.batch, scene.seconds, row.split)))
+
     def shares_of(self, num_workers: int) -> tuple[int, ...]:
         """Samples of a step by worker."""
         return self.shares if len(self.shares) == num_workers else (self.batch,) * num_workers
@@ -156,7 +116,7 @@ def simulate(
     settings: Mapping[str, Any] | None = None,
     *,
     check: Callable[[], None] | None = None,
-) -> Simulated:
+) -> Prediction:
     """One method's step, by its own program.
 
     Args:
@@ -172,10 +132,10 @@ def simulate(
     built = build_method(method, settings or {}) if isinstance(method, str) else method
     name = method if isinstance(method, str) else type(method).__name__
     first, more = _lengths(built, scene.random)
-    few = _run(scene, built, first, check, first) if first else Totals()
+    few = _run(scene, built, first, check, first) if first else _Totals()
     many = _run(scene, built, first + more, check, first)
-    label = " ".join([name, *(f"{k}={v}" for k, v in (settings or {}).items())])
-    return _summed(scene, few, many, more, (name, dict(settings or {}), label))
+    row = _row(scene, many.per_step(few, more), name, settings or {})
+    return replace(row, steps=more, period=built.period, lossy=not built.exact)
 
 
 class _OutOfTimeError(Exception):
@@ -188,15 +148,8 @@ def simulate_until(
     settings: Mapping[str, Any] | None = None,
     *,
     until: float,
-) -> Simulated | None:
-    """`simulate`, given up when `time.monotonic()` has passed a moment: None then.
-
-    Args:
-        scene: as there.
-        method: as there.
-        settings: as there.
-        until: seconds on that clock; infinity for as long as it takes.
-    """
+) -> Prediction | None:
+    """`simulate`, or None once `time.monotonic()` has passed `until`."""
 
     def check() -> None:
         if time.monotonic() > until:
@@ -228,7 +181,7 @@ def trace(
     """
     built = build_method(method, settings)
     first, least = _lengths(built, random=False)
-    few = _run(scene, built, first, None, first) if first else Totals()
+    few = _run(scene, built, first, None, first) if first else _Totals()
     more = _up_to_whole(steps, built.period) if first else max(steps, least)
     many = _run(scene, built, first + more, None, first, traced=True)
     spans = [
@@ -272,7 +225,7 @@ def _run(
     check: Callable[[], None] | None,
     uncounted: int,
     traced: bool = False,
-) -> Totals:
+) -> _Totals:
     """Simulate steps, of which the first so many are not looked at."""
     seconds, placement = scene.seconds, _placement(scene, method)
     plan = Plan(
@@ -313,11 +266,21 @@ def _run(
             ends[comm.rank] = worker.end
 
     world.run(program, lambda comm: method.server(Server(comm, body(comm))))
-    totals = replace(totals_of(world, placement), samples=samples)
+    points, pairs = world.endpoints, defaultdict[tuple[int, int], float](float)
+    for point in points:
+        for peer, meter in point.meter.peers.items():
+            if peer >= 0 and meter.sent:
+                pairs[point.node, points[peer].node] += meter.sent
     if len(ends) < len(placement):
-        return totals
-    times, phases = zip(*(ends[rank] for rank in sorted(ends)), strict=True)
-    return replace(totals, elapsed=max(times), phases=list(phases))
+        ends = {i: (world.elapsed, points[i].meter.phases.seconds()) for i in range(len(placement))}
+    return _Totals(
+        elapsed=max(seconds for seconds, _ in ends.values()),
+        busy={point.node: world.processors[point.node].busy_ns / 1e9 for point in points},
+        pairs=pairs,
+        phases={rank: ends[rank][1] for rank in sorted(ends)},
+        samples=dict(enumerate(samples)),
+        spans=world.spans or (),
+    )
 
 
 class _Sampled(Worker):
@@ -333,76 +296,93 @@ class _Sampled(Worker):
 
 def _steady(cluster: Cluster) -> Cluster:
     """What changes over time at its average, and every machine always there."""
-    return replace(cluster, nodes=tuple(map(_steady_node, cluster.always_there().nodes)))
+
+    def steady(node: Node) -> Node:
+        traces = {key: getattr(node, key) for key in ("speed", "egress_scale", "ingress_scale")}
+        means = {k: Trace(times=(0.0,), values=(mean_of(v),)) for k, v in traces.items() if v}
+        return replace(node, away=(), **means)
+
+    return replace(cluster, nodes=tuple(map(steady, cluster.nodes)))
 
 
-def _steady_node(node: Node) -> Node:
-    return replace(
-        node,
-        speed=_constant(node.speed),
-        egress_scale=_constant(node.egress_scale),
-        ingress_scale=_constant(node.ingress_scale),
-    )
+@dataclass
+class _Totals:
+    """What a run came to: seconds by node or phase, bytes by pair of nodes, samples by worker."""
+
+    elapsed: float = 0.0
+    busy: Mapping[int, float] = field(default_factory=dict)
+    pairs: Mapping[tuple[int, int], float] = field(default_factory=dict)
+    phases: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
+    samples: Mapping[int, float] = field(default_factory=dict)
+    spans: Sequence[tuple[int, str, int, int, int, int]] = ()
+
+    def per_step(self, shorter: _Totals, steps: int) -> _Totals:
+        """What each of the steps took that this run has more than a shorter one."""
+
+        def more(a: Mapping[Any, float], b: Mapping[Any, float]) -> dict[Any, float]:
+            return {key: (value - b.get(key, 0.0)) / steps for key, value in a.items()}
+
+        return _Totals(
+            (self.elapsed - shorter.elapsed) / steps,
+            more(self.busy, shorter.busy),
+            more(self.pairs, shorter.pairs),
+            {rank: more(own, shorter.phases.get(rank, {})) for rank, own in self.phases.items()},
+            more(self.samples, shorter.samples),
+        )
 
 
-def _constant(trace: Trace | None) -> Trace | None:
-    return None if trace is None else Trace(times=(0.0,), values=(mean_of(trace),))
-
-
-def _summed(
-    scene: Scene,
-    few: Totals,
-    many: Totals,
-    steps: int,
-    named: tuple[str, dict[str, Any], str],
-) -> Simulated:
-    """The difference of two runs, per step."""
-    size = len(many.phases)
-    step = (many.elapsed - few.elapsed) / steps
-    phases = [
-        {name: (b.get(name, 0.0) - a.get(name, 0.0)) / steps for name in b}
-        for a, b in zip(few.phases or [{}] * size, many.phases, strict=True)
-    ]
+def _row(scene: Scene, step: _Totals, name: str, settings: Mapping[str, Any]) -> Prediction:
+    phases, size = list(step.phases.values()), len(step.phases)
     # On uneven links workers end at different times, and packets are still under way then: a
     # worker's waits are a part of its own time, not of the run's.
-    waits = [step * max(0.0, e.get("wait", 0.0)) / sum(e.values()) for e in phases]
-    exposed = min(waits)
-    parts = _parts(scene, phases[waits.index(exposed)], exposed, size)
-    line = line_time(scene.cluster, few, many, steps)
-    parts |= {"bandwidth": min(exposed, line), "latency": max(0.0, exposed - line)}
-    sent = (sum(many.sent.values()) - sum(few.sent.values())) / steps
-    samples = float(sum(scene.shares_of(size)))
-    taken = [b - a for a, b in zip(few.samples or [0] * size, many.samples, strict=True)]
-    of_all = sum(taken)
-    return Simulated(
-        method=named[0],
-        settings=named[1],
-        label=named[2],
-        steps=steps,
-        step_time=step,
-        samples_per_second=samples / step,
-        shares=tuple(each / of_all for each in taken),
-        bytes_per_step=sent / size,
-        computing=tuple(each.get("compute", 0.0) for each in phases),
-        waiting=sum(waits) / size / step,
+    waits = [step.elapsed * max(0.0, e.get("wait", 0.0)) / sum(e.values()) for e in phases]
+    exposed, samples = min(waits), sum(scene.shares_of(size))
+    busiest = phases[waits.index(exposed)]
+    wire, loads = Wire(scene.cluster), defaultdict[Any, float](float)
+    for pair, nbytes in step.pairs.items():
+        for link, rate in wire.links(*pair):
+            loads[link] += nbytes / rate
+    transfer = max(loads.values(), default=0.0)
+    joules, price = _joules(scene.cluster, step), _price(scene.cluster, step)
+    return make_row(
+        name,
+        settings,
+        scene.seconds[:size],
+        samples / size,
+        compute=busiest.get("compute", 0.0),
+        overhead=sum(busiest.get(key, 0.0) for key in ("select", "encode", "send", "merge")),
+        update=busiest.get("apply", 0.0),
+        cost=Cost(max(0.0, exposed - transfer), transfer, sum(step.pairs.values())),
         exposed=exposed,
-        joules_per_sample=joules_per_sample(scene.cluster, few, many, steps * samples),
-        price_per_sample=price_per_sample(scene.cluster, few, many, steps * samples),
-        parts=parts,
-        limit=max(parts, key=lambda part: parts[part]),
+        step_time=step.elapsed,
+        shares=tuple(each / sum(step.samples.values()) for each in step.samples.values()),
+        computing=tuple(each.get("compute", 0.0) for each in phases),
+        waiting=sum(waits) / size / step.elapsed,
+        joules_per_sample=joules and joules / samples,
+        price_per_sample=price and price / samples,
     )
 
 
-def _parts(
-    scene: Scene, phases: Mapping[str, float], exposed: float, size: int
-) -> dict[str, float]:
-    """Where the time of the worker goes that waits least, its waiting left out."""
-    compute, seconds = phases.get("compute", 0.0), scene.seconds
-    ideal = compute if size == 1 else min(compute, size / sum(1 / t for t in seconds))
-    own = sum(s for name, s in phases.items() if name in ("select", "encode", "send", "merge"))
-    return {
-        "compute": ideal,
-        "the slowest node": compute - ideal,
-        "selection and merging": own,
-        "updating parameters": phases.get("apply", 0.0),
-    }
+def _price(cluster: Cluster, step: _Totals) -> float | None:
+    """Of the nodes in use, and of bytes from one site to another."""
+    prices = [cluster.nodes[i].price for i in step.busy]
+    if None in prices:
+        return None
+    total = step.elapsed / 3600.0 * sum(filter(None, prices))
+    for pair, nbytes in step.pairs.items():
+        if site := cluster.path_sites(*pair)[0]:
+            total += (site.traffic_price or 0.0) * nbytes / 1e9
+    return total
+
+
+def _joules(cluster: Cluster, step: _Totals) -> float | None:
+    """Of the nodes in use, their idle time included."""
+    total = 0.0
+    for i, busy in step.busy.items():
+        node = cluster.nodes[i]
+        if node.power_idle is None or node.power_busy is None:
+            return None
+        sent, got = (sum(n for pair, n in step.pairs.items() if pair[end] == i) for end in (0, 1))
+        total += node.power_idle * (step.elapsed - busy) + node.power_busy * busy
+        total += (node.power_network or 0.0) * max(sent / node.egress, got / node.ingress)
+    return total

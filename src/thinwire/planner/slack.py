@@ -13,12 +13,14 @@ from thinwire.energy.slack import Pacing, pace
 from thinwire.errors import InputError
 from thinwire.methods import build_method
 from thinwire.models import published_table
-from thinwire.planner.refine import Refined
-from thinwire.planner.simulate import Scene, Simulated, simulate
+from thinwire.planner.predict import Prediction
+from thinwire.planner.result import Plan
+from thinwire.planner.simulate import Scene, simulate
 from thinwire.planner.timed import load_of_table
 from thinwire.planner.workload import make_workload
 
-__all__ = ["UsedSlack", "slack_of_plan", "slack_of_scene", "use_slack"]
+MAX_SLOWDOWN = 0.01
+"""By how much `plan --slack` lets a step grow."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,8 +36,8 @@ class UsedSlack:
 
     cluster: Cluster
     pacing: Pacing
-    before: Simulated
-    after: Simulated
+    before: Prediction
+    after: Prediction
 
     @property
     def saving(self) -> float:
@@ -96,24 +98,21 @@ def use_slack(
     return slack_of_scene(Scene.of(workload, cluster, load), method, {}, curve, idle, max_slowdown)
 
 
-def slack_of_plan(
-    plan: Refined, scene: Scene, curve: Curve, idle: float, max_slowdown: float
-) -> dict[str, UsedSlack]:
-    """By label, the slack of a plan's choice and of its best row with all machines and equal
-    batches, as far as their machines wait for each other. See `use_slack` for the arguments."""
+def slack_of_plan(plan: Plan, scene: Scene, curve: Curve, idle: float) -> dict[str, Any]:
+    """For JSON and `render.slack_report`: the slack of the advice, and of the best row with all
+    machines and equal batches, as far as their machines wait for each other."""
     waiting = [
-        row.candidate
-        for row in (plan.choice, *plan.rows)
-        if len(row.simulated.shares) > 1
-        and not row.candidate.longer
-        and _waits(row.candidate.method, row.candidate.settings)
+        row
+        for row in plan.ranked
+        if len(row.shares) > 1 and not row.longer_period and _waits(row.program, row.settings)
     ]
-    chosen = [each for each in waiting[:1] if each is plan.choice.candidate]
-    plain = [each for each in waiting if each.variant is None][:1]
-    return {
-        label: slack_of_scene(c.scene(scene), c.method, c.settings, curve, idle, max_slowdown)
-        for label, c in {each.label: each for each in chosen + plain}.items()
-    }
+    chosen = [row for row in waiting if row is plan.chosen]
+    plain = [r for r in waiting if not r.nodes and r.split == "equal" and "pace" not in r.settings]
+    rows = []
+    for label, r in {row.label: row for row in chosen + plain[:1]}.items():
+        used = slack_of_scene(scene.of_row(r), r.program, r.settings, curve, idle, MAX_SLOWDOWN)
+        rows.append({"label": label, **used.to_dict()})
+    return {"curve": curve.name, "unit": curve.unit, "idle": idle, "rows": rows}
 
 
 def slack_of_scene(
@@ -130,7 +129,7 @@ def slack_of_scene(
     may compute for is found by bisection, with a simulated step for each try.
     """
 
-    def step(pacing: Pacing) -> tuple[Cluster, Simulated]:
+    def step(pacing: Pacing) -> tuple[Cluster, Prediction]:
         cluster = pacing.applied(scene.cluster)
         return cluster, simulate(replace(scene, cluster=cluster), method, settings)
 

@@ -13,19 +13,11 @@ import torch
 from thinwire._base.flat import Layer
 from thinwire.errors import InputError
 from thinwire.models import LayerTimes, ModelTable, NodeTimes
-from thinwire.planner.roofline import Extra
+from thinwire.planner.workload import Extra
 from thinwire.wire.base import Comm, Work
 from thinwire.worker import Batch, Plan, step_work
 
-__all__ = [
-    "Load",
-    "Pace",
-    "TimedBody",
-    "load_of_table",
-    "measured_paces",
-    "paces_of",
-    "with_extra",
-]
+__all__ = ["Load", "Pace", "TimedBody", "load_of_table", "measured_paces", "paces_of", "with_extra"]
 
 FORWARD = 1 / 3
 """The forward pass's share of a step whose parts nobody has measured."""
@@ -42,6 +34,7 @@ class Load:
         forward: share of the forward pass that follows the arrival of each, by tensor.
         backward: share of the backward pass between the gradient before each one's and its own.
         owners: index of each one's layer in the model's table; empty: unknown.
+        dtype: of the parameters.
     """
 
     layers: tuple[Layer, ...]
@@ -49,6 +42,7 @@ class Load:
     forward: tuple[float, ...]
     backward: tuple[float, ...]
     owners: tuple[int, ...] = ()
+    dtype: torch.dtype = torch.float32
 
     @property
     def numel(self) -> int:
@@ -85,6 +79,7 @@ def load_of_table(table: ModelTable) -> Load:
         forward=table.forward_shares(),
         backward=table.backward_shares(),
         owners=tuple(tensor.layer for tensor in tensors),
+        dtype={2: torch.bfloat16, 8: torch.float64}.get(table.storage.value_bytes, torch.float32),
     )
 
 
@@ -185,8 +180,8 @@ class TimedBody:
         self.done = 0
         self.layers = load.layers
         self.lr, self.loss = plan.optimizer.lr, math.nan
-        self.params = torch.empty(load.numel, device="meta")
-        self._grad_P = torch.empty(load.numel, device="meta")
+        self.params = torch.empty(load.numel, dtype=load.dtype, device="meta")
+        self._grad_P = torch.empty(load.numel, dtype=load.dtype, device="meta")
         self._load, self._pace, self._batch, self._comm = load, pace, batch, comm
         self._check = check
         self._wait: Callable[[int], None] | None = None

@@ -15,8 +15,8 @@ from thinwire._base.cores import num_processors
 from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_from_toml, cluster_to_toml, load_cluster
 from thinwire.errors import InputError
-from thinwire.planner import plan
-from thinwire.planner.of_task import workload_of_task
+from thinwire.planner import predict
+from thinwire.planner.workload import workload_of_task
 from thinwire.report import (
     Follower,
     LiveView,
@@ -248,7 +248,7 @@ def _introduce(ready: _Ready) -> None:
         say(target_meaning(request.target))
     if is_example and cluster.size > 1:
         workload = workload_of_task(ready.task, request.task, job.train.batch, None)
-        by_method = {each.method: each for each in plan(workload, cluster).predictions}
+        by_method = {each.method: each for each in predict(workload, cluster)}
         say(
             f"The fastest machine computes a batch in {format_time(by_method['alone'].compute)}; "
             f"DDP needs {format_time(by_method['ddp'].communication)} to exchange its gradients."

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 
 from thinwire.models import LayerTimes
-from thinwire.planner.measured import times_are_of
-from thinwire.planner.of_task import load_of_task
+from thinwire.planner.machines import delivered
 from thinwire.planner.simulate import Scene, simulate_until
-from thinwire.planner.timed import measured_paces, paces_of
+from thinwire.planner.timed import load_of_table, measured_paces, paces_of
+from thinwire.planner.workload import table_of_task, times_are_of
 from thinwire.run.experiment import Job
 from thinwire.tasks import Task
 
@@ -36,7 +36,7 @@ def foresee(
         Empty where it would take longer than that.
     """
     plan = job.plan(task.num_train)
-    load = load_of_task(task)
+    load = load_of_table(table_of_task(task))
     names = [node.name for node in job.cluster.nodes]
     if times is not None and times_are_of(times, [layer.numel for layer in load.layers], names):
         paces = measured_paces(load, times, names, job.train.batch)
@@ -44,7 +44,7 @@ def foresee(
         work = 3.0 * task.flops_per_sample * job.train.batch
         paces = paces_of(load, [work / (node.flops * node.devices) for node in job.cluster.nodes])
     scene = Scene(
-        cluster=job.cluster,
+        cluster=delivered(job.cluster),
         load=load,
         paces=tuple(paces),
         batch=job.train.batch,
@@ -58,5 +58,5 @@ def foresee(
         "step_time": found.step_time,
         "computing": found.computing[0],
         "bytes_per_step": found.bytes_per_step,
-        "waiting": found.waiting,
+        "waiting": found.waiting or 0.0,
     }

@@ -16,8 +16,17 @@ from typing import Any
 from thinwire._base.cores import num_processors
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError
-from thinwire.planner.candidates import Candidate
-from thinwire.planner.pilot import BASELINE, Curve, curve_of_points, pilot_steps
+from thinwire.planner import Plan
+from thinwire.planner.pilot import (
+    BASELINE,
+    Curve,
+    Pilot,
+    curve_of_points,
+    judge,
+    pilot_rows,
+    pilot_steps,
+)
+from thinwire.planner.workload import model_of, table_of_task
 from thinwire.report import Follower, LiveView, Recorder, RunRecord, read_record
 from thinwire.report.heading import header
 from thinwire.run.experiment import Job
@@ -26,8 +35,7 @@ from thinwire.run.pool import Failure, run_jobs
 from thinwire.run.recipes import RECIPES, TARGETS, recipes_for
 from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, assign
 from thinwire.tasks import Task, load_task
-
-__all__ = ["PATIENCE", "Piloting", "Trained", "check_given", "own_batch", "spec_of", "train_pilot"]
+from thinwire.units import format_count
 
 PATIENCE = 300.0
 """Seconds of this machine's time after which a pilot ends, whatever is left to do."""
@@ -49,7 +57,7 @@ class Piloting:
         cluster: of the plan.
         task: a key of TASKS or `module:Class`.
         data: where the task's data are, if it needs any.
-        candidates: of the plan; of those with the updates of plain S-SGD one is enough.
+        methods: to be trained.
         batch: samples per worker and step, 1 or more; None: as in the task's tuned settings.
         steps: of each run with all workers, 1 or more; None: about half a minute in all.
         seed: 0 or more.
@@ -59,7 +67,7 @@ class Piloting:
 
     cluster: Cluster
     task: str
-    candidates: tuple[Candidate, ...]
+    methods: tuple[MethodSpec, ...] = ()
     data: str | None = None
     batch: int | None = None
     steps: int | None = None
@@ -116,16 +124,34 @@ def check_given(given: Mapping[str, Any]) -> None:
     assign([MethodSpec(name=BASELINE)], common, {})
 
 
-def own_batch(task: str) -> int:
-    """Samples per worker and step for which a task's settings are tuned, or the default."""
-    return int(RECIPES.get(task, {}).get("batch", TrainSettings().batch))
+def own_settings(task: str) -> TrainSettings:
+    """The training settings that are tuned for a task, or the defaults."""
+    return TrainSettings(**RECIPES.get(task, {}))
 
 
-def spec_of(candidate: Candidate) -> MethodSpec:
-    """The training that stands for a row of a plan."""
-    if not candidate.lossy and candidate.method != "alone":
-        return MethodSpec(name=BASELINE)
-    return MethodSpec(name=candidate.method, settings=candidate.settings)
+def run_pilot(request: Piloting, plan: Plan, best: int) -> Pilot:
+    """Train a plan's baselines and so many of its lossy rows, and rank them by loss per second."""
+    rows, job, notes = pilot_rows(plan, best), plan.workload, []
+    specs = [MethodSpec(name=row.program, settings=row.settings) for row in rows[1:]]
+    trained = train_pilot(replace(request, methods=(MethodSpec(name=BASELINE), *specs)))
+    if plan.chosen and plan.chosen.without:
+        notes.append("The advice is not among these: a pilot trains on all machines.")
+    if job.name != model_of(request.task):
+        own = format_count(table_of_task(load_task(request.task, request.data)).num_params)
+        notes.append(
+            f"Loss by step is that of the model of {request.task} ({own} parameters, batch "
+            f"{trained.batch}), time per step that of {job.name} ({format_count(job.num_params)}, "
+            f"batch {job.batch}): a lossy method may cost {job.name} more, or less."
+        )
+    notes += [
+        *trained.notes,
+        "One seed, and the start of a training: a few per cent may be chance, and a method may "
+        "fall behind later. `thinwire compare` trains to the end.",
+        f"All curves: thinwire report {trained.folder}",
+    ]
+    return judge(plan, rows, trained.curves, notes, task=request.task, steps=trained.steps,
+                 batch=trained.batch, seed=request.seed, folder=str(trained.folder),
+                 stopped=trained.stopped)  # fmt: skip
 
 
 def train_pilot(
@@ -143,7 +169,7 @@ def train_pilot(
     """
     task = load_task(request.task, request.data)
     task.train_data()  # a missing data set is known now, not in the middle
-    specs = list({spec_of(each).label: spec_of(each) for each in request.candidates}.values())
+    specs = request.methods
     tuned = recipes_for(request.task, *(spec.name for spec in specs))
     assigned = assign(specs, request.given, tuned)
     batch = request.batch or assigned[0].train.batch
@@ -262,7 +288,7 @@ def _notes(request: Piloting, train: TrainSettings) -> list[str]:
             f"Nothing is tuned for {request.task}: learning rate {train.lr:g}, momentum "
             f"{train.momentum:g}, or what --set says; a method that needs others looks worse."
         ]
-    tuned = own_batch(request.task)
+    tuned = own_settings(request.task).batch
     text = f"Learning rates are tuned for {request.task} with each method's usual settings"
     if request.batch not in (None, tuned):
         text += f" and batches of {tuned}, not {request.batch}"
@@ -272,7 +298,7 @@ def _notes(request: Piloting, train: TrainSettings) -> list[str]:
 def _endings(ended: str, failures: Sequence[Failure]) -> list[str]:
     notes = {
         "stopped": ["Stopped before its end: what is not here was not measured."],
-        "late": ["Ended before its end, for time: --pilot-steps takes fewer steps."],
+        "late": ["Stopped at the time limit: --pilot-steps takes fewer steps."],
     }.get(ended, [])
     failed = [f"{f.run.rpartition('/')[0]} failed: {_line_of(f.reason)}" for f in failures]
     return [*notes, *failed]

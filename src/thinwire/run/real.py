@@ -31,8 +31,7 @@ from thinwire.elastic import RollCall
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
 from thinwire.methods.harm import Cautions
-from thinwire.planner.measured import cautions, measured_beside
-from thinwire.planner.of_task import model_of
+from thinwire.planner.workload import cautions, measured_beside, model_of
 from thinwire.report import RunView, render
 from thinwire.report.heading import header
 from thinwire.report.writer import RunWriter, Totals
