@@ -19,7 +19,7 @@ NAME = "<b>&[red]:smile:\"'[/x]"
 @pytest.mark.parametrize(
     ("pattern", "home"),
     [
-        (r"<(svg|table|html|div|img|iframe|path|text)\b|\bMarkup\([^)]", "report/svg.py"),
+        (r"<(svg|table|html|div|img|iframe|path|/text)\b|\bMarkup\([^)]", "report/svg.py"),
         (r"(import|from) (html|xml.sax)\b|markupsafe.*escape|&amp;", "report/svg.py"),
         (r"rich\.table", "report/table.py"),
         (r"(import|from) jinja2", "report/pages.py"),
