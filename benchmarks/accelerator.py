@@ -1,12 +1,14 @@
 """What thinwire does with models on an accelerator: parity with the CPU, selection, whole steps.
 
-    python benchmarks/accelerator.py [--json FILE] [--bench-only]
+    python benchmarks/accelerator.py [--json FILE] [--bench-only | --checks-only]
 
 Runs on any machine in at most eight minutes. Without an accelerator it goes through the same parts
 on the CPU, with small models, and says what that leaves unchecked.
 
 1. Parity: 13 methods train a small model on the device and on the CPU, two processes. Where the
-   device rounds differently, the difference is held to 1e-4 of the largest parameter.
+   device rounds differently, the difference is held to 1e-4 of the largest parameter. Then what
+   only a card can show, each against plain torch: Inductor on odd sizes, cuDNN's RNNs,
+   channels_last, float16, a default device, DDP on a side stream; and how much memory is pinned.
 2. Selection: adding a gradient of 25M and 125M to the memory and taking the 0.1 % largest out,
    beside `torch.topk` of the magnitudes and a copy of the whole vector to pinned main memory.
 3. Steps of transformers of 25M and 125M parameters, plain DistributedDataParallel beside thinwire's
@@ -21,10 +23,12 @@ Times are medians with the least and the most.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import statistics
 import time
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -44,6 +48,7 @@ from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
 from thinwire.energy.device import DeviceMeter
 from thinwire.testing.processes import run_processes
+from thinwire.wire.staging import to_host
 
 PARITY: dict[str, dict[str, Any]] = {
     "ssgd": {},
@@ -63,6 +68,7 @@ PARITY: dict[str, dict[str, Any]] = {
 WAYS: dict[str, dict[str, Any]] = {
     "DDP": {},
     "ssgd": {},
+    "ddp": {},  # waits for the card a few times during backward
     "topk": {"density": 0.001},
     "gtopk": {"density": 0.001},
     "diloco": {"every": 3},  # a round in each three steps that are timed together
@@ -126,6 +132,103 @@ def parity(rank: int, size: int) -> dict[str, Any]:
         difference = float((on_device - on_cpu).abs().max() / on_cpu.abs().max())
         found[method] = [difference, float(on_device.double().sum())]
     return found
+
+
+class Recurrent(nn.LSTM):
+    """As scripts use cuDNN."""
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """The outputs."""
+        self.flatten_parameters()
+        return super().forward(x)[0]
+
+
+CASES = (
+    "odd sizes",
+    "compiled",
+    "LSTM",
+    "channels_last",
+    "float16",
+    "default device",
+    "side stream",
+)
+
+
+def trained_in(case: str, device: torch.device, ours: bool) -> tuple[torch.Tensor, float]:
+    """The parameters after eight steps, and the seconds of a step. All ranks have the same data, so
+    plain torch in one process is the reference."""
+    torch.manual_seed(0)
+    if case == "LSTM":
+        model, x = Recurrent(64, 128, 2), torch.randn(16, 8, 64)
+    elif case == "channels_last":
+        model = nn.Sequential(nn.Conv2d(8, 32, 3), nn.Tanh(), nn.Conv2d(32, 32, 1))
+        model, x = model.to(memory_format=torch.channels_last), torch.randn(8, 8, 32, 32)
+    else:
+        model = nn.Sequential(nn.Linear(64, 33), nn.Linear(33, 256), nn.LayerNorm(256), nn.Tanh())
+        x = torch.randn(32, 64)
+    call, x, cuda = model.to(device), x.to(device), device.type == "cuda"
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, fused=True)
+    scaler = torch.GradScaler(device.type, enabled=case == "float16")
+
+    def step(number: int) -> None:
+        optimizer.zero_grad()
+        with torch.autocast(device.type, torch.float16, enabled=case == "float16"):
+            loss = call(x).float().square().mean()
+        if case == "side stream" and cuda:  # the card lags behind the hooks, which exposes a race
+            torch.cuda._sleep(50_000_000)
+        scaler.scale(loss * (1e30 if case == "float16" and number == 3 else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+    with contextlib.ExitStack() as stack:
+        if ours and case == "default device":
+            stack.enter_context(device)
+        if ours and case == "side stream":
+            wait(device)
+            with torch.cuda.stream(torch.cuda.Stream()) if cuda else contextlib.nullcontext():
+                call = DistributedDataParallel(model, bucket_cap_mb=0.01)
+            stack.enter_context(tw.ddp_hook(call, method="ssgd", optimizer=optimizer))
+        elif ours:
+            stack.enter_context(tw.distribute(model, optimizer, method="ddp"))
+        if ours and case == "compiled":
+            call = torch.compile(model, backend="eager" if device.type == "cpu" else "inductor")
+        times = [timed(lambda number=number: step(number), device) for number in range(8)]
+    params = torch.cat([p.detach().cpu().reshape(-1) for p in model.parameters()])
+    return params, statistics.median(times)
+
+
+def card_checks(rank: int, size: int) -> dict[str, str]:
+    """A verdict for each case."""
+    device, found = device_of(rank), {}
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    dist.init_process_group("gloo")
+    warnings.filterwarnings("error", "RNN module weights are not part of single")
+    for case in CASES:
+        try:
+            (plain, alone), (ours, took) = (trained_in(case, device, way) for way in (False, True))
+        except Exception as error:
+            found[case] = f"FAILED: {error!r}"
+            continue
+        difference = float((ours - plain).abs().max() / plain.abs().max())
+        good = "ok" if difference <= 1e-4 else "TOO LARGE"
+        found[case] = (
+            f"{difference:.1e} {good}, {1e3 * took:.1f} ms a step ({1e3 * alone:.1f} alone)"
+        )
+    if device.type == "cuda":
+        small, large = to_host(*(torch.ones(n, device=device) for n in (1 << 20, 1 << 26)))
+        good = "ok" if small.is_pinned() and not large.is_pinned() and large.all() else "WRONG"
+        found["pinned memory"] = f"for 4 MiB, not for 256 MiB: {good}"
+    dist.destroy_process_group()
+    return found
+
+
+def print_checks() -> dict[str, Any]:
+    """Run and print `card_checks`."""
+    found, _ = two_ranks(card_checks)
+    print(" Difference to plain torch on this device after 8 steps, relative:")
+    print(*(f"  {case:<16}{verdict}" for case, verdict in found.items()), sep="\n", flush=True)
+    return {"checks": found}
 
 
 # 2. Selection.
@@ -283,6 +386,7 @@ def training(device: torch.device, cards: int, group: str) -> dict[str, Any]:
         agree = "ranks agree" if total == second[method][1] else "RANKS DIFFER"
         good = "ok" if difference <= 1e-4 else "TOO LARGE"
         print(f"  {method:<14}{difference:.1e} {good}, {agree}", flush=True)
+    found |= print_checks()
 
     print("2. Selection of 0.1 %:")
     for numel in (25_000_000, 125_000_000) if real else (1_000_000,):
@@ -293,7 +397,7 @@ def training(device: torch.device, cards: int, group: str) -> dict[str, Any]:
     for size, shape in (SIZES if real else SMALL_SIZES).items():
         baseline, *others = WAYS
         # In two groups: the card would not hold all models of both ranks at once.
-        for name, ways in (("step", others[:3]), ("local step", others[3:])):
+        for name, ways in (("step", others[:4]), ("local step", others[4:])):
             times, _ = two_ranks(steps, shape, group, [baseline, *ways])
             found[f"{name} of {size}"] = times
             print(f" {size} parameters, a {name}", *told(times, baseline), sep="\n", flush=True)
@@ -306,7 +410,9 @@ def main() -> None:
     """Measure, print, and save if asked."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--json", type=Path, help="write all times here")
-    parser.add_argument("--bench-only", action="store_true", help="part 4 alone")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--checks-only", action="store_true", help="the checks against plain torch")
+    only.add_argument("--bench-only", action="store_true", help="part 4 alone")
     args = parser.parse_args()
     began, device = time.perf_counter(), device_of(0)
     real = device.type != "cpu"
@@ -318,9 +424,9 @@ def main() -> None:
         print("NOT checked without one: everything about its speed, its rounding and its streams")
     found: dict[str, Any] = {"device": name, "cards": cards, "group": group}
 
-    if not args.bench_only:
+    if not (args.bench_only or args.checks_only):
         found |= training(device, cards, group)
-    found |= meters_and_bench(device)
+    found |= print_checks() if args.checks_only else meters_and_bench(device)
     print(f"took {time.perf_counter() - began:.0f} s")
     if args.json:
         args.json.write_text(json.dumps(found, indent=2) + "\n")

@@ -148,6 +148,16 @@ def uneven_scaled(rank: int) -> list[float]:
     return flat(model)
 
 
+def compiled(rank: int) -> None:
+    """Tracing a method's program would warn of its fibres."""
+    model, optimizer = pair()
+    with warnings.catch_warnings(record=True) as said, tw.distribute(model, optimizer):
+        torch.compile(model, backend="eager")(torch.ones(6)).sum().backward()
+        torch.compile(lambda: optimizer.step(), backend="eager")()
+    assert not [str(each.message) for each in said if "greenlet" in str(each.message)]
+    assert tw.stats().steps == 1
+
+
 LOCAL = ("diloco", "localsgd", "sparseloco", "slowmo", "fedavg")
 WAYS = ("by hand", "scaler", "norm", "skip")
 
@@ -166,6 +176,7 @@ def one_scaler(rank: int, method: str = "ssgd") -> str:
 
 def everything(rank: int, size: int) -> dict[str, Any]:
     torch.set_num_threads(1)
+    compiled(rank)
     return {
         "weighed": weighed(rank),
         "skipped": [skipping(rank, 1, method) for method in ("ssgd", "topk")],

@@ -85,6 +85,9 @@ def rounding_warning(found: Sequence[Mapping[str, str]]) -> str:
     ''
     >>> print(rounding_warning([new, old, new]))  # doctest: +ELLIPSIS
     the processors round differently (x86_64 AVX2: rank 0, 2; x86_64 DEFAULT: rank 1): ...
+    >>> card = {"architecture": "cuda", "kernels": "T4", "elementwise": "T4"}
+    >>> REMEDY in rounding_warning([card, new])
+    False
     """
     kinds: dict[tuple[str, str, str], list[int]] = {}
     for rank, each in enumerate(found):

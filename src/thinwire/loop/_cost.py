@@ -23,8 +23,6 @@ from thinwire.loop._hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm
 
-__all__ = ["ForwardCost", "charging_backward"]
-
 _REPEATS = 3
 """Equal counts after which a pass is taken not to depend on its data."""
 
@@ -124,8 +122,8 @@ class ForwardCost:
 
     def _watch(self, module: nn.Module) -> None:
         self._remove += [
-            add_forward_pre_hook(module, torch.compiler.disable(self._before), with_kwargs=True),
-            add_forward_hook(module, torch.compiler.disable(self._after)),
+            add_forward_pre_hook(module, self._before, with_kwargs=True),
+            add_forward_hook(module, self._after),
         ]
 
     def _watch_parts(self) -> None:

@@ -2,6 +2,7 @@
 
 A hook of ours leads to connections and threads, which can be neither copied nor saved. So a model
 that has such hooks says by itself what a copy of it is made of: everything but them.
+`torch.compile` is kept out of them, or it would trace the method's program.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES, NOT_COMPILED
@@ -37,12 +39,14 @@ def add_forward_pre_hook(
     model: nn.Module, hook: Callable[..., Any], *, with_kwargs: bool = False, prepend: bool = False
 ) -> Callable[[], None]:
     """`register_forward_pre_hook`; returns how to remove it."""
+    hook = torch.compiler.disable(hook)
     handle = model.register_forward_pre_hook(_Hook(hook), with_kwargs=with_kwargs, prepend=prepend)
     return _added(model, handle.remove)
 
 
 def add_forward_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_forward_hook`, called always and with keywords; returns how to remove it."""
+    hook = torch.compiler.disable(hook)
     handle = model.register_forward_hook(_Hook(hook), with_kwargs=True, always_call=True)
     return _added(model, handle.remove)
 

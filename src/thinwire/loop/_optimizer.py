@@ -40,9 +40,10 @@ class Takeover:
             several: whether there are other ranks. A GradScaler then unscales and skips by itself
                 also where the optimizer could: it is to do so on all ranks alike.
         """
+        untraced = torch.compiler.disable(on_step)  # a compiled step must not trace the method
 
         def step(optimizer: torch.optim.Optimizer, closure: Any = None) -> Any:
-            return on_step(closure)
+            return (untraced if torch.compiler.is_compiling() else on_step)(closure)
 
         def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:
             on_zero_grad(set_to_none)

@@ -12,33 +12,42 @@ of: `numpy()` and an operation with a tensor of the host fail as they do on a re
 a backward pass run on a thread of torch's. A copy to the host that doesn't block leaves NaN or
 nonsense there until somebody has waited for its event. What crosses is counted.
 
+Like a machine with one card, it refuses other device indices, memory beyond `limit`, parameters
+that aren't aligned to 16 bytes, and fused optimizers on tensors of unequal strides. It has its own
+random generator and can be torch's default device. It has no streams, cuDNN or pinned memory.
+
 It is made for the process, for good: call it in one that was started for the test.
 """
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 import torch
-from torch._C import _acc  # pyright: ignore[reportAttributeAccessIssue]
-from torch.utils import _pytree as pytree
-from torch.utils import backend_registration
+from torch import nn
 
-from thinwire.errors import InputError
+from thinwire._base.torch_internals import (
+    SIMULATED_DEVICE,
+    require,
+    tree_leaves,
+    tree_map,
+    tree_map_only,
+)
 
 __all__ = ["SimulatedAccelerator", "simulate_accelerator"]
 
 _NAME = "simulated"
-_HOST_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
+_FEATURE = "simulate an accelerator"
 
 _aten = torch.ops.aten
 _SET = _aten.set_.source_Storage_storage_offset
-_VIEWS = (_aten.view.default, _aten.as_strided.default, _aten._reshape_alias.default, _SET)
+_VIEWS = ("aten::view", "aten::as_strided", "aten::_reshape_alias", _SET.name())
 """What only makes another tensor of the same memory: the host's kernels do that for any device."""
 
 _HOSTS = {
@@ -61,12 +70,25 @@ class SimulatedAccelerator:
         waits: times that a thread had to wait for the device: for a number, for a copy, for an
             event.
         allocated: bytes of device memory that tensors hold.
+        limit: the most that may be allocated; None for no limit.
         peak: the most of that since `restart`.
         threads: operations by the name of the thread that called them.
     """
 
     def __init__(self) -> None:
-        backend_registration._setup_privateuseone_for_python_backend(_NAME)
+        self._empty, self._storage_at, keys, key, register = (
+            require(path, _FEATURE) for path in SIMULATED_DEVICE
+        )
+        self._host_kernels = keys(key)
+        register(_NAME)
+        self._generator = generator = torch.Generator()
+        vars(torch.get_device_module(_NAME)).update(
+            get_rng_state=lambda *_: generator.get_state(),
+            set_rng_state=lambda state, *_: generator.set_state(state),
+            manual_seed=generator.manual_seed,
+            manual_seed_all=generator.manual_seed,
+        )
+        self.limit: int | None = None
         self.device = torch.device(_NAME, 0)
         self.threads: Counter[str] = Counter()
         self.allocated = 0
@@ -97,8 +119,11 @@ class SimulatedAccelerator:
     def _call(self, operation: Any, *args: Any, **kwargs: Any) -> Any:
         """Any operation with a tensor of the device, or that makes one."""
         self.threads[threading.current_thread().name] += 1
-        if operation in _VIEWS:
-            return operation.redispatch(_HOST_KERNELS, *args, **kwargs)
+        _check(operation, tree_leaves((args, kwargs)))
+        if operation.name().startswith("aten::_fused_"):
+            _check_strides(args)
+        if operation.name() in _VIEWS:
+            return operation.redispatch(self._host_kernels, *args, **kwargs)
         if operation is _aten._copy_from.default:
             return self._copy(*args, **kwargs)
         if operation is _aten._local_scalar_dense.default:
@@ -118,14 +143,18 @@ class SimulatedAccelerator:
                 raise RuntimeError(f"{operation}: a tensor on {value.device} meets {self.device}")
             return value
 
-        args, kwargs = pytree.tree_map(lent, (args, kwargs))
+        args, kwargs = tree_map(lent, (args, kwargs))
         # A number that was given in place of a tensor comes as a number.
         declared = zip(args, operation._schema.arguments, strict=False)
         args = tuple(
-            torch.tensor(x) if isinstance(x, int | float) and str(a.type) == "Tensor" else x
+            torch.tensor(x, device="cpu")
+            if isinstance(x, int | float) and str(a.type) == "Tensor"
+            else x
             for x, a in declared
         )
-        found = _HOSTS.get(operation, operation)(*args, **kwargs)
+        draws = torch.Tag.nondeterministic_seeded in operation.tags
+        with self._drawing() if draws else contextlib.nullcontext():
+            found = _HOSTS.get(operation, operation)(*args, **kwargs)
         for seen, value in own.values():
             if seen.shape != value.shape:  # what was given as `out` has been made larger
                 self._move(seen, value)
@@ -133,27 +162,39 @@ class SimulatedAccelerator:
         def given(x: torch.Tensor) -> torch.Tensor:
             return own[id(x)][1] if id(x) in own else self._move(x)
 
-        return pytree.tree_map_only(torch.Tensor, given, found)
+        return tree_map_only(torch.Tensor, given, found)
+
+    @contextlib.contextmanager
+    def _drawing(self) -> Iterator[None]:
+        host = torch.get_rng_state()
+        torch.set_rng_state(self._generator.get_state())
+        try:
+            yield
+        finally:
+            self._generator.set_state(torch.get_rng_state())
+            torch.set_rng_state(host)
 
     def _move(self, x: torch.Tensor, into: torch.Tensor | None = None) -> torch.Tensor:
         """A tensor of the device in the memory of one of the host, which is given up."""
         memory = x.untyped_storage()
-        storage = torch._C._construct_storage_from_data_pointer(
-            memory.data_ptr(), self.device, memory.nbytes()
-        )
+        storage = self._storage_at(memory.data_ptr(), self.device, memory.nbytes())
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
         # For deepcopy: torch's own would crash, since this device has no allocator.
         storage.clone = lambda: self._move(  # pyright: ignore[reportAttributeAccessIssue]
-            torch.empty(0, dtype=torch.uint8).set_(memory.clone())
+            torch.empty(0, dtype=torch.uint8, device="cpu").set_(memory.clone())
         ).untyped_storage()
         self._allocate(memory.nbytes())
         weakref.finalize(storage, self._allocate, -memory.nbytes())
-        into = _acc.create_empty_tensor([0], x.dtype) if into is None else into
+        into = self._empty([0], x.dtype) if into is None else into
         return _SET.redispatch(
-            _HOST_KERNELS, into, storage, x.storage_offset(), x.shape, x.stride()
+            self._host_kernels, into, storage, x.storage_offset(), x.shape, x.stride()
         )
 
     def _allocate(self, nbytes: int) -> None:
+        if self.limit is not None and nbytes > max(0, self.limit - self.allocated):
+            raise torch.OutOfMemoryError(
+                f"out of memory: {nbytes} bytes asked for, {self.allocated} of {self.limit} in use"
+            )
         self.allocated += nbytes
         self.peak = max(self.peak, self.allocated)
 
@@ -175,6 +216,21 @@ class SimulatedAccelerator:
                 self.waits += 1
                 dst.copy_(_seen(src))
         return dst
+
+
+def _check(operation: Any, values: list[Any]) -> None:
+    for x in values:
+        if isinstance(x, torch.device) and x.type == _NAME and x.index:
+            raise RuntimeError(f"invalid device ordinal: {x}, but there is one device")
+        trained = isinstance(x, nn.Parameter) and torch.is_grad_enabled()
+        if trained and not x.is_cpu and x.data_ptr() % 16:
+            raise RuntimeError(f"{operation}: misaligned address of a parameter {tuple(x.shape)}")
+
+
+def _check_strides(args: tuple[Any, ...]) -> None:
+    for tensors in zip(*(each for each in args if isinstance(each, list) and each), strict=False):
+        if len({x.stride() for x in tensors if x.dim()}) > 1:
+            raise RuntimeError("parameters, gradients and state must have the same layout")
 
 
 class _Event:
@@ -203,7 +259,9 @@ class _Event:
 def _seen(x: torch.Tensor) -> torch.Tensor:
     """A tensor of the device as the host's kernels see it: the same memory."""
     memory = x.untyped_storage().memory  # pyright: ignore[reportAttributeAccessIssue]
-    return torch.empty(0, dtype=x.dtype).set_(memory, x.storage_offset(), x.shape, x.stride())
+    return torch.empty(0, dtype=x.dtype, device="cpu").set_(
+        memory, x.storage_offset(), x.shape, x.stride()
+    )
 
 
 _accelerators: list[SimulatedAccelerator] = []
@@ -216,8 +274,6 @@ def simulate_accelerator() -> SimulatedAccelerator:
         InputError: this release of torch can't have one; 2.14 can.
     """
     if not _accelerators:
-        if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
-            raise InputError(f"torch {torch.__version__} knows no devices written in Python")
         accelerator = SimulatedAccelerator()
         _accelerators.append(accelerator)
         torch.Event = _Event  # pyright: ignore[reportAttributeAccessIssue]  its own would not wait
