@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import runpy
 from pathlib import Path
+from types import SimpleNamespace as Fake
 
 import pytest
 import torch
@@ -74,7 +75,7 @@ def test_clipping_warns_and_a_scaler_is_refused_when_their_names_are_gone(monkey
     monkeypatch.delattr(f"torch.{internals.CLIP}")
     monkeypatch.delattr(f"torch.{internals.UNSCALE}")
     with pytest.warns(UserWarning, match="clipping sees only this rank's gradient"):
-        stop = watch_gradients(object())
+        stop = watch_gradients(Fake(body=Fake(comm=Fake(size=2))))
     try:
         assert torch.GradScaler("cpu", enabled=False).scale(3) == 3
         with pytest.raises(InputError, match="can't use a GradScaler"):

@@ -361,7 +361,7 @@ class Flat:
             param.grad = _sparse(view).to(param) if sparse else torch.empty_like(param).copy_(view)
         for index in self.unused:
             param, view = self._pairs[index]
-            if not bool(view.any()):
+            if not (param.requires_grad and bool(view.any())):
                 param.grad = None
 
     def return_grad(self, before: Sequence[torch.Tensor | None]) -> None:

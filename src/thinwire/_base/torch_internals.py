@@ -24,15 +24,17 @@ CLIP = "nn.utils.clip_grad._group_tensors_by_device_and_dtype"
 UNSCALE = "GradScaler._unscale_grads_"
 
 PATCHES = (
-    # While a loop of several ranks runs.
+    # While a loop runs.
     CLIP,
     UNSCALE,
     "GradScaler.scale",
     "GradScaler.step",
     "GradScaler.update",
-    # While any loop runs.
     "utils.data.DataLoader.__iter__",
     "utils.data.DistributedSampler.__iter__",
+    # In simulated ranks, where `run/_guards.py` also replaces the public torch.distributed.
+    "nn.parallel.DistributedDataParallel.__init__",
+    "autograd.backward",
     # In the ranks of `thinwire compare SCRIPT`.
     "nn.parallel.DistributedDataParallel.__call__",
     "Tensor.backward",

@@ -1,4 +1,5 @@
-"""Keeps the help of positional arguments, which typer 0.20 loses with click 8.5."""
+"""The root command: refuses verbs on Windows, and keeps the help of positional arguments, which
+typer 0.20 loses with click 8.5."""
 
 from __future__ import annotations
 
@@ -8,9 +9,21 @@ import click
 from typer.core import TyperArgument, TyperGroup
 from typer.utils import get_params_from_function
 
+from thinwire._base.posix import refuse_windows
+
+_START_RANKS = ("compare", "simulate", "run", "serve", "join", "doctor", "probe", "launch")
+
 
 class Verbs(TyperGroup):
     """The root command."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """See click."""
+        if args[0] in _START_RANKS and not {*args} & {*ctx.help_option_names}:
+            refuse_windows()
+        return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """See click."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import shlex
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire._base import posix
 from thinwire._base.printing import page, progress
 from thinwire.cli.fed_data import read_with_progress
 from thinwire.cli.fed_train import with_training_options
@@ -194,8 +194,9 @@ def _own_folder(folder: Path) -> Iterator[None]:
     with ExitStack() as stack:
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            fcntl.flock(
-                stack.enter_context((folder / ".lock").open("w")), fcntl.LOCK_EX | fcntl.LOCK_NB
+            posix.fcntl.flock(
+                stack.enter_context((folder / ".lock").open("w")),
+                posix.fcntl.LOCK_EX | posix.fcntl.LOCK_NB,
             )
         except BlockingIOError:
             raise InputError(f"{folder} is in use by another process: give another --out") from None

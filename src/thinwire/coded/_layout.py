@@ -213,8 +213,8 @@ def _solved(layout: Layout, lost: tuple[int, ...], used: tuple[int, ...]) -> _So
     gain = math.inf
     if layout.shift is not None:
         program, target = _zigzag(layout, lost, used)
-        blocks = torch.zeros(layout.k * layout.q, len(scale), dtype=torch.float64)
-        table = torch.cat([blocks, torch.eye(len(scale), dtype=torch.float64)])
+        blocks = torch.zeros(layout.k * layout.q, len(scale), dtype=torch.float64, device="cpu")
+        table = torch.cat([blocks, torch.eye(len(scale), dtype=torch.float64, device="cpu")])
         program.write(table, table, target)
         gain = _gain(table.numpy()[slabs], scale)
         if gain <= layout.guard:

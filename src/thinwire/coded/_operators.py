@@ -123,7 +123,7 @@ def operator_from(numbers: Sequence[int]) -> Operator:
 def _int8_product(rows: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
     """`rows @ x.T` in int32, by tiles in float32: torch's integer product is a plain loop on most
     processors, and many times slower."""
-    total = torch.zeros(len(rows), len(x), dtype=torch.int32)
+    total = torch.zeros(len(rows), len(x), dtype=torch.int32, device="cpu")
     for left, right in zip(rows.split(_EXACT, 1), x.float().split(_EXACT, 1), strict=True):
         total += torch.cat([tile.float() @ right.T for tile in left.split(_TILE_ROWS)]).int()
     return total

@@ -128,7 +128,7 @@ class CodedWeights:
 
     def hold(self, state: Sequence[torch.Tensor], machines: Iterable[int]) -> None:
         """Give machines their blocks of the weights and of the momentum, which may be empty."""
-        code, nothing = self.by_row, [torch.empty(0)] * self.by_row.n
+        code, nothing = self.by_row, [torch.empty(0, device="cpu")] * self.by_row.n
         parts: list[list[torch.Tensor]] = []
         for whole in state:
             if not len(whole):
@@ -205,7 +205,9 @@ class CodedWeights:
 
     def _probe(self, *shape: int) -> torch.Tensor:
         """Odd numbers: every dtype holds them, and none hides a weight."""
-        drawn = torch.randint(-8, 8, (1, *shape), generator=generator_for(0, "audit", shape[0]))
+        drawn = torch.randint(
+            -8, 8, (1, *shape), generator=generator_for(0, "audit", shape[0]), device="cpu"
+        )
         return (2 * drawn + 1).to(self.dtype)
 
     def _wait_suspects(self, code: Code) -> list[int]:

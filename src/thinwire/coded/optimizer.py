@@ -43,7 +43,9 @@ class CodedSGD(torch.optim.SGD):
         nesterov: bool = False,
     ):
         self._master, master.updates_applied = master, True
-        own: list[Any] = [*parameters] or [*master.weights] or [torch.zeros(0, requires_grad=True)]
+        own: list[Any] = (
+            [*parameters] or [*master.weights] or [torch.zeros(0, requires_grad=True, device="cpu")]
+        )
         super().__init__(own, lr, momentum, weight_decay=weight_decay, nesterov=nesterov)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:

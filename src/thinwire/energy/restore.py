@@ -7,7 +7,6 @@ then puts back what the file still names. If it is killed too, the next start do
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import signal
@@ -20,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
+from thinwire._base.posix import fcntl
 from thinwire.energy.control import Control, ControlError, controls_of_uuid
 from thinwire.errors import InputError
 

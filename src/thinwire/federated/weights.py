@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from thinwire._base.torch_internals import NormBase
 from thinwire.errors import InputError
 from thinwire.methods.averaging import Tensors, pack, unpack
 
-_NORMS = (_NormBase, nn.GroupNorm, nn.LayerNorm)
+_NORMS = (NormBase, nn.GroupNorm, nn.LayerNorm)
 
 
 class Weights:
@@ -37,7 +37,7 @@ class Weights:
         self._frozen_norms = [
             m
             for m in model.modules()
-            if isinstance(m, _NormBase) and m.affine and not m.weight.requires_grad
+            if isinstance(m, NormBase) and m.affine and not m.weight.requires_grad
         ]
         self.train()
         roles: dict[str, list[torch.Tensor]] = {"trained": [], "local": []}

@@ -24,7 +24,7 @@ from thinwire.loop._steps import Decisions
 
 
 class Exchanging(Protocol):
-    """A `Loop` that several ranks take part in."""
+    """What is needed of a `Loop`. In a world of one, only its unused layers are kept unused."""
 
     optimizer: Optimizer
     body: LoopBody
@@ -62,14 +62,15 @@ def watch_gradients(loop: Exchanging) -> Callable[[], None]:
 def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
     for loop in list(_watching):
         loop.body.flat.keep_unused()
-        loop.before_clipping(tensors[0])
+        if loop.body.comm.size > 1:
+            loop.before_clipping(tensors[0])
     return plain(tensors, *args, **kwargs)
 
 
 def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
-    if scaler.is_enabled():
-        require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
-        for loop in _watching:
+    for loop in _watching:
+        if scaler.is_enabled() and loop.body.comm.size > 1:
+            require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
             if loop.body.overlap is not None:
                 loop.body.overlap.scaled = True
     return plain(scaler, outputs)
@@ -77,9 +78,10 @@ def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
 
 def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any) -> Any:
     loop = next((each for each in _watching if each.optimizer is optimizer), None)
-    if loop is None:
+    if loop is not None:
+        loop.body.flat.keep_unused()
+    if loop is None or loop.body.comm.size == 1:
         return plain(scaler, optimizer, *args)
-    loop.body.flat.keep_unused()
     loop.choose()
     overlap = loop.body.overlap
     if overlap is not None and overlap.exact:

@@ -12,9 +12,9 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
 from thinwire._base.observing import tell
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.wire.virtual.remote import RemoteComm

@@ -12,6 +12,7 @@ from torch import nn
 
 from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.flat import Flat
+from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop._agree import AbstractEnds, adopt, settings_of
 from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
@@ -322,7 +323,7 @@ class Loop:
             self._run_step()
             self._count_step()
         self.decisions.stepped()
-        self.optimizer._opt_called = True  # pyright: ignore[reportAttributeAccessIssue]
+        mark_stepped(self.optimizer)
         return loss
 
     def _check_alive(self) -> None:

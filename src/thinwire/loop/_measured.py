@@ -8,8 +8,8 @@ from itertools import zip_longest
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 
 __all__ = ["Values", "joined", "mean", "packed", "sum_of", "unpacked"]
@@ -97,7 +97,7 @@ def unpacked(value: Any) -> Any:
     if not isinstance(value, list):
         return value
     name, shape, data = value
-    flat = torch.tensor(bytearray(data), dtype=torch.uint8)
+    flat = torch.tensor(bytearray(data), dtype=torch.uint8, device="cpu")
     return flat.view(getattr(torch, name)).view(shape)
 
 

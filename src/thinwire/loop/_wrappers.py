@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.loop._hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop._refuse import optimized
 
@@ -35,7 +36,6 @@ __all__ = [
 
 M = TypeVar("M", bound=nn.Module)
 
-_IGNORED = "_ddp_params_and_buffers_to_ignore"
 _KEPT = "_thinwire_kept_frozen"
 _AROUND_OPTIMIZERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
 
@@ -52,10 +52,10 @@ def keep_frozen(model: M) -> M:
     Returns:
         The same model.
     """
-    ignored = list(getattr(model, _IGNORED, ()))
+    ignored = list(getattr(model, DDP_IGNORED, ()))
     named = model.named_parameters(remove_duplicate=False)
     kept = [name for name, param in named if not param.requires_grad and name not in ignored]
-    vars(model).update({_IGNORED: ignored + kept, _KEPT: vars(model).get(_KEPT, []) + kept})
+    vars(model).update({DDP_IGNORED: ignored + kept, _KEPT: vars(model).get(_KEPT, []) + kept})
     return model
 
 
@@ -63,7 +63,7 @@ def release_frozen(model: nn.Module) -> list[str]:
     """Undo `keep_frozen` for later wrappers; returns the names that it had kept."""
     kept = vars(model).pop(_KEPT, [])
     if kept:
-        vars(model)[_IGNORED] = sorted(set(vars(model)[_IGNORED]) - set(kept))
+        vars(model)[DDP_IGNORED] = sorted(set(vars(model)[DDP_IGNORED]) - set(kept))
     return kept
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
 from thinwire.loop._agree import settings_of
 from thinwire.loop._hook import open_hooks
@@ -162,7 +163,7 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
 def _schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
     """The schedulers of the loops' optimizers, without those that another one steps."""
     found = alive("torch.optim.lr_scheduler", "LRScheduler")
-    inner = {id(each) for outer in found for each in vars(outer).get("_schedulers", ())}
+    inner = {id(each) for outer in found for each in inner_schedulers(outer)}
     return [
         (each, loop)
         for each in found

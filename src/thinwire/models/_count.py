@@ -19,9 +19,15 @@ from typing import Any
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
+from thinwire._base.torch_internals import (
+    TorchDispatchMode,
+    find,
+    operator_name,
+    operator_packet,
+    storage_id,
+)
 from thinwire.errors import InputError
 from thinwire.models.table import LOSS_COPIES, LayerRow, Storage, TensorRow, make_layers
 
@@ -315,7 +321,7 @@ def _storage(tensor: torch.Tensor) -> int | None:
     """What identifies a storage while it lives; None for a layout without one."""
     if tensor.layout is not torch.strided:
         return None
-    return tensor.untyped_storage()._cdata
+    return storage_id(tensor)
 
 
 def _first_line(error: Exception) -> str:
@@ -352,7 +358,7 @@ def _grouped(a: Sequence[int], b: Sequence[int], *_: Any, **__: Any) -> int:
 
 
 _FORMULAS = {
-    **({torch.ops.aten._grouped_mm: _grouped} if hasattr(torch, "_grouped_mm") else {}),
+    **({find("ops.aten._grouped_mm"): _grouped} if find("_grouped_mm") else {}),
     torch.ops.aten.convolution_backward: _convolution_backward,
     torch.ops.aten.mv: _matrix_vector,
 }
@@ -374,14 +380,14 @@ class _Unseen(TorchDispatchMode):
         self._num_looks = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        space, _, name = func._schema.name.partition("::")
+        space, _, name = operator_name(func).partition("::")
         if name == "_local_scalar_dense" and args[0].is_meta:
             return self._look(args[0])
         if name == "_grouped_mm":  # its meta kernel takes 16 bits only
             halves = (x.bfloat16() for x in args[:2])
             return func(*halves, *args[2:], **(kwargs or {})).to(args[0].dtype)
         foreign = space not in ("aten", "prim", "prims", "profiler")
-        if (foreign or name in _UNCOUNTED) and func._overloadpacket not in self._counted:
+        if (foreign or name in _UNCOUNTED) and operator_packet(func) not in self._counted:
             self._found[f"{space}::{name}"] = None
         return func(*args, **(kwargs or {}))
 

@@ -15,9 +15,9 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import nn
-from torch.utils import _pytree
 
 from thinwire._base.operations import without_data
+from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.errors import InputError, nearest
 from thinwire.models._pretrained import config_of, from_config, with_lora, without_weights
 from thinwire.models.bert import bert_base, bert_large
@@ -130,7 +130,7 @@ def runnable(model: str, sizes: Sizes) -> tuple[nn.Module, tuple[Any, ...], dict
         args = () if kwargs else given if isinstance(given, tuple) else (given,)
         return made.train(), args, kwargs
     rows = [m.num_embeddings for m in made.modules() if isinstance(m, nn.Embedding)]
-    args, kwargs = _pytree.tree_map_only(
+    args, kwargs = tree_map_only(
         torch.Tensor, lambda x: _drawn(x, next(iter(rows), 2)), (subject.args, subject.kwargs)
     )
     return made.train(), args, kwargs
@@ -330,10 +330,10 @@ def _with_inputs(name: str, model: nn.Module, sizes: Sizes, inputs: Any, source:
         )  # fmt: skip
     kwargs = dict(inputs) if isinstance(inputs, Mapping) else {}
     args = () if kwargs else inputs if isinstance(inputs, tuple) else (inputs,)
-    args, kwargs = _pytree.tree_map_only(
+    args, kwargs = tree_map_only(
         torch.Tensor, lambda x: torch.empty_like(x, device="meta"), (args, kwargs)
     )
-    shapes = [tuple(x.shape) for x in _pytree.tree_leaves((args, kwargs)) if torch.is_tensor(x)]
+    shapes = [tuple(x.shape) for x in tree_leaves((args, kwargs)) if torch.is_tensor(x)]
     return Subject(
         name=name, model=model, args=args, kwargs=kwargs, batch=sizes.batch,
         sample=f"1/{sizes.batch} of inputs {', '.join(map(str, shapes))}", source=source,

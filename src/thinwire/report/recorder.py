@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
-import fcntl
 import functools
 import os
 from collections.abc import Iterable
@@ -21,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base import posix
 from thinwire._base.observing import tell
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
@@ -191,7 +191,7 @@ def _open_appending(path: Path) -> int:
             "give a folder that you may write to"
         ) from error
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        posix.fcntl.flock(file, posix.fcntl.LOCK_EX | posix.fcntl.LOCK_NB)
     except OSError as error:
         os.close(file)
         raise InputError(

@@ -23,6 +23,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.flat import Layer
 from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.passes import step_bytes
+from thinwire._base.torch_internals import SIMULATED_DDP, find, patch, require
 from thinwire.errors import InputError
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._hook import open_hooks
@@ -223,6 +224,8 @@ class Reducer:
         self._comm.spend(Work(flops=self._flops * share))
 
 
+_DDP_INIT = "nn.parallel.DistributedDataParallel.__init__"
+
 _NO_MATTER = (
     "_delay_all_reduce", "_set_static_graph", "_set_ddp_runtime_logging_sample_rate",
     "prepare_for_forward", "set_logger",
@@ -259,6 +262,11 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
         wire: gives the communicator for other traffic.
     """
 
+    gone = next((path for path in SIMULATED_DDP if not find(path)), None)
+    if gone is not None:
+        patch(_DDP_INIT, lambda *_, **__: require(gone, "simulate DistributedDataParallel"))
+        return
+
     def reducer(params: Any, buckets: Any, *others: Any) -> Reducer:
         _, _, _, cap, find_unused, _, _, first_cap, *_ = others
         return Reducer(session, params, buckets, [first_cap, cap], find_unused)
@@ -285,25 +293,24 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
     }
     for name, ours in replaced.items():
         setattr(parallel, name, ours)
-    _watch(parallel.DistributedDataParallel)
+    _watch()
 
 
-def _watch(ddp: type[parallel.DistributedDataParallel]) -> None:
+def _watch() -> None:
     """Show each model to its reducer, and let that work after each backward pass."""
-    begin, backward = ddp.__init__, torch.autograd.backward
 
-    @functools.wraps(begin)
-    def begin_and_attach(self: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+    def begin_and_attach(
+        begin: Any, self: Any, module: nn.Module, *args: Any, **kwargs: Any
+    ) -> None:
         begin(self, module, *args, **kwargs)
         self.reducer.attach(module)
 
-    @functools.wraps(backward)
-    def backward_and_exchange(*args: Any, **kwargs: Any) -> None:
+    def backward_and_exchange(backward: Any, *args: Any, **kwargs: Any) -> None:
         backward(*args, **kwargs)
         while _due and not inside_backward():  # a checkpoint's own pass runs inside another
             reducer = next(iter(_due))
             del _due[reducer]
             reducer.exchange()
 
-    ddp.__init__ = begin_and_attach
-    torch.autograd.backward = backward_and_exchange
+    patch(_DDP_INIT, begin_and_attach)
+    patch("autograd.backward", backward_and_exchange)

@@ -23,6 +23,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.flat import digest
+from thinwire._base.torch_internals import patch
 from thinwire.loop import ddp_hook, distribute, log
 from thinwire.loop._buckets import by_buckets
 from thinwire.loop._hook import open_hooks
@@ -136,7 +137,6 @@ class _Imposed:
 
     def _hook_at_first_step(self) -> None:
         """By then the script has made its optimizer, and has hooked the model if it ever will."""
-        forward = DistributedDataParallel.__call__
 
         @torch.compiler.disable
         def hook(ddp: DistributedDataParallel) -> None:
@@ -147,29 +147,28 @@ class _Imposed:
                     ddp_hook(ddp, **self._arguments(ddp_hook, {}))
                     self._logs_loss = True
 
-        def hooked_forward(ddp: Any, *args: Any, **kwargs: Any) -> Any:
+        def hooked_forward(forward: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
             hook(ddp)
             return forward(ddp, *args, **kwargs)
 
-        setattr(DistributedDataParallel, "__call__", hooked_forward)  # noqa: B010
+        patch("nn.parallel.DistributedDataParallel.__call__", hooked_forward)
 
     def _log_losses(self) -> None:
         """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
-        backward, scale = torch.Tensor.backward, torch.GradScaler.scale
 
-        def noting_scale(scaler: Any, outputs: Any) -> Any:
+        def noting_scale(scale: Any, scaler: Any, outputs: Any) -> Any:
             scaled = scale(scaler, outputs)
             if isinstance(scaled, torch.Tensor):
                 vars(scaled)["_unscaled"] = outputs.detach()
             return scaled
 
-        def logging_backward(loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+        def logging_backward(backward: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
             backward(loss, *args, **kwargs)
             if self._logs_loss and open_hooks and loss.numel() == 1 and not loss.is_meta:
                 log(loss=vars(loss).get("_unscaled", loss))
 
-        setattr(torch.GradScaler, "scale", noting_scale)  # noqa: B010
-        setattr(torch.Tensor, "backward", logging_backward)  # noqa: B010
+        patch("GradScaler.scale", noting_scale)
+        patch("Tensor.backward", logging_backward)
 
     def _note_start(self, model: nn.Module) -> None:
         if self._start is not None and not self._start.exists():

@@ -75,7 +75,9 @@ def sample_digest(sample: Any) -> str:
 
 def _vocabularies(data: Any) -> list[list[str]]:
     if isinstance(data, AbstractText):
-        return [[data.decode(token) for token in torch.arange(data.vocabulary)[:, None]]]
+        return [
+            [data.decode(token) for token in torch.arange(data.vocabulary, device="cpu")[:, None]]
+        ]
     found = [getattr(data, name, None) for name in _NAMES]
     found.append(getattr(getattr(data, "tokenizer", None), "get_vocab", dict)())
     if isinstance(features := getattr(data, "features", None), Mapping):  # Hugging Face

@@ -14,7 +14,8 @@ nonsense there until somebody has waited for its event. What crosses is counted.
 
 Like a machine with one card, it refuses other device indices, memory beyond `limit`, parameters
 that aren't aligned to 16 bytes, and fused optimizers on tensors of unequal strides. It has its own
-random generator and can be torch's default device. It has no streams, cuDNN or pinned memory.
+random generator and can be torch's default device. It has no streams, cuDNN or pinned memory, and
+torch aborts if a hook of its backward pass raises.
 
 It is made for the process, for good: call it in one that was started for the test.
 """

@@ -13,8 +13,8 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from thinwire._base.torch_internals import BatchNorm
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.seeds import seed_for
@@ -235,7 +235,7 @@ class VisionTask:
         """The mean loss. Call `model.train()` first."""
         # Batch norm can't take statistics from one image's 1×1 map.
         modules = self.model.modules() if len(batch) == 1 else ()
-        with _evaluating(module for module in modules if isinstance(module, _BatchNorm)):
+        with _evaluating(module for module in modules if isinstance(module, BatchNorm)):
             if self.settings.task == "detection":
                 return torch.stack(list(self.model(batch.inputs, batch.targets).values())).sum()
             logits = self.model(batch.inputs)
