@@ -11,7 +11,10 @@ from typer.utils import get_params_from_function
 
 from thinwire._base.posix import refuse_windows
 
-_START_RANKS = ("compare", "simulate", "run", "serve", "join", "doctor", "probe", "launch")
+_NEED_POSIX = {
+    "compare", "simulate", "run", "serve", "join", "doctor", "probe", "launch",
+    "fed train", "fed server", "fed client", "energy sweep", "energy restore",
+}  # fmt: skip
 
 
 class Verbs(TyperGroup):
@@ -21,7 +24,7 @@ class Verbs(TyperGroup):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """See click."""
-        if args[0] in _START_RANKS and not {*args} & {*ctx.help_option_names}:
+        if {args[0], " ".join(args[:2])} & _NEED_POSIX and not {*args} & {*ctx.help_option_names}:
             refuse_windows()
         return super().resolve_command(ctx, args)
 

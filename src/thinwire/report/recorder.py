@@ -182,6 +182,7 @@ class TrainingRecorder:
 
 
 def _open_appending(path: Path) -> int:
+    posix.refuse_windows()
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
