@@ -52,7 +52,6 @@ REFUSALS = {
     "a loop of your own": lambda d: d.method in ("backup", "ashl", "gradcode"),
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
     "keeps the model on a server": lambda d: d.saver == "torch",
-    "GradScaler": lambda d: d.scale and d.method == "lags",
     "was frozen when": lambda d: d.freeze == "thaw",
 }
 """Words of an InputError, and the draws for which it is an answer."""
