@@ -36,7 +36,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import thinwire as tw
 from thinwire.checkpoints._writing import wait_for_writers
 from thinwire.errors import InputError
-from thinwire.methods import METHODS, load_method
+from thinwire.methods import METHODS, build_method, load_method
 from thinwire.run.script import Scripting, run_script
 from thinwire.testing.processes import run_processes
 
@@ -51,7 +51,7 @@ REFUSALS = {
     "uses one machine": lambda d: d.method == "alone",
     "a loop of your own": lambda d: d.method in ("backup", "ashl", "gradcode"),
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
-    "keeps the model on a server": lambda d: d.saver == "torch",
+    "keeps the model on a server": lambda d: d.saver == "torch" and d.servers,
     "was frozen when": lambda d: d.freeze == "thaw",
 }
 """Words of an InputError, and the draws for which it is an answer."""
@@ -64,6 +64,7 @@ def draw(number):
     d = SimpleNamespace(number=number, size=pick([1, 2, 2, 2, 3]))
     d.method = pick(pick([sorted(METHODS), sorted(METHODS), [*EXACT, "localsgd", "diloco"]]))
     d.traits = load_method(d.method).traits
+    d.servers = build_method(d.method, method_of(d)).servers(2)
     d.way = pick(["loop", "loop", "loop", "ddp", "virtual"]) if d.size > 1 else "loop"
     d.optimizer = "sgd" if d.method in ("dgc", "demo") else pick(["sgd", "momentum", "adamw"])
     d.data, d.batch = pick(["shuffled", "shuffled", "ordered", "stream"]), pick([3, 4])
@@ -264,12 +265,13 @@ def work(rank, size, folder):
 
 def run_all(jobs, folder, results):
     groups = collections.defaultdict(list)
-    for d, part in jobs:
+    # A virtual run has as many servers as its first training asks for.
+    for d, part in sorted(jobs, key=lambda job: -job[0].servers):
         # A refusal ends a whole virtual run, so those draws take real sockets.
         virtual = d.way == "virtual" and not any(may(d) for may in REFUSALS.values())
         size = d.new_size if part == "resumed" else d.size
         groups[size, virtual and size == 2].append((d.number, part))
-    for (size, virtual), group in groups.items():
+    for (size, virtual), group in sorted(groups.items(), key=lambda item: not item[0][1]):
         (folder / "jobs").write_bytes(pickle.dumps(group))
         if virtual:
             script = {"script": Path(__file__), "arguments": (str(folder),)}
