@@ -340,7 +340,7 @@ def test_an_elastic_launch_dials_a_lost_host_again_and_all_get_one_token(fake, t
     assert run_over_ssh(hosts, ["t.py"], replace(QUICK, redial=0.1), said, said, Elastic()) == 0
     (token,) = {(tmp_path / f"pid-{name}").read_text() for name in ("alice", "returns")}
     assert token not in said.getvalue()
-    assert "fails ended with exit code 3; the others continue" in said.getvalue()
+    assert "fails ended with exit code 3; it is not started again" in said.getvalue()
 
 
 @pytest.mark.distributed

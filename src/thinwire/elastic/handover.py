@@ -36,7 +36,7 @@ def receive_tree(comm: Comm, src: int, tag: Tag, deadline: float | None = None) 
 
     def announce(_code: int, form: memoryview) -> torch.Tensor:
         dtype, shape = msgspec.msgpack.decode(form)
-        tensors.append((torch.empty(0, dtype=getattr(torch, dtype)), shape))
+        tensors.append((torch.empty(0, dtype=getattr(torch, dtype), device="cpu"), shape))
         return tensors[-1][0]
 
     if (packet := comm.wait(src, tag, deadline).packet) is None:

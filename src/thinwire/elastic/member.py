@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.elastic.handover import receive_tree, send_tree
 from thinwire.elastic.roll_call import Decision, RollCall
 from thinwire.errors import PeerDiedError

@@ -26,6 +26,7 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, TextIO
 
+from thinwire._base.posix import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
 from thinwire.wire.keys import (
@@ -181,6 +182,7 @@ def run_over_ssh(
     Raises:
         KeyboardInterrupt: after all hosts have been ended.
     """
+    refuse_windows()
     limits = limits or Limits()
     printer = _Printer(hosts, out or sys.stdout, err or sys.stderr)
     with _signals():
@@ -372,7 +374,7 @@ class _Launch:
         return self._remotes[:1] if self._elastic else self._remotes
 
     def _note_absence(self, remote: _Remote) -> None:
-        then = "the others continue without it"
+        then = "it is not started again"
         if remote.code == _SSH_FAILED:  # a host whose script fails would use up all restarts
             self._redials[self._remotes.index(remote)] = time.monotonic() + self._limits.redial
             then = f"trying again in {self._limits.redial:g} s"

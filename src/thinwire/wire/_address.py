@@ -7,7 +7,6 @@ which has a name of its own on each host: whoever dials puts its own there.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import ipaddress
 import os
 import re
@@ -18,6 +17,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from thinwire._base import posix
 from thinwire.errors import RendezvousError, nearest
 
 HOW_TO_CHOOSE = (
@@ -218,7 +218,7 @@ def _listed() -> str:
 def _ipv4_of(interface: str) -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         packed = struct.pack("256s", interface.encode()[:15])
-        return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, packed)[20:24])
+        return socket.inet_ntoa(posix.fcntl.ioctl(probe, _SIOCGIFADDR, packed)[20:24])
 
 
 # Listening and dialling.

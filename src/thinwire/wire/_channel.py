@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import select
 import socket
@@ -24,6 +23,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from thinwire._base.posix import fcntl
 from thinwire.errors import InputError
 from thinwire.units import format_size
 from thinwire.wire._loop import Loop
@@ -45,7 +45,7 @@ every frame would wake it, and take a core from the training beside it."""
 _KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 4}
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _SILENCE = 15.0
-_CLOSED = "died without a goodbye: its connection closed"
+_CLOSED = "died: its connection closed"
 _SILENT = "no longer answers: its host or the link to it was lost"
 _SIOCOUTQ, _SO_NWRITE = 0x5411, 0x1024  # unsent bytes, on Linux and on macOS
 _LARGEST = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -290,7 +290,7 @@ class Channel:
             while self._end - self._start >= _PREFIX.size and self._parse():
                 pass
         except (InputError, MemoryError, msgspec.MsgspecError) as error:
-            self._lost(self, f"sent what cannot be read ({error})")
+            self._lost(self, f"sent an invalid message ({error})")
             return
         if self._start == self._end:
             self._start = self._end = 0

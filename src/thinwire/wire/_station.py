@@ -611,8 +611,8 @@ class Heartbeat:
             todo += self._processes(s for s, _ in state.waits)
         listed = "; ".join(self._told(p, found[p]) for p in sorted(found)[:_LISTED])
         return (
-            f"nobody can go on, for {listed}{'; ...' if len(found) > _LISTED else ''}. Do all "
-            "ranks take as many steps, and call the same?"
+            f"deadlock: {listed}{'; ...' if len(found) > _LISTED else ''}. Do all "
+            "ranks take as many steps and make the same collective calls?"
         )
 
     def _processes(self, endpoints: Iterable[int]) -> list[int]:

@@ -190,7 +190,9 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
         """
         dtypes, kind, step, layer = read_header(frames[0], list(map(len, frames[1:])))
         buffers = [
-            torch.frombuffer(frame, dtype=dtype) if len(frame) else torch.empty(0, dtype=dtype)
+            torch.frombuffer(frame, dtype=dtype)
+            if len(frame)
+            else torch.empty(0, dtype=dtype, device="cpu")
             for frame, dtype in zip(frames[1:], dtypes, strict=True)
         ]
         return Packet(tuple(buffers), kind, step, layer)
