@@ -48,8 +48,8 @@ SMALL = {"every": 3, "density": 0.3, "dense_below": 8, "fragments": 2, "after": 
 EXACT = ("ssgd", "ddp", "wfbp", "bytescheduler")
 
 REFUSALS = {
-    "uses one machine": lambda d: d.method == "alone",
-    "a loop of your own": lambda d: d.method in ("backup", "ashl", "gradcode"),
+    "one process": lambda d: d.method == "alone",
+    "thinwire run": lambda d: d.method in ("backup", "ashl", "gradcode"),
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
     "keeps the model on a server": lambda d: d.saver == "torch" and d.servers,
     "was frozen when": lambda d: d.freeze == "thaw",
