@@ -44,8 +44,10 @@ def match_layers(loop: Loop, saved: Sequence[str] | None) -> None:
     """
     params, own = unwrapped(dict(loop.model.named_parameters())), trained_layers(loop)
     differ = sorted(set(saved or own) ^ set(own))
-    if not (saved and differ and params.keys() >= set(saved) and vars(loop.worker.state)):
+    matters = vars(loop.worker.state) or not loop.method.traits.lockstep
+    if not (saved and differ and matters and params.keys() >= set(saved)):
         return
+    vars(loop.worker.state).clear()  # the checkpoint's follows
     words = f"the checkpoint and this model differ in what is frozen: {listed(differ)}"
     flags = {name: params[name].requires_grad for name in (*saved, *own)}
     try:
