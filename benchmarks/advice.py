@@ -160,13 +160,13 @@ class Bench:
         return steps if math.isinf(steps) else steps * self.step_time(spec, mbit, unequal, split)
 
     def family(self, family: str) -> dict[str, float]:
-        """Steps to the target by setting. Rounds grow until they have doubled DDP's steps."""
+        """Steps to the target by setting. Rounds grow until one misses it."""
         found, (name, *settings) = {}, family.split(":")
         for every in (4, 16, 64):
             delay = [f"delay={every // 4}"] if name == "streaming" else []
             spec = ":".join([name, f"every={every}", *delay, *settings])
             found[spec] = self.steps(spec, self.lr, 0)
-            if found[spec] > 2 * self.steps("ddp", self.lr, 0):
+            if math.isinf(found[spec]):
                 break
         return found
 
