@@ -84,6 +84,14 @@ class Clothes(AbstractClassification):
         )
 
 
+class DenseClothes(Clothes):
+    """A perceptron on the same images. The planner's table of losses doesn't have it."""
+
+    def model(self) -> nn.Module:
+        hidden = nn.Linear(196, 96), nn.GELU(), nn.Linear(96, 64), nn.GELU()
+        return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(64, 10))
+
+
 class Workload(NamedTuple):
     """DDP's best loss after `steps` is the target; the search for learning rates starts at `lr`.
     A batch takes the fastest machine `step_time` seconds."""
@@ -101,4 +109,5 @@ WORKLOADS = {
     "gpt": Workload(Shakespeare(), 4, 4, 320, "adamw", 0.005, 0.005),
     "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.01, 0.008),
     "cnn": Workload(Clothes(), 4, 16, 320, "sgd", 0.04, 0.005),
+    "mlp": Workload(DenseClothes(), 3, 16, 400, "adam", 0.004, 0.004),
 }

@@ -1,12 +1,11 @@
 """`auto` beside a tuned grid of methods: simulated time to a held-out loss.
 
-    python benchmarks/advice.py --out advice.jsonl            15 minutes on one core; resumes
-    python benchmarks/advice.py --out advice.jsonl --losses   the table of planner/losses.py
+    python benchmarks/advice.py            20 minutes on one core; resumes from --out
+    python benchmarks/advice.py --losses   the table of planner/losses.py
 
 The target is DDP's loss after a workload's steps, at the best of three constant learning rates.
-`auto` keeps that rate. On seed 0 the whole grid trains with it, and the three fastest settings of
-each cluster, DDP and one machine also try half and twice the rate. The winner, one machine and
-`auto` are then compared on other seeds. Where `auto` says to use one machine, that is what counts.
+`auto` keeps that rate. On seed 0 the whole grid trains with it, and each cluster's fastest setting
+and one machine then tune the rate by factors of two. `--seeds` compares these on other seeds.
 
 The loss by step doesn't depend on the link, so each setting trains once, and the simulator times it
 on each cluster. Needs Fashion-MNIST. Exits with 3 if a target is missed.
@@ -28,10 +27,11 @@ from typing import Any
 import torch
 
 from _advice_workloads import WORKLOADS
+from _spread import spread
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import NonFiniteError, ThinwireError
 from thinwire.report.record import Eval, Line
-from thinwire.run.experiment import Job, run_virtual
+from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.settings import MethodSpec, TrainSettings
 
 LINKS = (10, 100, 1000)
@@ -189,8 +189,72 @@ class Bench:
         found = []
         for spec in specs:
             lr = self.lr
+            while math.isinf(self.steps(spec, lr, 0)) and lr > self.lr / 8:
+                lr /= 2
             for factor in (0.5, 2):
                 while self.steps(spec, lr * factor, 0) < self.steps(spec, lr, 0):
                     lr *= factor
             found.append((spec, lr))
         return min(found, key=lambda pair: self.seconds(*pair, 0, mbit, unequal))
+
+    def losses(self) -> tuple[Any, ...]:
+        """The numbers of this workload's `Measured`."""
+        ddp = self.steps("ddp", self.lr, 0)
+        alone = self.steps(*self.best_rate(["alone"], 1000, False), 0)
+        samples = {
+            each: tuple(round(n / ddp, 2) for n in self.family(each).values() if n < math.inf)
+            for each in FAMILIES
+        }
+        reached = {family: row for family, row in samples.items() if row}
+        return self.work.machines, self.work.steps, round(alone / ddp, 2), reached
+
+    def row(self, seeds: list[int], mbit: int, unequal: bool) -> tuple[float, bool]:
+        """Print a cluster's row. Returns `auto`'s time over the best, and whether it is slower
+        than one machine without saying so."""
+        job = self.job("auto", self.cluster(mbit, unequal), self.work.steps)
+        advice = resolve_auto(job, self.work.task).advice
+        assert advice is not None
+        ways = self.tuned(mbit, unequal), self.best_rate(["alone"], mbit, unequal)
+        own = [self.seconds(advice.best.spec, self.lr, seed, mbit, unequal) for seed in seeds]
+        over_best, over_alone = (
+            [
+                t / self.seconds(*way, seed, mbit, unequal)
+                for t, seed in zip(own, seeds, strict=True)
+            ]
+            for way in ways
+        )
+        warns = "One machine" in advice.announcement
+        print(
+            f"| {self.name} | {mbit} Mbit/s, {'un' * unequal}equal | `{advice.best.spec}` "
+            f"| `{ways[0][0]}`, {ways[0][1] / self.lr:g} × the rate | {spread(over_best)} "
+            f"| {spread(over_alone)}{', says so' * warns} |",
+            flush=True,
+        )
+        return statistics.median(over_best), statistics.median(over_alone) > 1 and not warns
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, default=Path("advice.jsonl"), help="keeps the runs")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--losses", action="store_true", help="print the table of losses")
+    options = parser.parse_args()
+    options.out.touch()
+    torch.set_num_threads(1)
+    missed = False
+    for bench in (Bench(name, options.out) for name in options.workloads):
+        if options.losses:
+            print(bench.name, bench.losses())
+            continue
+        print("| | cluster | auto | the grid's best | over that | over one machine |")
+        print("|---" * 6 + "|")
+        rows = [bench.row(options.seeds, *each) for each in product(LINKS, (False, True))]
+        ratios, silent = zip(*rows, strict=True)
+        print(f"\n{spread(ratios)} times the best; silently slower than one: {sum(silent)}\n")
+        missed |= statistics.median(ratios) > 1.15 or max(ratios) > 1.5 or any(silent)
+    return 3 * missed
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -114,7 +114,7 @@ def main() -> None:
     parser.add_argument("--link", default="20mbit")
     parser.add_argument("--seeds", type=int, default=3, help="0: only tune")
     parser.add_argument("--skip", nargs="*", default=[], choices=list(WAYS)[2:], metavar="WAY")
-    parser.add_argument("--also", nargs="*", default=[], help="further methods: NAME:KEY=VALUE")
+    parser.add_argument("--also", nargs="*", default=[], help="further methods: auto, NAME:K=V")
     options = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.planner import Settings, make_workload, plan, quick_cluster
+from thinwire.planner import make_workload, quick_cluster
+from thinwire.planner.advise import advice_for
 
 __all__ = ["chart"]
 
-STEP_TIME = 0.5
+STEP_TIME, STEPS = 0.5, 10_000
 MACHINES = (2, 4, 16)
 PARAMETERS = {"1B": 10**9, "100M": 10**8, "10M": 10**7, "1M": 10**6}
 LINKS = {"10 Mbit/s": 1.25e6, "100 Mbit/s": 1.25e7, "1 Gbit/s": 1.25e8, "10 Gbit/s": 1.25e9}
 COLOURS = {
     "alone": "#e4e4e4",
-    "ddp": "#a5cdf0",
-    "accumulate": "#c9ead9",
-    "localsgd": "#ddd0f0",
-    "topk": "#fde3ad",
-    "gtopk": "#f8c18d",
+    "ssgd": "#a5cdf0",
+    "localsgd": "#c9ead9",
+    "diloco": "#ddd0f0",
+    "streaming": "#fde3ad",
+    "sparseloco": "#f8c18d",
 }
 WIDTH, HEIGHT = 960, 400
 LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
@@ -27,12 +28,8 @@ LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
 
 def chart() -> str:
     """The whole SVG, on white so that it can be read on a dark page."""
-    settings = Settings()
-    title = "Recommended method, and its samples per second over one machine's"
-    given = (
-        f"A step computes for {STEP_TIME} s. topk and gtopk at density {settings.density}; "
-        f"accumulate is DDP over {settings.accumulate} batches. Accuracy is not considered."
-    )
+    title = "Advised method, and its estimated speed-up to a loss over one machine"
+    given = f"{STEPS:,} steps of {STEP_TIME} s with AdamW. Losses were measured on small models."
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
         'font-family="Helvetica, Arial, sans-serif" text-anchor="middle" fill="#1c1c1c">',
@@ -57,16 +54,18 @@ def _panel(left: int, machines: int) -> Iterator[str]:
         cluster, _ = quick_cluster(machines, rate)
         yield _text(middle, TOP + len(PARAMETERS) * CELL_HEIGHT + 18, link)
         for row, params in enumerate(PARAMETERS.values()):
-            answer = plan(make_workload(params=params, step_time=STEP_TIME), cluster)
-            y, choice, ddp = TOP + row * CELL_HEIGHT, answer.choice, answer["ddp"].speedup_alone
+            workload = make_workload(params=params, step_time=STEP_TIME)
+            advice = advice_for(workload, cluster, "adamw", STEPS)
+            best = advice.alone if advice.one_machine else advice.best
+            y, choice = TOP + row * CELL_HEIGHT, best.method
             yield (
                 f'<rect x="{x + 1}" y="{y + 1}" width="{CELL_WIDTH - 2}" '
                 f'height="{CELL_HEIGHT - 2}" rx="3" fill="{COLOURS[choice]}"/>'
             )
             yield _text(middle, y + 17, "one machine" if choice == "alone" else choice, 11)
-            yield _text(middle, y + 37, f"{answer[choice].speedup_alone:.1f}×", 17, "bold")
-            if choice != "ddp":
-                yield _text(middle, y + 53, f"ddp {ddp:.1f}×" if ddp >= 0.1 else "ddp &lt;0.1×", 10)
+            yield _text(middle, y + 37, f"{max(advice.speedup, 1):.1f}×", 17, "bold")
+            if best.every > 1:
+                yield _text(middle, y + 53, f"every {best.every}", 10)
 
 
 def _text(x: float, y: float, text: str, size: int = 12, weight: str = "normal") -> str:

@@ -234,8 +234,7 @@ class Loop:
         """Put ourselves before the forward pass, `step` and `zero_grad`."""
         self._takeover.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
         self.stops += [self._takeover.end, watch_samplers(self._training)]
-        if several:
-            self.stops.append(watch_gradients(self))
+        self.stops.append(watch_gradients(self))
         if several or self._overlap is not None:
             self._watch_forward()
         if self._cost is not None:

@@ -46,23 +46,52 @@ class Measured(NamedTuple):
         return 1 + excess * math.log(machines) / math.log(self.machines)
 
 
-# TABLE
-LOSSES = dict.fromkeys(
-    ("adam", "adapters", "sgd"),
-    Measured(
-        "a LoRA fine-tune",
-        2,
-        160,
-        0.81,
-        {
-            "localsgd": (1.15, 1.26, 1.2),
-            "diloco:outer_lr=1.0:outer_momentum=0.5": (1.44, 1.53, 1.53),
-            "streaming:outer_lr=1.0:outer_momentum=0.5": (1.15, 1.12, 1.15),
-            "sparseloco:density=0.25:outer_lr=1.5": (1.41, 1.31, 2.28),
+LOSSES = {
+    "adam": Measured(
+        title="a small GPT with AdamW",
+        machines=4,
+        steps=320,
+        alone=0.83,
+        samples={
+            "localsgd": (1.18, 1.38, 1.95),
+            "diloco:outer_lr=1.0:outer_momentum=0.5": (2.18, 2.2, 1.95),
+            "streaming:outer_lr=1.0:outer_momentum=0.0": (1.29, 1.66, 2.15),
+            "streaming:outer_lr=1.0:outer_momentum=0.5": (1.32, 1.48, 1.97),
+            "sparseloco:density=0.25:outer_lr=1.0": (1.25, 1.46, 2.19),
+            "sparseloco:density=0.05:outer_lr=1.0": (1.32, 1.76, 3.1),
+            "sparseloco:density=0.25:outer_lr=1.5": (1.39, 1.34, 2.09),
         },
     ),
-)
-# END
+    "adapters": Measured(
+        title="a small LoRA fine-tune",
+        machines=2,
+        steps=160,
+        alone=0.81,
+        samples={
+            "localsgd": (1.16, 1.26, 1.2),
+            "diloco:outer_lr=1.0:outer_momentum=0.5": (1.44, 1.53, 1.53),
+            "streaming:outer_lr=1.0:outer_momentum=0.0": (1.26, 1.26, 1.39),
+            "streaming:outer_lr=1.0:outer_momentum=0.5": (1.15, 1.13, 1.16),
+            "sparseloco:density=0.25:outer_lr=1.0": (1.25, 1.18, 1.93),
+            "sparseloco:density=0.05:outer_lr=1.0": (1.3, 1.7),
+            "sparseloco:density=0.25:outer_lr=1.5": (1.41, 1.32, 2.28),
+        },
+    ),
+    "sgd": Measured(
+        title="a small CNN with SGD",
+        machines=4,
+        steps=320,
+        alone=0.88,
+        samples={
+            "localsgd": (0.93, 1.54),
+            "streaming:outer_lr=1.0:outer_momentum=0.0": (0.98, 1.44),
+            "streaming:outer_lr=1.0:outer_momentum=0.5": (1.37, 2.0),
+            "sparseloco:density=0.25:outer_lr=1.0": (1.12, 1.37),
+            "sparseloco:density=0.05:outer_lr=1.0": (1.19, 1.54),
+            "sparseloco:density=0.25:outer_lr=1.5": (2.3,),
+        },
+    ),
+}
 
 
 def nearest_workload(optimizer: str, adapters: bool) -> Measured:

@@ -16,11 +16,11 @@ from thinwire.errors import InputError
 from thinwire.planner.losses import COMMAND, ROUNDS, Measured, nearest_workload
 from thinwire.units import format_time
 
-ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.15, "sparseloco": 1.15}
+ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.2}
 """The methods that may be advised, with their margins."""
 
 _HOST_BYTES = {"diloco": 8, "streaming": 9, "sparseloco": 8}
-_LENGTHS = (2, 4, 8, 12, 16, 20, 32, 48, 64, 100, 200, 500)
+_LENGTHS = (2, 4, 8, 16, 20, 40, 100, 200, 500)
 _ASSUMED_STEPS = 1000
 _FEWEST_ROUNDS = 5
 _FRAGMENTS = 4
@@ -41,6 +41,7 @@ class Situation:
         adapters: whether most of the model is frozen.
         by_speed: whether the loop lets faster machines take more steps.
         pass_time: in which the slowest machine reads 4 bytes for each parameter.
+        detour: by method, its time per byte over the all-reduce's, where links differ.
     """
 
     step_times: tuple[float, ...]
@@ -53,6 +54,7 @@ class Situation:
     adapters: bool = False
     by_speed: bool = True
     pass_time: float = 0.0
+    detour: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -226,7 +228,8 @@ def _options(at: Situation, table: Measured) -> Iterator[Option]:
         for family in table.samples:
             method, *pairs = family.split(":")
             own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
-            if not _suits(method, every, own, steps):
+            # Outer momentum slowed the fine-tune of benchmarks/finetune.py down by a third.
+            if not _suits(method, every, own, steps) or (at.adapters and own.get("outer_momentum")):
                 continue
             delay = {"delay": every // _FRAGMENTS} if method == "streaming" else {}
             option = _priced(at, method, {"every": every, **delay, **own})
@@ -259,7 +262,7 @@ def _priced(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
     size, numel, every = len(at.step_times), at.num_params, settings.get("every", 1)
     values = 2 * (size - 1) / size * numel
     sent, latency, passes = values * at.value_bytes, at.latency, 0.0
-    byte_time = max(at.exchange - at.latency, 0.0) / sent
+    byte_time = max(at.exchange - at.latency, 0.0) / sent * at.detour.get(method, 1.0)
     if method == "diloco":
         sent, passes = values * max(4, at.value_bytes), 5
     elif method == "streaming":  # 4 bits and the scales

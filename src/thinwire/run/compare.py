@@ -30,7 +30,7 @@ from thinwire.report.heading import header
 from thinwire.report.sample import print_samples
 from thinwire.report.target import target_meaning
 from thinwire.run import example
-from thinwire.run.experiment import Job
+from thinwire.run.experiment import Job, resolve_auto
 from thinwire.run.folders import Stopped, claim_folder
 from thinwire.run.pool import Failure, run_jobs
 from thinwire.run.recipes import DEFAULT_METHODS, TARGETS, recipes_for
@@ -40,6 +40,7 @@ from thinwire.run.weights import weights_file
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.text import AbstractText
 from thinwire.units import format_time
+from thinwire.worker.parts import parts_of
 
 __all__ = [
     "Comparing",
@@ -206,6 +207,9 @@ def _prepare(request: Comparing) -> _Ready:
         for seed in seeds
         for spec, a in zip(specs, assigned, strict=True)
     ]
+    jobs = [resolve_auto(job, task) for job in jobs]
+    for parts in dict.fromkeys(a.train.parts for a in assigned if a.train.parts):
+        parts_of(parts, task.train_data()[1], cluster.size, seeds[0])  # raises before any run
     return _Ready(
         request=replace(request, cluster=cluster_to_toml(cluster), seeds=seeds, target=target),
         specs=tuple(specs),

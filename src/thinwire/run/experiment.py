@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from thinwire.cluster import Cluster, Node
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
-from thinwire.methods import Method
+from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.optim import scale_lr
+from thinwire.planner.advise import advice_for
+from thinwire.planner.rule import Advice, Option
+from thinwire.planner.workload import workload_of_task
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
 from thinwire.run.settings import TrainSettings, WireSettings
@@ -29,7 +32,19 @@ from thinwire.worker.server import Taken
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["Done", "Emit", "Job", "Programs", "bad_end", "joules_of", "run_virtual", "summary"]
+    from thinwire.tasks import Task
+
+__all__ = [
+    "Done",
+    "Emit",
+    "Job",
+    "Programs",
+    "bad_end",
+    "joules_of",
+    "resolve_auto",
+    "run_virtual",
+    "summary",
+]
 
 Emit = Callable[[Line], None]
 
@@ -52,6 +67,7 @@ class Job:
         seed: of everything random.
         timeline: whether spans are kept.
         faults: what goes wrong.
+        advice: by which `auto` chose the method.
     """
 
     run: str
@@ -64,6 +80,7 @@ class Job:
     seed: int = 0
     timeline: bool = False
     faults: FaultPlan | None = None
+    advice: Advice | None = None
 
     def __post_init__(self) -> None:
         nodes = self.cluster.nodes
@@ -140,6 +157,24 @@ class Job:
         )
 
 
+def resolve_auto(job: Job, task: Task) -> Job:
+    """The job with the planner's advice for its cluster in the place of `auto`."""
+    if not isinstance(job.method, Auto):
+        return job
+
+    def allowed(option: Option) -> bool:
+        traits = load_method(option.method).traits
+        if job.wire.losses == "elastic" and not traits.elastic:
+            return option.machines == 1
+        return job.wire.collectives == "written" or not traits.packets_only
+
+    workload = workload_of_task(task, task.name, job.train.batch)
+    steps, equal = job.method.steps or job.plan(task.num_train).steps, job.train.split == "equal"
+    advice = advice_for(workload, job.cluster, job.train.optimizer, steps, allowed, by_speed=equal)
+    method = build_method(advice.best.method, advice.best.settings)
+    return replace(job, method=method, advice=advice)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Done:
     """What a program leaves: a digest of its parameters; a worker's steps, or what a server has
@@ -188,6 +223,8 @@ class Programs:
         node = self.job.cluster.nodes[self.job.placement[comm.rank]]
         if self._coverage and comm.rank == 0:
             self._record.note(0.0, self._coverage)
+        if self.job.advice and comm.rank == 0:
+            self._record.note(0.0, self.job.advice.announcement)
         if node.away and not regroups:
             replica.before_batch = lambda _: pause_while_away(comm, node)
         runner = Runner(self.job.method, replica, self._stream, None if regroups else self._group)

@@ -39,7 +39,7 @@ from thinwire.run._elastic import quit_on_signal, start_independently
 from thinwire.run._resuming import TaskCheckpoints, refuse_unresumable_run
 from thinwire.run._together import begin_alike
 from thinwire.run.devices import choose_device
-from thinwire.run.experiment import Done, Job, Programs, summary
+from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.folders import claim_folder, refuse_used
 from thinwire.run.foresee import foresee
 from thinwire.run.recipes import recipes_for
@@ -157,7 +157,8 @@ def _job(request: Running, size: int) -> tuple[Job, Task]:
         job = replace(job, cluster=cluster)
     if job.wire.emulate:
         check_emulation(job.cluster, request.device)
-    return job, load_task(request.task, request.data, **limit)
+    task = load_task(request.task, request.data, **limit)
+    return resolve_auto(job, task), task
 
 
 def _check_size(cluster: Cluster, workers: str, size: int) -> None:

@@ -25,10 +25,14 @@ __all__ = ["Runner", "StatefulBody"]
 class StatefulBody(Body, Protocol):
     """A `Body` that can be saved and restored: a task's replica, or a user's loop."""
 
-    model: nn.Module
     flat: Flat
     optimizer: torch.optim.Optimizer
     comm: Comm
+
+    @property
+    def model(self) -> nn.Module:
+        """The module that is trained."""
+        ...
 
     def state_dict(self) -> dict[str, Any]:
         """`{"trained": {"params": flat vector, "optimizers": [...]}, "own": {...}}`, not copied."""
