@@ -42,6 +42,8 @@ from thinwire.testing.processes import run_processes
 
 COUNT = int(os.environ.get("COMBINATIONS", "120"))
 SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
+RARE = (168, 182, 556, 865, 1043, 1607, 1900, 1980)
+"""Draws of a long run whose combinations the default ones lack."""
 EPOCHS, CLIP, FREEZE_AT, OVERFLOW_AT = 3, 0.3, 2, 3
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 SMALL = {"every": 3, "density": 0.3, "dense_below": 8, "fragments": 2, "after": 2, "rank": 1}
@@ -352,7 +354,8 @@ def judge(d, parts):
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_any_combination_is_right_or_refused(tmp_path):
-    draws, results = [draw(SEED + i) for i in range(COUNT)], collections.defaultdict(dict)
+    numbers = [*range(SEED, SEED + COUNT), *(() if "COMBINATIONS" in os.environ else RARE)]
+    draws, results = [draw(n) for n in dict.fromkeys(numbers)], collections.defaultdict(dict)
     exact = [d for d in draws if d.traits.synchronous and d.change not in ("ranks", "batch")]
     run_all([(d, "first") for d in draws] + [(d, "unbroken") for d in exact], tmp_path, results)
     saved = [
@@ -368,7 +371,7 @@ def test_any_combination_is_right_or_refused(tmp_path):
             failures.append(f"{about}\n    " + str(error).partition("\nassert")[0])
     print(dict(verdicts))
     if failures:
-        pytest.fail(f"{len(failures)} of {COUNT} draws:\n" + "\n".join(failures), pytrace=False)
+        pytest.fail(f"{len(failures)} of {len(draws)} draws:\n" + "\n".join(failures), pytrace=False)
     assert verdicts["refused"] <= 5 + COUNT // 4
 
 

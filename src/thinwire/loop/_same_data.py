@@ -142,6 +142,8 @@ def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
     batches, loaders = ([each[key] for each in told] for key in ("batch", "loader"))
     if warn_of_unequal([each["divided"] for each in told]) or repeated or not all(batches):
         return
+    if any("seed of tw.shard()" in each for each in told[0]["divided"]):
+        return  # the last sample of a resumed epoch may go to all ranks
     if all(batch == batches[0] for batch in batches):
         seen = f"all {len(told)} ranks train on the same batches, and do the work of one"
     elif loaders[0] is not None and all(loader == loaders[0] for loader in loaders):
