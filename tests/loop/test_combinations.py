@@ -371,7 +371,9 @@ def test_any_combination_is_right_or_refused(tmp_path):
             failures.append(f"{about}\n    " + str(error).partition("\nassert")[0])
     print(dict(verdicts))
     if failures:
-        pytest.fail(f"{len(failures)} of {len(draws)} draws:\n" + "\n".join(failures), pytrace=False)
+        pytest.fail(
+            f"{len(failures)} of {len(draws)} draws:\n" + "\n".join(failures), pytrace=False
+        )
     assert verdicts["refused"] <= 5 + COUNT // 4
 
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import thinwire as tw
-from thinwire.loop._same_data import SameData, UnequalData
+from thinwire.loop._same_data import SameData, UnequalDataWarning
 from thinwire.testing.processes import run_processes
 
 DATA = TensorDataset(torch.arange(64.0).view(32, 2), torch.ones(32, 1))
@@ -61,7 +61,7 @@ def told(rank: int, size: int) -> dict[str, str]:
                     nn.functional.mse_loss(model(x), y).backward()
                     sgd.step()
         found[kind] = " ".join(
-            str(w.message) for w in caught if w.category in (SameData, UnequalData)
+            str(w.message) for w in caught if w.category in (SameData, UnequalDataWarning)
         )
     return found
 

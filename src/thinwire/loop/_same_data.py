@@ -34,7 +34,7 @@ class SameData(UserWarning):
     """All ranks train on the same samples."""
 
 
-class UnequalData(UserWarning):
+class UnequalDataWarning(UserWarning):
     """The ranks divide data that are not the same on all of them."""
 
 
@@ -56,7 +56,7 @@ def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:
                 f"ranks 0 and {rank} divide different data ({differ}), so samples are repeated or "
                 "never used. Give all ranks the same data in the same order (sort file lists, seed "
                 "splits), or don't divide data that are each rank's own",
-                UnequalData,
+                UnequalDataWarning,
                 stacklevel=3,
             )
             return True
