@@ -266,7 +266,8 @@ def test_a_plan_keeps_its_figures_at_60_columns_and_on_a_pipe(thinwire, monkeypa
     piped = thinwire(*question).out
     monkeypatch.setenv("COLUMNS", "60")
     narrow = thinwire(*question).out
-    assert max(map(len, narrow.splitlines())) <= 60 < 80 < max(map(len, piped.splitlines()))
+    *lines, _to_paste = narrow.splitlines()
+    assert max(map(len, lines)) <= 60 < 80 < max(map(len, piped.splitlines()))
     assert set(re.findall(r"[\d.]+", narrow)) == set(re.findall(r"[\d.]+", piped))
 
 

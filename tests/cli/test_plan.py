@@ -226,3 +226,8 @@ def test_the_written_files_hold_the_advised_settings_and_machines(thinwire, tmp_
     [done] = assign([MethodSpec(name=row["method"])], read_settings(tmp_path / "plan.toml"), {})
     assert {key: getattr(done.method, key) for key in row["settings"]} == row["settings"] != {}
     assert load_cluster(tmp_path / "plan.cluster.toml").size == 3
+
+
+def test_auto_among_the_methods_is_the_plans_own_advice(thinwire):
+    plain, named = (thinwire("plan", *QUICK, *more)[1] for more in ((), ("--methods", "auto")))
+    assert plain.splitlines()[-1] == named.splitlines()[-1]

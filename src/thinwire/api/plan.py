@@ -84,10 +84,11 @@ def plan(
             raise InputError(f"{needing[0]} has no effect with simulate=False")
         planning = Planning(q)
     found = planning.answer()
+    told = found.to_dict()
     return PlanResult(
         verdict=found.verdict,
         best=found.best,
-        rows=found.to_dict()["predictions"],
+        rows=told["simulation"]["rows"] if found.simulated else told["predictions"],
         report=planner.plan_report(found),
         draw=lambda: planning.picture(found),
     )
@@ -253,6 +254,8 @@ class Planning:
             for spec in specs:
                 spec.build()
             tuned = [spec.name for spec in specs if not spec.settings] if specs else None
+            if any(spec.name == "auto" for spec in specs):  # all that the rule may advise
+                specs, tuned = [spec for spec in specs if spec.name != "auto"], None
             refine = Simulation(scene=self.scene, methods=[(s.name, s.settings) for s in specs],
                                 every_method=bool(q.simulate) and not specs, tell=tell)  # fmt: skip
         return planner.plan(self.job, self.cluster, self.settings, self.assumed, aim=self.aim,
@@ -295,6 +298,8 @@ class Planning:
         from thinwire.report.curves import Curve
         from thinwire.report.figures import timelines_svg
 
+        if found.chosen is None:
+            raise InputError(f"there is no advice to draw. {found.verdict}")
         steps = timelines(found, self.cluster, self.scene if found.simulated else None)
         if pilot is None or not (rows := pilot.rows):
             return timelines_svg(found.title, steps)

@@ -120,7 +120,7 @@ def shortage(job: Workload, nodes: Sequence[Node], method: str = "alone") -> str
     most = job.num_params * size / peak_memory(job, samples=0).device
     if most >= job.num_params or job.storage.frozen_params:
         return f"{text} Not even one sample fits: take a smaller model or a shorter --sequence."
-    return f"{text} What fits: fewer than {format_count(most)} parameters."
+    return f"{text} What fits: up to {format_count(most)} parameters, before activations."
 
 
 def _fitting(options: str, job: Workload, nodes: Sequence[Node]) -> str:

@@ -22,7 +22,7 @@ class Simulation:
 
     Args:
         scene: the plan's workload and cluster, at the rates that its links deliver.
-        methods: names and settings that the user asked for.
+        methods: names and settings that the user asked for, in place of those of unknown loss.
         every_method: whether all of thinwire's other methods get rows, too.
         budget: seconds after which only the baselines, the advice and `methods` are simulated.
         tell: is given the progress.
@@ -40,7 +40,8 @@ class Simulation:
         """The rows, and by label why some were not simulated. These keep their formulas."""
         found, skipped = {row.label: row for row in rows}, {}
         forms = {row.method: row for row in reversed(rows)}
-        wanted = {row.label: (row.program, Look(settings=row.settings), False) for row in rows}
+        asked = [row for row in rows if row.extra or not self.methods]
+        wanted = {row.label: (row.program, Look(settings=row.settings), False) for row in asked}
         for name, look, named in self._further(rows, settings) if len(rows) > 1 else ():
             wanted[label_of(name, look.settings)] = name, look, named
         best, until = max(row.samples_per_second for row in rows), time.monotonic() + self.budget
@@ -72,10 +73,11 @@ class Simulation:
         paced = max(seconds) > 1.05 * min(seconds) and settings.local_steps == "by_speed"
         wishes = Wishes(density=settings.density, accumulate=settings.accumulate,
                         every=settings.every, by_speed=paced)  # fmt: skip
-        if self.every_method:
-            looks = [(name, look) for name, cls in METHODS.items() for look in cls.looks(wishes)]
-            yield from ((*each, False) for each in sorted(looks, key=lambda each: each[1].slow))
         tuned = [row.method for row in rows if row.extra is not None]  # the rule has set these
+        if self.every_method:
+            names = [name for name in METHODS if name not in tuned]
+            looks = [(name, look) for name in names for look in METHODS[name].looks(wishes)]
+            yield from ((*each, False) for each in sorted(looks, key=lambda each: each[1].slow))
         for name, given in self.methods:
             if given:
                 yield name, Look(settings=given), True

@@ -164,8 +164,9 @@ class Plan:
 
     @property
     def ranked(self) -> list[Prediction]:
-        """The rows by their cost per sample, late ones last. One machine has one row."""
+        """The rows that were asked for, by their cost per sample, late ones last."""
         rows = self.predictions[: None if len(self.nodes) > 1 else 1]
+        rows = [r for r in rows if r.steps or r.label in self.skipped or not self.simulated]
         return sorted(rows, key=lambda row: (self.aim.late(row) > 0, self.aim.cost(row)))
 
     @property
