@@ -2,9 +2,12 @@
 
 import pytest
 
-from thinwire.cluster import cluster_from_toml
+from thinwire.cluster import cluster_from_toml, load_cluster
 from thinwire.errors import InputError
 from thinwire.planner import make_workload, plan
+from thinwire.planner.advise import advice_for
+from thinwire.planner.simulate import Scene, simulate
+from thinwire.planner.timed import load_of_table
 
 
 @pytest.mark.slow
@@ -68,3 +71,14 @@ def test_machines_without_a_common_route_are_refused():
     """
     with pytest.raises(InputError, match="no route"):
         cluster_from_toml(text, "apart.toml")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "nodes"), [("two-sites", range(1, 7)), ("cities14", range(5))])
+@pytest.mark.parametrize("method", ["streaming", "sparseloco"])
+def test_the_rule_prices_all_to_all_traffic_on_uneven_networks(name, nodes, method):
+    job, cluster = make_workload(params=10**8, step_time=0.01), load_cluster(name).select(nodes)
+    best = advice_for(job, cluster, allowed=lambda o: (o.method, o.every) == (method, 4)).best
+    found = simulate(Scene.of(job, cluster, load_of_table(job.described)), method, best.settings)
+    print(best.step_time / found.step_time)
+    assert best.step_time == pytest.approx(found.step_time, rel=0.25)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import permutations
 from typing import TypeAlias
 
 from thinwire.cluster import Cluster
@@ -27,7 +28,7 @@ from thinwire.planner.predict import (
     update_times,
 )
 from thinwire.planner.result import Objective, Plan
-from thinwire.planner.rounds import Cost, Wire
+from thinwire.planner.rounds import Cost, Wire, all_gather
 from thinwire.planner.rule import Advice, Option, Situation, advise
 from thinwire.planner.workload import Workload, compute_times, memory_time
 
@@ -52,7 +53,21 @@ def situation_of(
         steps=steps or workload.steps,
         adapters=workload.storage.frozen_params > workload.num_params,
         pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
+        detour=_detours(cluster, workload.nbytes),
     )
+
+
+def _detours(cluster: Cluster, nbytes: int) -> dict[str, float]:
+    """Time per byte over the all-reduce's. A ring passes an uplink once and uses few pairs of
+    nodes; sparseloco's all-gather, and the all-to-all before streaming's, use many."""
+    size, wire = cluster.size, Wire(cluster)
+    if size < 3 or cluster.uniform():
+        return {}
+    half = wire.all_reduce(nbytes).transfer / 2
+    scatter = gather = wire.cost(all_gather(size, nbytes // size)).transfer
+    if size <= 256:  # its pairs grow with the square
+        scatter = wire.busiest((pair, nbytes / size) for pair in permutations(range(size), 2))
+    return {"sparseloco": gather / half, "streaming": (scatter + gather) / 2 / half} if half else {}
 
 
 def advice_for(
@@ -175,7 +190,8 @@ def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) 
     settings, cover = option.settings, 0.0
     if option.method == "streaming":
         cover = settings.get("delay", 1) * settings.get("fragments", 4) / settings["every"]
-    transfer = min(option.communication, ddp.transfer * option.sent / ddp.bytes_per_step)
+    sent = option.sent * advice.situation.detour.get(option.method, 1.0)
+    transfer = min(option.communication, ddp.transfer * sent / ddp.bytes_per_step)
     update = option.compute * ddp.update / (ddp.compute + ddp.update)
     return make_row(
         option.method,

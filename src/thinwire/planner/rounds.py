@@ -99,6 +99,14 @@ class Wire:
         best = min(found, key=lambda name: self.cost(found[name]).seconds)
         return found[best], best
 
+    def busiest(self, sent: Iterable[tuple[tuple[int, int], float]]) -> float:
+        """Seconds for which the busiest link carries these bytes between pairs of nodes."""
+        loads: dict[object, float] = {}
+        for pair, nbytes in sent:
+            for link, rate in self.links(*pair):
+                loads[link] = loads.get(link, 0.0) + nbytes / rate
+        return max(loads.values(), default=0.0)
+
     def _elapsed(self, rounds: Sequence[Round], size_matters: bool) -> float:
         """Seconds until the last node has what it needs."""
         size = self._cluster.size

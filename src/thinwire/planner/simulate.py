@@ -338,11 +338,7 @@ def _row(scene: Scene, step: _Totals, name: str, settings: Mapping[str, Any]) ->
     waits = [step.elapsed * max(0.0, e.get("wait", 0.0)) / sum(e.values()) for e in phases]
     exposed, samples = min(waits), sum(scene.shares_of(size))
     busiest = phases[waits.index(exposed)]
-    wire, loads = Wire(scene.cluster), defaultdict[Any, float](float)
-    for pair, nbytes in step.pairs.items():
-        for link, rate in wire.links(*pair):
-            loads[link] += nbytes / rate
-    transfer = max(loads.values(), default=0.0)
+    transfer = Wire(scene.cluster).busiest(step.pairs.items())
     joules, price = _joules(scene.cluster, step), _price(scene.cluster, step)
     return make_row(
         name,
