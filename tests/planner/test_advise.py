@@ -103,8 +103,11 @@ def test_only_nominal_links_lose_headers_and_get_a_range(switch):
 
 @pytest.mark.parametrize("rate", [1e7, 8e7, 1e9])  # exposed, just hidden, hidden
 def test_the_range_is_the_step_at_the_full_and_at_half_the_rate(switch, rate):
-    ends = [plan(JOB, replace(switch(1, 1, rate=r), measured_links=True)) for r in (rate, rate / 2)]
-    for row in plan(JOB, switch(1, 1, rate=rate)).predictions[:6]:
+    ends = [
+        plan(JOB, replace(switch(1, 1, rate=r), measured_links=True), methods=())
+        for r in (rate, rate / 2)
+    ]
+    for row in plan(JOB, switch(1, 1, rate=rate), methods=()).predictions[:6]:
         assert row.step_range == pytest.approx([end[row.label].step_time for end in ends])
 
 
