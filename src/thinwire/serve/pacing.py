@@ -222,8 +222,8 @@ class Pacing:
                     "server has the model. With tw.rounds() the loop ends with the run"
                 )
                 sys.exit()
-        mark_stepped(loop.optimizer)
         for scheduler, done in self._done.items():
+            mark_stepped(scheduler.optimizer)
             for _ in range(done, self.place * self._per_step[scheduler]):
                 self._schedulers[scheduler]()
                 self._done[scheduler] += 1
