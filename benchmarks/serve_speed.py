@@ -5,7 +5,8 @@
 8 workers that compute nothing send gradients of 6M float32 and get the model back. The server has
 one core and takes plain SGD steps; the workers share the other core. thinwire has its defaults: it
 saves, and workers hold their unsaved commits, which needs 10 GB of memory in all. It is timed
-once they have taken that memory, and separately before. `join.py speed` times real training.
+after several saves, and in its first seconds, while workers still take new memory.
+`join.py speed` times real training.
 """
 
 from __future__ import annotations
@@ -154,7 +155,7 @@ def main() -> None:
     variants = {
         "copying the bytes": (copied, 3),
         "torch.distributed.rpc": (by_rpc, 3),
-        "thinwire serve": (partial(served, setup), 3 + ClientSettings.hold // (4 * NUMEL)),
+        "thinwire serve": (partial(served, setup), 120),
         "thinwire serve, first seconds": (partial(served, setup), 3),
     }
     found: dict[str, list[list[float]]] = {name: [] for name in variants}
