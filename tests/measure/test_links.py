@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from thinwire.wire.keys import Keys
 
 from thinwire.measure import links
 from thinwire.measure.links import LinkMeter, WireLimits, rounds
+from thinwire.wire.keys import Keys
 
 SHORT = SimpleNamespace(connect=1.0, stream=0.05, pair=0.3)
 
