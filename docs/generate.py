@@ -14,7 +14,7 @@ from thinwire.methods import METHODS, Method
 
 __all__ = ["methods_page", "taxonomy", "taxonomy_page"]
 
-PAGE = Path(__file__).with_name("methods.md")
+PAGE = Path(__file__).parent / "reference/methods.md"
 TAXONOMY = Path(__file__).with_name("taxonomy.toml")
 
 HEAD = """\
@@ -22,7 +22,7 @@ HEAD = """\
 
 <!-- Written by docs/generate.py (`make docs`): change the docstrings, not this page. -->
 
-Start with [which method first](worth_it.md#which-method-first). Settings follow the name,
+Start with [which method first](../guides/worth_it.md#which-method-first). Settings follow the name,
 `gtopk:density=0.001:losses=kept`, or come as `--set gtopk.density=0.001`.
 
 ```console
@@ -106,7 +106,7 @@ _SPELT = {
 
 
 def methods_page() -> str:
-    """The whole text of docs/methods.md."""
+    """The whole text of docs/reference/methods.md."""
     rows = [_row(name, cls) for name, cls in METHODS.items()]
     table = "\n".join(
         [
@@ -174,7 +174,7 @@ def taxonomy() -> list[dict[str, Any]]:
 
 
 def taxonomy_page() -> str:
-    """The whole text of docs/taxonomy.md."""
+    """The whole text of docs/reference/taxonomy.md."""
     branches = taxonomy()
     places = [p for b in branches for leaf in b["leaves"] for p in leaf.get("here", ())]
     named = [place.split(":")[1] for place in places if place.startswith("method:")]
@@ -213,7 +213,7 @@ def _leaf(leaf: dict[str, Any]) -> str:
 
 if __name__ == "__main__":
     PAGE.write_text(methods_page())
-    TAXONOMY.with_suffix(".md").write_text(taxonomy_page())
+    PAGE.with_name("taxonomy.md").write_text(taxonomy_page())
     from support import support_page  # a script's neighbour, not to be found from elsewhere
 
     PAGE.with_name("support.md").write_text(support_page())

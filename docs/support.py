@@ -81,12 +81,12 @@ def _marked(path: Path) -> Iterator[Row]:
 
 
 def support_page() -> str:
-    """The whole text of docs/support.md."""
+    """The whole text of docs/reference/support.md."""
     parts, all_rows = [HEAD], rows()
     for area in AREAS:
         own = [row for row in all_rows if row.area == area]
         if own:
-            lines = [f"| {r.what} | [{r.outcome}](../{r.file}) |" for r in own]
+            lines = [f"| {r.what} | [{r.outcome}](../../{r.file}) |" for r in own]
             parts.append("\n".join([f"## {area}\n", "| case | test |", "|---|---|", *lines, ""]))
     return "\n".join([*parts, _methods()])
 

@@ -5,7 +5,7 @@
     python examples/train_digits_coded.py --lose 3            # one more than the code can bear
 
 Rank 0 trains, the others multiply. `--lose N` has so many workers die on the way; torchrun would
-end the others with them, so start each process by itself for that (docs/coded.md).
+end the others with them, so start each process by itself for that (docs/guides/coded.md).
 """
 
 import argparse

@@ -249,8 +249,8 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
 @pytest.mark.parametrize(
     ("script", "function", "page"),
     [
-        ("generate", "methods_page", "methods.md"),
-        ("support", "support_page", "support.md"),
+        ("generate", "methods_page", "reference/methods.md"),
+        ("support", "support_page", "reference/support.md"),
         ("worth_it", "chart", "images/worth_it.svg"),
     ],
 )

@@ -118,4 +118,5 @@ def test_every_method_is_on_the_page():
 
 
 def test_the_page_is_up_to_date():
-    assert GENERATE.taxonomy_page() == (DOCS / "taxonomy.md").read_text(), "run `make docs`"
+    page = DOCS / "reference/taxonomy.md"
+    assert GENERATE.taxonomy_page() == page.read_text(), "run `make docs`"

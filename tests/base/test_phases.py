@@ -96,5 +96,5 @@ def test_nobody_counting_is_no_hindrance():
 
 
 def test_what_each_phase_holds_is_documented_as_it_is_shown(request):
-    page = (request.config.rootpath / "docs" / "record.md").read_text()
+    page = (request.config.rootpath / "docs/reference/record.md").read_text()
     assert [name for name in PHASES if f"\n| `{name}` | " not in page] == []

@@ -20,7 +20,7 @@ def test_this_torch_has_every_name_and_the_page_every_patch():
     assert [
         p for p in (*internals.PATCHES, *internals.SIMULATED_DDP) if not internals.find(p)
     ] == []
-    page = (Path(__file__).parents[2] / "docs" / "torch.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/torch.md").read_text()
     assert [p for p in internals.PATCHES if ".".join(p.split(".")[-2:]) not in page] == []
 
 

@@ -10,7 +10,7 @@ from thinwire.cluster import PRESETS, Node, cluster_from_toml, cluster_to_toml
 from thinwire.cluster._read import _NODE_KEYS, _TOP_KEYS
 from thinwire.errors import InputError
 
-DOC = Path(__file__).parents[2] / "docs/cluster.md"
+DOC = Path(__file__).parents[2] / "docs/reference/cluster.md"
 TEXT = DOC.read_text()
 EXAMPLES = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
 

@@ -365,7 +365,7 @@ def test_what_is_no_selection_cannot_be_packed():
 
 
 def test_the_page_names_every_codec_and_no_other():
-    page = (Path(__file__).parents[2] / "docs/codecs.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/codecs.md").read_text()
     named = set(re.findall(r"^\| `(\w+)\(", page, flags=re.MULTILINE))
     functions = {
         name

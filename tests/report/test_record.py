@@ -11,7 +11,7 @@ import pytest
 
 from thinwire.report.record import SCHEMA, Line
 
-_PAGE = (Path(__file__).parents[2] / "docs" / "record.md").read_text()
+_PAGE = (Path(__file__).parents[2] / "docs/reference/record.md").read_text()
 _STRUCTS = {struct.__struct_config__.tag: struct for struct in get_args(Line)}
 
 

@@ -15,7 +15,7 @@ from thinwire.reproduce._gtopk_theirs import exchange_time, fit, iteration
 from thinwire.reproduce.gtopk import _alpha_beta
 
 VGG = MODELS[0]
-PAGE = Path(__file__).parents[2] / "docs/reproduce.md"
+PAGE = Path(__file__).parents[2] / "docs/results/reproduce.md"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""thinwire's patches of torch, and the private names of torch that it uses; see docs/torch.md.
+"""thinwire's patches of torch, and the private names that it uses; see docs/reference/torch.md.
 
 torch may rename any of them. This module then still imports. Public functions stand in where they
 can; otherwise one feature is lost, with a warning or an error when it is first needed.

@@ -29,7 +29,9 @@ def add_to(app: typer.Typer) -> None:
 def place(
     scenario: Annotated[
         str,
-        typer.Argument(help="A cluster file with tasks (docs/placement.md), or cameras (shipped)."),
+        typer.Argument(
+            help="A cluster file with tasks (docs/guides/placement.md), or cameras (shipped)."
+        ),
     ] = "cameras",
     decisions: Annotated[
         int,

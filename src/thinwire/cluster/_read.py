@@ -139,7 +139,7 @@ def cluster_from_toml(
     """Read a cluster description.
 
     Args:
-        text: TOML of schema 1, see docs/cluster.md.
+        text: TOML of schema 1, see docs/reference/cluster.md.
         source: the name for messages, usually the file's.
         folder: where files that the text names are looked for; None: it may name none.
 

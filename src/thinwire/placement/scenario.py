@@ -33,7 +33,7 @@ _MAX_TASKS = 7
 """Of a device: the bound is found by trying each of their 3^7 placements."""
 _ADD_PLACEMENT = (
     "add [placement] with edges, cloud and delay_price, and [[placement.tasks]]; "
-    "see docs/placement.md"
+    "see docs/guides/placement.md"
 )
 
 
@@ -71,7 +71,7 @@ class Scenario:
 
 
 def load_scenario(name_or_path: str | os.PathLike[str]) -> Scenario:
-    """A shipped scenario by name, or a cluster file (see docs/placement.md) by path.
+    """A shipped scenario by name, or a cluster file (see docs/guides/placement.md) by path.
 
     Raises:
         InputError: there is none, or it has a mistake (file and line named).

@@ -105,7 +105,7 @@ def plan_report(plan: Plan, *more: RenderableType) -> RenderableType:
     parts += [Text(" ".join(_legend(plan)), "dim"), bullets(sections), *more]
     if row and plan.line:
         paced = row.settings.get("pace") == "speed"
-        how = ", which takes its steps from tw.rounds (docs/rounds.md)" if paced else ""
+        how = ", which takes its steps from tw.rounds (docs/guides/rounds.md)" if paced else ""
         parts += [Text(f"\nIn your script{how}:", "bold"), unbroken(plan.line)]
     elif row:
         parts.append(Text(f"\nRun your script unchanged, on {plan.fastest}.", "bold"))

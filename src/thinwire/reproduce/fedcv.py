@@ -98,7 +98,9 @@ class FedCVPaper:
             raise InputError(f"--data {self.data} holds none of these folders: {missing}")
         lines = [line for e, data in (found or {_DIGITS: None}).items() for line in _lines(e, data)]
         costs = sorted(_costs(), key=lambda line: line.section, reverse=True)
-        absent = f"Not run: {missing}. Give --data FOLDER that holds them; see docs/vision.md."
+        absent = (
+            f"Not run: {missing}. Give --data FOLDER that holds them; see docs/reference/vision.md."
+        )
         return result_of(self, lines + costs, [*_NOTES, absent] if missing else _NOTES)
 
 

@@ -37,7 +37,7 @@ __all__ = ["NEEDS_DISTRIBUTE", "counts_passes", "impose", "imposing", "settings_
 NEEDS_DISTRIBUTE = (
     "compare needs a script that calls tw.distribute(model, optimizer), or that trains with "
     "DistributedDataParallel, Transformers' Trainer, Lightning, Accelerate or Fabric. For a plain "
-    "loop, see docs/howto/own_loop.md"
+    "loop, see docs/guides/own_loop.md"
 )
 
 _VARIABLE = "THINWIRE_IMPOSED"

@@ -213,7 +213,7 @@ class ClockServer:
             if len(absent) == self.size:
                 raise InputError(
                     "the script has ended without tw.distribute(): there is nothing to simulate. "
-                    "Put the three lines into its loop: docs/howto/own_loop.md"
+                    "Put the three lines into its loop: docs/guides/own_loop.md"
                 )
             if absent:
                 raise InputError(
