@@ -13,6 +13,7 @@ import doctest
 import importlib.util
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -224,6 +225,24 @@ def test_every_page_is_in_the_index():
     for page in PAGES:
         if DOCS in page.parents and page.name != "index.md":
             assert f"({page.relative_to(DOCS).as_posix()})" in index, name_of(page)
+
+
+def test_every_reproduction_has_a_verdict():
+    from thinwire.reproduce.table import REPRODUCTIONS
+
+    page = (DOCS / "results/reproduce.md").read_text()
+    verdicts = page.split("\n## ")[0]
+    assert re.findall(r"^\| \[?`([\w-]+)`", verdicts, flags=re.MULTILINE) == list(REPRODUCTIONS)
+
+
+def test_the_design_names_real_files_and_the_layers_in_their_order():
+    page = (DOCS / "design.md").read_text()
+    files = re.findall(r"`(\w+/[\w/]+\.py)`", page)
+    assert files
+    assert [file for file in files if not (HOUSE / "src/thinwire" / file).exists()] == []
+    held = runpy.run_path(str(HOUSE / "tests/test_layers.py"))
+    rows = re.findall(r"^    (\w.*?)  ", page.split("## Layers")[1], flags=re.MULTILINE)
+    assert " ".join(rows).split() == [n for n in held["LAYERS"] if n not in held["FORWARDING"]]
 
 
 def test_pictures_are_small():
