@@ -93,7 +93,7 @@ def support_page() -> str:
 
 def _methods() -> str:
     """Which method runs where, by the rules that refuse it."""
-    from thinwire.loop._buckets import by_buckets
+    from thinwire.loop._ddp_buckets import by_buckets
     from thinwire.loop._refuse import why_not_in_loops
     from thinwire.methods import METHODS
 

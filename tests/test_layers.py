@@ -66,7 +66,7 @@ RESERVED = {
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",
-        "loop/_carriers.py",
+        "loop/_ddp_checkpoints.py",
         "run/_guards.py",
         "run/_ddp.py",
     ),

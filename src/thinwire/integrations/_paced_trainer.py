@@ -17,7 +17,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from thinwire.errors import InputError
-from thinwire.loop._hosted import LoopHook
+from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._wrappers import replaced
 from thinwire.loop.pacing import Pacer
 

@@ -9,8 +9,8 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from thinwire.errors import InputError
-from thinwire.loop._carriers import KEY, gather_parts
-from thinwire.loop._hook import AbstractHook, Part
+from thinwire.loop._ddp_base import AbstractHook, Part
+from thinwire.loop._ddp_checkpoints import KEY, gather_parts
 from thinwire.loop._wrappers import keep_frozen, release_frozen, replaced
 from thinwire.loop.ddp import HookSettings
 from thinwire.methods import Method

@@ -12,9 +12,9 @@ from typing import Any
 
 from thinwire.errors import InputError
 from thinwire.integrations._paced_trainer import PacedTrainer, pacing_hint
-from thinwire.loop._carriers import part_file, read_parts, write_part
-from thinwire.loop._hook import AbstractHook
-from thinwire.loop._hosted import LoopHook
+from thinwire.loop._ddp_base import AbstractHook
+from thinwire.loop._ddp_checkpoints import part_file, read_parts, write_part
+from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._talk import talk_over
 from thinwire.loop._wrappers import alive, ddp_in, replaced
 from thinwire.loop.ddp import HookSettings

@@ -11,8 +11,9 @@ from torch import nn
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
-from thinwire.loop._frameworks import remedy
+from thinwire.loop._optimizer import optimized
 from thinwire.loop._settings import note_settings
+from thinwire.loop._wrappers import remedy
 
 
 class Changes:
@@ -27,10 +28,8 @@ class Changes:
         note_settings(optimizer)
         self._optimizer = optimizer
         self._num_groups = len(optimizer.param_groups)
-        self._frozen = [
-            p for group in optimizer.param_groups for p in group["params"] if not p.requires_grad
-        ]
-        stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        self._frozen = [p for p in optimized(optimizer) if not p.requires_grad]
+        stepped = {id(p) for p in optimized(optimizer)}
         self._owned = [
             (own_parameters(module), key, param, f"{name}.{key}" if name else key)
             for name, module in model.named_modules()

@@ -1,32 +1,83 @@
-"""What a loop has to tell while it goes on, a line every few steps; where it is kept is a book's
-affair."""
+"""What a loop logs every few steps, and the sinks that take those lines."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import LastingStream, tell
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.wire.virtual.remote import RemoteComm
 
-__all__ = ["Book", "Journal", "Values", "VirtualBook"]
-
-logger = logging.getLogger("thinwire.loop")
+RECORD = "THINWIRE_RECORD"
+PROGRESS = "THINWIRE_PROGRESS"
 
 Values: TypeAlias = Mapping[str, float | torch.Tensor]
 
 
-class Book(ABC):
+@dataclass(frozen=True, kw_only=True)
+class Asked:
+    """Where a loop's lines go.
+
+    Args:
+        record: a run folder.
+        tensorboard: a folder of event files.
+        progress: whether to show the progress.
+        every: steps between lines.
+    """
+
+    record: Path | None
+    tensorboard: Path | None
+    progress: bool
+    every: int
+
+    @property
+    def anything(self) -> bool:
+        """Whether there is anything to tell."""
+        return self.progress or self.record is not None or self.tensorboard is not None
+
+
+def asked(
+    record: str | os.PathLike[str] | None,
+    tensorboard: str | os.PathLike[str] | None,
+    progress: bool | None,
+    every: int,
+) -> Asked:
+    """The arguments, or else the environment, or else what suits where the program runs.
+
+    Raises:
+        InputError: a number of steps, or a variable, that means nothing.
+    """
+    if not isinstance(every, int) or every < 1:
+        raise InputError(f"log_every = {every!r}: a whole number of steps, at least 1, is needed")
+    folder = record or os.environ.get(RECORD)
+    return Asked(
+        record=Path(folder) if folder else None,
+        tensorboard=Path(tensorboard) if tensorboard else None,
+        progress=_progress() if progress is None else progress,
+        every=every,
+    )
+
+
+def _progress() -> bool:
+    said = os.environ.get(PROGRESS, "")
+    if said not in ("", "0", "1"):
+        raise InputError(f"{PROGRESS} = {said!r}; valid: 0, 1")
+    return said == "1" if said else LastingStream().isatty()
+
+
+class Sink(ABC):
     """Where the lines go."""
 
     @abstractmethod
@@ -57,7 +108,7 @@ class Book(ABC):
         """What ended the loop instead. Doesn't block."""
 
 
-class VirtualBook(Book):
+class VirtualSink(Sink):
     """For a script on the virtual cluster: `thinwire run` keeps the record, in virtual time.
 
     Args:
@@ -68,32 +119,32 @@ class VirtualBook(Book):
         self._comm = comm
 
     def measure(self, step: int, samples: int) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._comm.log("measure", step, {})
 
     def step(self, values: dict[str, float]) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         if values:
             self._comm.log("step", 0, values)
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
-        """See `Book`: among rank 0's, by another name."""
+        """See `Sink`: among rank 0's, by another name."""
         self.step({f"server's {key}": value for key, value in values.items()})
 
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         told = {"accuracy": accuracy, "loss": loss, "samples": samples}
         self._comm.log("evaluation", step, told)
 
     def note(self, text: str) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._comm.note(text)
 
     def end(self, steps: int, samples: int) -> None:
-        """See `Book`: the clock server sees it."""
+        """See `Sink`: the clock server sees it."""
 
     def fail(self, error: BaseException, steps: int) -> None:
-        """See `Book`: the clock server sees it."""
+        """See `Sink`: the clock server sees it."""
 
 
 class Journal:
@@ -103,7 +154,7 @@ class Journal:
     The line of a step is complete when the next step is: most loops log a step's loss after it.
 
     Args:
-        book: where lines go.
+        sink: where lines go.
         size: number of ranks.
         every: steps.
 
@@ -111,9 +162,9 @@ class Journal:
         steps: done.
     """
 
-    def __init__(self, book: Book, size: int, every: int):
-        self._book = book
-        self.note = book.note
+    def __init__(self, sink: Sink, size: int, every: int):
+        self._sink = sink
+        self.note = sink.note
         self._size = size
         self._every = every
         self.steps = 0
@@ -151,7 +202,7 @@ class Journal:
         if step % self._every < stride or step == stride:
             self._held, self._pending = self._pending, {}
             self._held_step = step
-            self._book.measure(step, self._samples)
+            self._sink.measure(step, self._samples)
 
     def log(self, step: int, values: Values) -> None:
         """Take note of numbers that belong to a step.
@@ -171,7 +222,7 @@ class Journal:
         if "accuracy" in found:
             accuracy = float(found.pop("accuracy"))
             loss = float(found.pop("loss", math.nan))
-            self._book.evaluation(self.steps, self._samples * self._size, accuracy, loss)
+            self._sink.evaluation(self.steps, self._samples * self._size, accuracy, loss)
         if not found:
             return
         if self._held is not None and step <= self._held_step:
@@ -181,7 +232,7 @@ class Journal:
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
         """A server's numbers."""
-        self._book.served(rank, step, values)
+        self._sink.served(rank, step, values)
 
     def _leave_out(self, key: str, error: InputError) -> None:
         if key not in self._left_out:
@@ -191,19 +242,19 @@ class Journal:
     def _write(self) -> None:
         held, self._held = self._held, None
         if held is not None:
-            self._book.step({key: float(value) for key, value in held.items()})
+            self._sink.step({key: float(value) for key, value in held.items()})
 
     def end(self) -> None:
         """The loop has ended well; all ranks call. May block."""
         self._stop()
-        self._book.end(self.steps, self._samples)
+        self._sink.end(self.steps, self._samples)
 
     def fail(self, error: BaseException) -> None:
         """The loop has ended by an error. Doesn't raise: that error is what matters."""
         with contextlib.suppress(Exception):
             self._stop()
         with contextlib.suppress(Exception):
-            self._book.fail(error, self.steps)
+            self._sink.fail(error, self.steps)
 
     def _stop(self) -> None:
         if self._unhook is not None:

@@ -14,23 +14,22 @@ from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
-from thinwire.loop._agree import AbstractEnds, adopt, settings_of
 from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
 from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody
 from thinwire.loop._changes import Changes, follow_moves, refuse_wrapped
 from thinwire.loop._cost import ForwardCost
+from thinwire.loop._data_checks import FirstBatches, watch_samplers
 from thinwire.loop._gradients import watch_gradients
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
-from thinwire.loop._optimizer import Takeover
+from thinwire.loop._optimizer import Takeover, optimized
 from thinwire.loop._overlap import overlap_of
-from thinwire.loop._refuse import optimized, refuse_outside_rounds
+from thinwire.loop._refuse import refuse_outside_rounds
 from thinwire.loop._rules import Rules
-from thinwire.loop._same_data import FirstBatches
-from thinwire.loop._samplers import watch_samplers
+from thinwire.loop._settings import adopt, settings_of
 from thinwire.loop._stats import Counts, Stats, own_grads
 from thinwire.loop._steps import Decisions
-from thinwire.loop._talk import LoopComm, talk_over
+from thinwire.loop._talk import AbstractEnds, LoopComm, talk_over
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner

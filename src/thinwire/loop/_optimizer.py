@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import nn
 
 from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
 
@@ -86,3 +87,8 @@ def _match_strides(optimizer: torch.optim.Optimizer) -> None:
                 dense = isinstance(x, torch.Tensor) and x.layout is torch.strided
                 if dense and x.shape == param.shape and x.stride() != param.stride():
                     state[key] = torch.empty_like(param, dtype=x.dtype, device=x.device).copy_(x)
+
+
+def optimized(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    """The parameters that an optimizer steps."""
+    return [p for group in optimizer.param_groups for p in group["params"]]

@@ -16,8 +16,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from thinwire._base.torch_internals import patch
+from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._generators import States
-from thinwire.loop._hook import open_hooks
 from thinwire.loop._running import running
 
 

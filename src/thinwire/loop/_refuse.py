@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.loop._frameworks import advice
+from thinwire.loop._optimizer import optimized
+from thinwire.loop._wrappers import advice
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 
@@ -18,7 +19,6 @@ __all__ = [
     "check",
     "check_free",
     "check_method",
-    "optimized",
     "refuse_outside_rounds",
     "refuse_prepared",
     "sparse_parameters",
@@ -149,11 +149,6 @@ def warn_of_lora(method: Method, model: nn.Module) -> None:
             "exchanges. Freeze the first factor (lora_A) before training to make it exact",
             stacklevel=5,
         )
-
-
-def optimized(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
-    """The parameters that an optimizer steps."""
-    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def sparse_parameters(model: nn.Module, optimizer: torch.optim.Optimizer) -> set[int]:

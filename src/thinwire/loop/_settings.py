@@ -1,4 +1,4 @@
-"""Settings that a script has changed since its checkpoint: they are applied, or named.
+"""An optimizer's settings, and those that a script has changed since its checkpoint.
 
 Loading an optimizer or a scheduler overwrites its settings. A training changes them too, so the
 script's are compared with those that the saved training started with.
@@ -9,16 +9,49 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from thinwire.loop._agree import Settings, adopt, settings_of
+from thinwire.runtime.checkpoint import IMPLEMENTATION
+
+Settings: TypeAlias = list[dict[str, Any]]
 
 _started: weakref.WeakKeyDictionary[Optimizer, Settings] = weakref.WeakKeyDictionary()
 _OF_SCHEDULERS = ("lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "swa_lr")
+
+
+def settings_of(optimizer: Optimizer) -> Settings:
+    """The numbers, flags and texts of each parameter group; one-element tensors as numbers."""
+    return [
+        {
+            k: plain
+            for k, v in group.items()
+            if k not in IMPLEMENTATION and (plain := _plain(v)) is not None
+        }
+        for group in optimizer.param_groups
+    ]
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return float(value) if value.numel() == 1 else None
+    if isinstance(value, tuple):
+        return list(value) if all(isinstance(v, (int, float)) for v in value) else None
+    return value if isinstance(value, (bool, int, float, str)) else None
+
+
+def adopt(optimizer: Optimizer, settings: Settings) -> None:
+    """Give an optimizer the settings of another rank's."""
+    for group, theirs in zip(optimizer.param_groups, settings, strict=True):
+        for key, value in theirs.items():
+            own = group.get(key)
+            if isinstance(own, torch.Tensor):
+                own.fill_(value)
+            else:
+                group[key] = tuple(value) if isinstance(own, tuple) else value
 
 
 def note_settings(optimizer: Optimizer, anew: bool = False) -> Settings:

@@ -10,9 +10,8 @@ import torch
 
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError
-from thinwire.loop._facts import AbstractFacts, OwnFacts
 from thinwire.loop._rules import Rules
-from thinwire.loop._talk import AbstractTalk
+from thinwire.loop._talk import AbstractFacts, AbstractTalk, OwnFacts
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
 

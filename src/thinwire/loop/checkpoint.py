@@ -11,14 +11,13 @@ from typing import Any
 from thinwire._base.observing import tell
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop._agree import settings_of
+from thinwire.loop._data_checks import warn_of_unequal
+from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
-from thinwire.loop._hook import open_hooks
 from thinwire.loop._loop import Loop
 from thinwire.loop._resume import can_save, match_layers, trained_layers
 from thinwire.loop._running import running
-from thinwire.loop._same_data import warn_of_unequal
-from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings
+from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings, settings_of
 from thinwire.loop.public import finish
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint

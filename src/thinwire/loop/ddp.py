@@ -14,16 +14,28 @@ from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._buckets import DDPHook, bucket_hook, by_buckets, open_hook, refuse_other_hook
-from thinwire.loop._carriers import KEY, ScriptCheckpoints
-from thinwire.loop._frameworks import why_unwrapped
-from thinwire.loop._hook import AbstractHook, close_hooks, open_hooks
+from thinwire.loop._data_checks import divided_data, warn_of_unequal
+from thinwire.loop._ddp_base import AbstractHook, close_hooks, open_hooks
+from thinwire.loop._ddp_buckets import (
+    DDPHook,
+    bucket_hook,
+    by_buckets,
+    open_hook,
+    refuse_other_hook,
+)
+from thinwire.loop._ddp_checkpoints import KEY, ScriptCheckpoints
+from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._hooks import add_forward_pre_hook
-from thinwire.loop._hosted import LoopHook
-from thinwire.loop._refuse import optimized
-from thinwire.loop._same_data import divided_data, warn_of_unequal
+from thinwire.loop._optimizer import optimized
 from thinwire.loop._talk import talk_over
-from thinwire.loop._wrappers import ddp_in, optimizers_of, ranks_of, release_frozen, unwrapped
+from thinwire.loop._wrappers import (
+    ddp_in,
+    optimizers_of,
+    ranks_of,
+    release_frozen,
+    unwrapped,
+    why_unwrapped,
+)
 from thinwire.loop.public import choose_method, distribute, rank, size
 from thinwire.methods import DDP, SSGD, Method
 from thinwire.runtime.frozen import note_origin

@@ -10,10 +10,10 @@ from typing import Any
 
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
-from thinwire.loop._agree import settings_of
-from thinwire.loop._hook import open_hooks
+from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import running_loops
+from thinwire.loop._settings import settings_of
 from thinwire.loop._wrappers import alive, replaced, unwrapped
 from thinwire.worker.batches import split_batch
 

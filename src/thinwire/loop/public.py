@@ -16,12 +16,11 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.loop._ask import Asked, asked
 from thinwire.loop._auto import Chooser
 from thinwire.loop._changes import Unexchanged
+from thinwire.loop._ddp_base import close_hooks, open_hooks
 from thinwire.loop._exit import at_exit
-from thinwire.loop._hook import close_hooks, open_hooks
-from thinwire.loop._journal import Journal, VirtualBook
+from thinwire.loop._journal import Asked, Journal, VirtualSink, asked
 from thinwire.loop._loop import Loop
 from thinwire.loop._refuse import (
     check,
@@ -251,22 +250,21 @@ def _tell(
     comm, size = loop.comm, loop.comm.size
     if isinstance(comm, RemoteComm):
         if comm.rank == 0:
-            loop.keep(Journal(VirtualBook(comm), size, wanted.every))
+            loop.keep(Journal(VirtualSink(comm), size, wanted.every))
         return
     if not wanted.anything:
         return
     # What reports are made of takes half a second to load.
-    from thinwire.loop._book import RankBook, about
-    from thinwire.loop._wire_book import WireBook
+    from thinwire.loop._recording import RankSink, RootSink, about
 
     if comm.rank:
-        book = RankBook(wanted, comm, loop.talk, loop.flat)
+        sink = RankSink(wanted, comm, loop.talk, loop.flat)
     else:
         told = about(loop.method, method, settings, name, seed)
-        book = WireBook(wanted, comm, loop.talk, loop.flat, told, part=len(running) or None)
-    loop.keep(Journal(book, size, wanted.every))
-    book.begin(loop.servers)
-    book.start()
+        sink = RootSink(wanted, comm, loop.talk, loop.flat, told, part=len(running) or None)
+    loop.keep(Journal(sink, size, wanted.every))
+    sink.begin(loop.servers)
+    sink.start()
 
 
 def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:

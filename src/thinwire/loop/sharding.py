@@ -28,11 +28,10 @@ from torch.utils.data import (
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._division import Division
+from thinwire.loop._data_checks import sharded_loaders
 from thinwire.loop._generators import Generators, States
-from thinwire.loop._loaders import check_undivided, is_plain, order_generators, tell_epoch
+from thinwire.loop._loaders import Division, check_undivided, is_plain, order_generators, tell_epoch
 from thinwire.loop._position import Cursor, Pass, Position
-from thinwire.loop._same_data import sharded_loaders
 from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest

@@ -26,8 +26,8 @@ from thinwire._base.passes import step_bytes
 from thinwire._base.torch_internals import SIMULATED_DDP, find, patch, require
 from thinwire.errors import InputError
 from thinwire.loop._cost import ForwardCost
-from thinwire.loop._hook import open_hooks
-from thinwire.loop._journal import Journal, VirtualBook
+from thinwire.loop._ddp_base import open_hooks
+from thinwire.loop._journal import Journal, VirtualSink
 from thinwire.loop._running import running
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import SSGD
@@ -108,7 +108,7 @@ class Reducer:
         self._shares: tuple[float, ...] = ()
         self._steps = 0
         self._model: nn.Module | None = None
-        self._journal = Journal(VirtualBook(self._comm), self._comm.size, _EVERY)
+        self._journal = Journal(VirtualSink(self._comm), self._comm.size, _EVERY)
         self.inputs: Inputs | None = None
         self.hook: tuple[Callable[..., Any], Any] | None = None
         self._plain = open_hook(SSGD(), self._comm)

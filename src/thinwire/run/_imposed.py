@@ -25,8 +25,8 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire._base.flat import digest
 from thinwire._base.torch_internals import patch
 from thinwire.loop import ddp_hook, distribute, log
-from thinwire.loop._buckets import by_buckets
-from thinwire.loop._hook import open_hooks
+from thinwire.loop._ddp_base import open_hooks
+from thinwire.loop._ddp_buckets import by_buckets
 from thinwire.loop.ddp import hook_method
 from thinwire.methods import Method, load_method
 from thinwire.run._frameworks import LIGHTNINGS, redirect_outputs, when_imported

@@ -32,8 +32,7 @@ from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._loaders import order_generators, tell_epoch
 from thinwire.loop._loop import Loop
-from thinwire.loop._optimizer import Takeover
-from thinwire.loop._refuse import optimized
+from thinwire.loop._optimizer import Takeover, optimized
 from thinwire.loop._wrappers import replaced
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.loop.sharding import ShardedLoader

@@ -23,7 +23,7 @@ class Shared(NamedTuple):
 
 
 class _Word(NamedTuple):
-    """How far a rank is, see `loop/_agree.py`."""
+    """How far a rank is, see `loop/_talk.py`."""
 
     ended: bool
     step: int

@@ -18,7 +18,7 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop._beginning import equalize
-from thinwire.loop._hook import AbstractHook
+from thinwire.loop._ddp_base import AbstractHook
 from thinwire.loop._hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop._journal import Values
 from thinwire.loop._loop import Loop

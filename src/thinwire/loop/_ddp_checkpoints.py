@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
-from thinwire.loop._hook import AbstractHook, Part
+from thinwire.loop._ddp_base import AbstractHook, Part
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced
 
 __all__ = ["KEY", "ScriptCheckpoints", "gather_parts", "part_file", "read_parts", "write_part"]

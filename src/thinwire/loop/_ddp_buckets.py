@@ -26,8 +26,8 @@ from thinwire.compress.cost import selection_work
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
-from thinwire.loop._hook import AbstractHook, open_hooks
-from thinwire.loop._journal import Journal, Values, VirtualBook
+from thinwire.loop._ddp_base import AbstractHook, open_hooks
+from thinwire.loop._journal import Journal, Values, VirtualSink
 from thinwire.loop._talk import talk_over
 from thinwire.loop._wrappers import ranks_of
 from thinwire.methods import SSGD, GTopK, Method, TopK
@@ -92,7 +92,7 @@ def bucket_hook(
     hook = DDPHook(method, comm, model)
     hook.open()
     if isinstance(comm, RemoteComm) and comm.rank == 0:
-        hook.journal = Journal(VirtualBook(comm), comm.size, _LOG_EVERY)
+        hook.journal = Journal(VirtualSink(comm), comm.size, _LOG_EVERY)
         hook.journal.count(model)
     if ddp is None:
         return hook

@@ -1,42 +1,228 @@
-"""What rank 0 keeps and shows of a loop on the real wire: run record, TensorBoard, progress."""
+"""Recording a loop on the real wire: the run record, TensorBoard and the progress display.
+
+Rank 0 writes all three. The other ranks collect their lines and send them to rank 0 at the end.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import math
 import os
+import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, is_dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
-from thinwire._base.flat import Flat
+from thinwire._base.flat import Flat, digest
 from thinwire._base.observing import LastingStream, Observer
-from thinwire.energy.ranks import energy_fields
-from thinwire.loop._ask import Asked
-from thinwire.loop._book import About, RankBook
-from thinwire.loop._outlets import event_writer
+from thinwire.energy.ranks import RankMeter, energy_fields
+from thinwire.errors import InputError
+from thinwire.loop._journal import Asked, Sink
 from thinwire.loop._talk import AbstractTalk
+from thinwire.methods import METHODS, Method
 from thinwire.report import Line, Recorder, Run, RunView
 from thinwire.report.heading import header
 from thinwire.report.recorder import part_name
 from thinwire.report.words import size_words, time_words
-from thinwire.report.writer import RunWriter
-from thinwire.runtime.results import RankResult
+from thinwire.report.writer import RunWriter, Totals
+from thinwire.runtime.results import RankResult, gather_results
+from thinwire.wire._address import host_id, interface_of
 from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm
 
-__all__ = ["WireBook"]
+_SYSTEM = Path("/sys/class/net")
 
 _INTERVAL = 5.0
 """Seconds between the lines of a loop that is shown."""
 
 
-class WireBook(RankBook):
+class Counted(NamedTuple):
+    """Bytes that an interface has sent and received since it came up."""
+
+    sent: int
+    received: int
+
+
+def counters(interface: str, system: Path = _SYSTEM) -> Counted | None:
+    """What an interface has carried so far, of all programs; None where it can't be read."""
+    folder = system / interface / "statistics"
+    try:
+        sent, received = (int((folder / f"{way}_bytes").read_text()) for way in ("tx", "rx"))
+    except (OSError, ValueError):
+        return None
+    return Counted(sent, received)
+
+
+def event_writer(folder: Path) -> Any:
+    """A `SummaryWriter`.
+
+    Raises:
+        InputError: the package tensorboard is missing.
+    """
+    try:
+        from torch.utils.tensorboard import SummaryWriter
+    except ImportError as error:
+        raise InputError(
+            f"tensorboard = {str(folder)!r} needs the package tensorboard: pip install tensorboard"
+        ) from error
+    return SummaryWriter(str(folder))
+
+
+def about(
+    built: Method, method: str | Method, settings: Mapping[str, Any], name: str, seed: int
+) -> About:
+    """A loop in words: a method's runs with other settings, or of other pairs, are other rows.
+
+    Args:
+        built: the method at work.
+        method: as the script gave it.
+        settings: as the script gave them.
+        name: of the pair.
+        seed: of the method.
+    """
+    known = {cls: key for key, cls in METHODS.items()}
+    short = method if isinstance(method, str) else known.get(type(built), type(built).__name__)
+    given = ",".join(f"{key}={value}" for key, value in settings.items())
+    label = f"{short}:{given}" if given else short
+    if isinstance(method, Method) and is_dataclass(method):
+        settings = asdict(method)
+    return About(
+        label=f"{label} ({name})" if name else label,
+        method=short,
+        seed=seed,
+        settings=dict(settings),
+        agree=built.traits.agree,
+    )
+
+
+class About(NamedTuple):
+    """What a record says of a loop at its beginning."""
+
+    label: str
+    method: str
+    seed: int
+    settings: dict[str, Any]
+    agree: bool
+
+
+class RankSink(Sink):
+    """Of any rank but 0, whose lines are in rank 0's record: it reports at the end.
+
+    Args:
+        asked: what to tell; alike on all ranks as to whether there is a record.
+        comm: this rank's.
+        talk: with the other ranks.
+        flat: the parameters.
+    """
+
+    def __init__(self, asked: Asked, comm: SocketComm, talk: AbstractTalk, flat: Flat):
+        self._asked = asked
+        self._comm = comm
+        self._talk = talk
+        self._flat = flat
+        address = comm.local_address
+        self._interface = interface_of(address) if address else None
+        self._start = self._measured(0)
+        self._messages_before = 0
+        self._carried = counters(self._interface) if self._interface else None
+        self._at = 0, 0.0
+        self._own = RankResult()
+        self._record = RunWriter("", self._own.collect)
+        self._energy = RankMeter(flat.params_P.device, host_id()) if asked.record else None
+
+    def begin(self, servers: Sequence[Meter] = ()) -> list[str]:
+        """Meet the other ranks' sinks; the hosts, by rank. All ranks call. Blocks.
+
+        Args:
+            servers: meters of those that run here.
+        """
+        if self._asked.record is None:
+            return []
+        return self._talk.share(socket.gethostname(), "hosts")
+
+    def start(self) -> None:
+        """The training begins: nothing before is counted."""
+        if self._energy is not None:
+            self._energy.start()
+        meter = self._comm.meter
+        meter.phases.restart()
+        self._start = self._measured(0)
+        self._messages_before = meter.messages_sent
+        self._carried = counters(self._interface) if self._interface else None
+
+    def _measured(self, step: int) -> Measured:
+        meter = self._comm.meter
+        return Measured(step, self._comm.now(), meter.sent, meter.waited)
+
+    def _time(self) -> float:
+        return self._comm.now() - self._start.time
+
+    def measure(self, step: int, samples: int) -> None:
+        """See `Sink`."""
+        self._at = step, self._time()
+
+    def step(self, values: dict[str, float]) -> None:
+        """See `Sink`: told at the end."""
+        if values and self._asked.record is not None:
+            self._record.values(self._comm.rank, *self._at, values)
+
+    def served(self, rank: int, step: int, values: dict[str, float]) -> None:
+        """See `Sink`: servers run beside rank 0."""
+
+    def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
+        """See `Sink`: nothing."""
+
+    def end(self, steps: int, samples: int) -> None:
+        """See `Sink`."""
+        self._results(steps, samples)
+        del self._flat  # what is logged later needs no parameters
+
+    def fail(self, error: BaseException, steps: int) -> None:
+        """See `Sink`: rank 0 learns of it by itself."""
+        if self._energy is not None:
+            self._energy.stop()
+
+    def _results(self, steps: int, samples: int) -> list[RankResult]:
+        """Every rank's, at rank 0 of a recorded run whose ranks answer; else this rank's alone."""
+        own = self._result(steps, samples)
+        if self._asked.record is None:
+            return [own]
+        gathering = Observer("gathering the ranks' reports")
+        return gathering(gather_results, self._comm, own, self._record) or [own]
+
+    def _result(self, steps: int, samples: int) -> RankResult:
+        own = self._own
+        own.energy = self._energy.stop() if self._energy else None
+        own.digest = Observer("the digest of the parameters")(digest, self._flat.params_P) or ""
+        own.totals = Totals.of(self._comm.meter, steps)
+        own.totals.sent -= self._start.sent
+        own.totals.messages -= self._messages_before
+        own.samples, own.interface = samples, self._over_interface()
+        return own
+
+    def _over_interface(self) -> tuple[str, int, int] | None:
+        """Its name, and bytes of all programs since the beginning."""
+        name, before = self._interface, self._carried
+        now = counters(name) if name else None
+        if name is None or now is None or before is None:
+            return None
+        return name, now.sent - before.sent, now.received - before.received
+
+
+class Measured(NamedTuple):
+    step: int
+    time: float
+    sent: int
+    waited: float
+
+
+class RootSink(RankSink):
     """Rank 0's: record, view and TensorBoard.
 
     Args:
@@ -71,7 +257,7 @@ class WireBook(RankBook):
         self._last = self._now = self._start
 
     def begin(self, servers: Sequence[Meter] = ()) -> list[str]:
-        """See `RankBook`."""
+        """See `RankSink`."""
         self._servers = servers
         hosts = super().begin()
         if self._asked.record is not None:
@@ -91,7 +277,7 @@ class WireBook(RankBook):
         return hosts
 
     def start(self) -> None:
-        """See `RankBook`."""
+        """See `RankSink`."""
         super().start()
         self._last = self._now = self._start
         self._began = time.perf_counter()
@@ -132,13 +318,13 @@ class WireBook(RankBook):
             again.write(line)
 
     def measure(self, step: int, samples: int) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._last, self._now = self._now, self._measured(step)
         if self._view is not None:
             self._view.step_samples = round(samples / step)
 
     def step(self, values: dict[str, float]) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         last, now = self._last, self._now
         elapsed, steps = now.time - last.time, now.step - last.step
         loss = values.pop("loss", math.nan)
@@ -155,17 +341,17 @@ class WireBook(RankBook):
         self._chart(now.step, {"loss": loss, **told})
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._record.values(rank, step, self._time(), values)
 
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         at, sent = self._end_time or self._time(), self._comm.meter.sent - self._start.sent
         self._record.evaluation(step, at, samples=samples, sent=sent, accuracy=accuracy, loss=loss)
         self._chart(step, {"accuracy": accuracy, "test_loss": loss})
 
     def note(self, text: str) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._record.note(self._time(), text)
 
     def _chart(self, step: int, values: dict[str, float]) -> None:
@@ -176,7 +362,7 @@ class WireBook(RankBook):
             self._draw(self._events.flush)
 
     def end(self, steps: int, samples: int) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         self._end_time = self._time()  # before the others are waited for
         results = self._results(steps, samples)
         text = _counted(results[0]) if self._comm.size > 1 else ""
@@ -209,7 +395,7 @@ class WireBook(RankBook):
         )
 
     def fail(self, error: BaseException, steps: int) -> None:
-        """See `Book`."""
+        """See `Sink`."""
         try:
             self._write_end([self._result(steps, 0)], error=error, rank=0)
         finally:
