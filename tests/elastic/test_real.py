@@ -15,7 +15,7 @@ from thinwire.report import read_record
 from thinwire.run.real import Running, run_here
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.testing.toys import Moons
-from thinwire.wire.door import Door
+from thinwire.wire._late_join import LateJoin
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
@@ -53,15 +53,15 @@ def run(rank, size, folder, method, given, resume):
     os.chdir(folder)
     if name := os.environ.get("LATE"):
         wait_for(name)
-        knock = Door.knock
+        request = LateJoin.request
 
-        def knock_and_tell(door):
+        def request_and_tell(late_join):
             try:
-                return knock(door)
+                return request(late_join)
             finally:
                 Path(f"{name}-knocks").touch()
 
-        Door.knock = knock_and_tell
+        LateJoin.request = request_and_tell
     request = Running(
         cluster="office",
         method=method,

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.run._keeper import _below
+from thinwire.run._supervisor import _below
 from thinwire.run.launch import (
     Elastic,
     Hosts,
@@ -266,7 +266,7 @@ def fake(tmp_path, _ssh) -> Callable[..., Hosts]:
                 "import os, signal, subprocess, sys, time\nfrom pathlib import Path\n"
                 f"name = {name!r}\n{code}\n"
             )
-            # The keeper itself is started by `python -c`, the command by `python -m ...`.
+            # The supervisor itself is started by `python -c`, the command by `python -m ...`.
             python.write_text(
                 f'#!/bin/sh\n[ "$1" = -m ] && exec {sys.executable} {program} "$@"\n'
                 f'exec {sys.executable} "$@"\n'

@@ -16,8 +16,7 @@ import torch
 
 from thinwire._base.rounding import REMEDY
 from thinwire.report import Record, read_record
-from thinwire.run._together import begin_alike
-from thinwire.run.real import Running, run_here, start_processes
+from thinwire.run.real import Running, begin_alike, run_here, start_processes
 from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons, Quadratic

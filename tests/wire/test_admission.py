@@ -137,7 +137,7 @@ def announce(rank, size, nbytes):
                 head_of(1, 0, b"k") + struct.pack("<Q", nbytes) + Packet.of(torch.ones(1)).header()
             )
             with comm._loop.lock:
-                comm._station.channels[0].send([frame])
+                comm._transport.channels[0].send([frame])
         comm.wait(1 - rank, deadline=30)
 
 

@@ -356,9 +356,9 @@ def test_a_packet_that_comes_while_another_is_taken_is_not_lost():
     """The wait finds one in the box; before it has left, the other thread hands it the next."""
     with connect(num_servers=1, warn_after=0.05) as comm:
         comm.serve(lambda server: server.wait(0, "stop"))
-        station, key = comm._station, comm._run.encode((None, "x"))
+        transport, key = comm._transport, comm._run.encode((None, "x"))
         endpoint, counter = comm._endpoint, comm.meter.peers[1]
-        take, calls = station.take, []
+        take, calls = transport.take, []
 
         def take_while_more_comes(*args):
             if args[2] == key:  # the server waits, too
@@ -366,13 +366,13 @@ def test_a_packet_that_comes_while_another_is_taken_is_not_lost():
             if args[2] == key and len(calls) == 2:  # the first look was before the wait began
                 endpoint.boxes[key] = deque([(1, Packet((torch.ones(1),)), 0.0)])
                 found = take(*args)
-                station._arrive(endpoint, 1, key, Packet((torch.ones(2),)), counter)
+                transport._arrive(endpoint, 1, key, Packet((torch.ones(2),)), counter)
                 return found
             return take(*args)
 
-        station.take = take_while_more_comes
+        transport.take = take_while_more_comes
         first = comm.wait(1, "x", deadline=10).packet
-        station.take = take
+        transport.take = take
         second = comm.wait(1, "x", deadline=10).packet
         comm.post(1, Packet(()), "stop")
     assert [first.buffers[0].numel(), second.buffers[0].numel()] == [1, 2]
@@ -381,20 +381,20 @@ def test_a_packet_that_comes_while_another_is_taken_is_not_lost():
 def test_a_packet_that_comes_between_two_looks_is_found():
     with connect(num_servers=1, warn_after=0.05) as comm:
         comm.serve(lambda server: server.wait(0, "stop"))
-        station, key = comm._station, comm._run.encode((None, "x"))
+        transport, key = comm._transport, comm._run.encode((None, "x"))
         endpoint, counter = comm._endpoint, comm.meter.peers[1]
         drive = comm._loop.drive
 
         def drive_then_deliver(waiter, until):
             drive(waiter, until)
-            station.gone[1] = "finished"  # nothing more can come
+            transport.gone[1] = "finished"  # nothing more can come
             lock = comm._loop.lock
 
             class Late:
                 def __enter__(self):
                     lock.acquire()
                     comm._loop.lock = lock
-                    station._arrive(endpoint, 1, key, Packet((torch.ones(3),)), counter)
+                    transport._arrive(endpoint, 1, key, Packet((torch.ones(3),)), counter)
 
                 def __exit__(self, *_):
                     lock.release()
@@ -404,6 +404,6 @@ def test_a_packet_that_comes_between_two_looks_is_found():
         comm._loop.drive = drive_then_deliver
         came = comm.wait(1, "x", deadline=10).packet
         del comm._loop.drive
-        del station.gone[1]
+        del transport.gone[1]
         comm.post(1, Packet(()), "stop")
     assert came.buffers[0].numel() == 3

@@ -27,8 +27,8 @@ from thinwire.errors import ThinwireError
 from thinwire.measure.results import AllToAll, Flow, Spread, Wire, spread_of
 from thinwire.wire._address import HOW_TO_CHOOSE, dial, listen
 from thinwire.wire._channel import tune
-from thinwire.wire._station import Station
 from thinwire.wire._task import Run
+from thinwire.wire._transport import Transport
 from thinwire.wire.handshake import admit, prove
 from thinwire.wire.packet import Packet
 from thinwire.wire.rendezvous import Meeting
@@ -329,10 +329,10 @@ def _comm(sock: socket.socket, rank: int, until: float) -> SocketComm:
     tune(sock)
     left = max(0.5, until - time.monotonic())
     meeting = Meeting(rank=rank, size=2, sockets={1 - rank: sock}, names={0: "low", 1: "high"})
-    station = Station(meeting, 0, "strict", 1 << 20)
-    run = Run(station, left, left, None, None, None)
-    station.loop.begin()
-    return SocketComm(run, station.endpoints[rank])
+    transport = Transport(meeting, 0, "strict", 1 << 20)
+    run = Run(transport, left, left, None, None, None)
+    transport.loop.begin()
+    return SocketComm(run, transport.endpoints[rank])
 
 
 # Streams.

@@ -1,8 +1,8 @@
 """`thinwire launch`: the torchrun line of every host of a run, printed or started over ssh.
 
-Over ssh each host gets a keeper (`_keeper.py`), sent as text, that starts torchrun there and ends
-it with all its processes when the connection closes. So to end a host is to close its input, and a
-launcher that dies takes the run with it.
+Over ssh each host gets a supervisor (`_supervisor.py`), sent as text, that starts torchrun there
+and ends it with all its processes when the connection closes. So to end a host is to close its
+input, and a launcher that dies takes the run with it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from thinwire.wire.keys import (
 
 __all__ = ["Elastic", "Hosts", "Limits", "Machine", "launch_lines", "load_hosts", "run_over_ssh"]
 
-_KEEPER = Path(__file__).with_name("_keeper.py")
+_SUPERVISOR = Path(__file__).with_name("_supervisor.py")
 _SSH_FAILED = 255
 
 
@@ -294,7 +294,7 @@ class _Launch:
             "env": {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)},
             "grace": self._limits.grace,
         }
-        program = f"{_KEEPER.read_text()}\nkeep({json.dumps(order)!r})\n".encode()
+        program = f"{_SUPERVISOR.read_text()}\nsupervise({json.dumps(order)!r})\n".encode()
         python = _quoted_path(machine.python or "python3")
         remote_command = f"{python} -c 'import sys; exec(sys.stdin.buffer.read({len(program)}))'"
         connect = max(1, int(self._limits.connect / 2))
@@ -421,7 +421,7 @@ class _Launch:
 
     def _end(self, remote: _Remote, until: float) -> None:
         if not remote.answered.is_set():
-            until = min(until, time.monotonic() + 2.0)  # perhaps there is no keeper
+            until = min(until, time.monotonic() + 2.0)  # perhaps there is no supervisor
         try:
             remote.process.wait(max(0.0, until - time.monotonic()))
         except subprocess.TimeoutExpired:

@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -19,11 +19,14 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire import collectives
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import num_processors, threads_per_process
 from thinwire._base.observing import LastingStream, Observer, tell
+from thinwire._base.rounding import rounding, rounding_warning
 from thinwire._version import __version__
 from thinwire.checkpoints import save_model
+from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.cluster import Cluster, cluster_to_toml, load_cluster
 from thinwire.cluster.emulation import SleepingStopwatch, check_emulation
 from thinwire.collectives.native import NativeGroup, join_native
@@ -37,7 +40,6 @@ from thinwire.report.heading import header
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.run._elastic import quit_on_signal, start_independently
 from thinwire.run._resuming import TaskCheckpoints, refuse_unresumable_run
-from thinwire.run._together import begin_alike
 from thinwire.run.devices import choose_device
 from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.folders import claim_folder, refuse_used
@@ -45,13 +47,17 @@ from thinwire.run.foresee import foresee
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, assign
 from thinwire.run.weights import KeptWeights
+from thinwire.runtime.control import share
+from thinwire.runtime.frozen import frozen_digests, listed, note_origin, replaceable
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.fingerprint import data_fingerprint
 from thinwire.wire._address import host_id, names_loopback
 from thinwire.wire.among import Among
+from thinwire.wire.base import Comm
 from thinwire.wire.keys import token_environment
+from thinwire.wire.packet import DTYPES
 from thinwire.wire.sockets import SocketComm, connect
 from thinwire.worker import Plan, Replica, Worker
 
@@ -470,3 +476,33 @@ def _native_group(job: Job, comm: SocketComm) -> NativeGroup | None:
     return join_native(
         comm.store, comm.rank, comm.size, deadline=job.wire.deadline, address=address
     )
+
+
+def begin_alike(comm: Comm, replica: Replica, note: Callable[[str], None]) -> None:
+    """Have all ranks begin with rank 0's model, and say so where they will not keep it alike. All
+    ranks call, before anything is counted. Blocks.
+
+    Each draws the model from the run's seed. Processors that round differently draw different ones.
+
+    Args:
+        comm: of the ranks.
+        replica: this rank's.
+        note: takes what the user should know.
+    """
+    model = replica.model
+    frozen = frozen_digests(model)
+    tensors = {"": replica.params, **dict(model.named_buffers())}
+    digests = {name: fingerprint(x) for name, x in tensors.items()} | frozen
+    own = {"model": digests, "rounding": rounding(replica.params.device)}
+    found = share(comm, own, "beginning")
+    differ = [name for name in digests if len({each["model"].get(name) for each in found}) > 1]
+    note_origin(model, {name: x for name, x in frozen.items() if name not in differ})
+    if base := [name for name in differ if name in frozen]:
+        tensors |= {name: replaceable(model, name) for name in base}
+        note(f"the ranks' frozen weights differ, so rank 0 sends its own: {listed(base)}")
+    for index, name in enumerate(differ):
+        if tensors[name].dtype in DTYPES:
+            collectives.broadcast(comm, tensors[name], tag=("beginning", index))
+    warning = rounding_warning([each["rounding"] for each in found])
+    if warning:
+        note(warning)

@@ -14,10 +14,9 @@ from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of
-from thinwire.wire._endpoint import Endpoint
 from thinwire.wire._loop import Waiter
-from thinwire.wire._station import Loss
 from thinwire.wire._task import Run, SocketTask
+from thinwire.wire._transport import Endpoint, Loss
 from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Posted, Tag, Work
 from thinwire.wire.entrance import Entrance
 from thinwire.wire.faults import InjectedCrash
@@ -50,15 +49,15 @@ class SocketComm(Comm):
     entrance: Entrance | None = None
 
     def __init__(self, run: Run, endpoint: Endpoint, key: str | None = None):
-        station = run.station
+        transport = run.transport
         self.rank = endpoint.rank
-        self.size = station.size
-        self.num_servers = station.num_endpoints - station.size
-        self.losses = station.losses
+        self.size = transport.size
+        self.num_servers = transport.num_endpoints - transport.size
+        self.losses = transport.losses
         self.meter = endpoint.meter
         self.store = run.store
         self._run = run
-        self._station = station
+        self._transport = transport
         self._loop = run.loop
         self._endpoint = endpoint
         self._key = key
@@ -69,12 +68,12 @@ class SocketComm(Comm):
     @property
     def local_address(self) -> str | None:
         """The address of this machine that packets leave from; None alone."""
-        return self._station.address
+        return self._transport.address
 
     @property
     def progress(self) -> int:
         """Where the run is: as a server says, who knows all workers, or else where this rank is."""
-        server = self._station.endpoints.get(self.size)
+        server = self._transport.endpoints.get(self.size)
         return self.step if server is None else server.step
 
     @property
@@ -90,7 +89,7 @@ class SocketComm(Comm):
 
     def now(self) -> float:
         """See `Comm`: seconds since this process joined the run."""
-        return self._station.now()
+        return self._transport.now()
 
     def post(
         self, dst: int, packet: Packet, tag: Tag = 0, *, after: Posted | None = None
@@ -104,8 +103,8 @@ class SocketComm(Comm):
         phases = self.phases
         before = "" if phases is None else phases.enter("send")
         try:
-            station, key, posted = self._station, self._run.encode((self._key, tag)), Posted()
-            away = dst in station.away
+            transport, key, posted = self._transport, self._run.encode((self._key, tag)), Posted()
+            away = dst in transport.away
             if not away:
                 self._check_here(dst, packet)
             delay = 0.0 if self._run.faults is None else self._rule(dst, packet, tag)
@@ -115,20 +114,20 @@ class SocketComm(Comm):
                 pieces = encode_packet(self.rank, dst, key, packet)
                 with self._loop.lock:
                     self._check_open()
-                    station.post(self._endpoint, dst, pieces, packet, posted, after, delay)
+                    transport.post(self._endpoint, dst, pieces, packet, posted, after, delay)
             else:
                 with self._loop.lock:
                     self._check_open()
-                    station.post_here(self._endpoint, dst, key, packet, posted, after, delay)
+                    transport.post_here(self._endpoint, dst, key, packet, posted, after, delay)
             return posted
         finally:
             if phases is not None:
                 phases.enter(before)
 
     def _check_here(self, dst: int, packet: Packet) -> None:
-        if dst == self.rank or not 0 <= dst < self._station.num_endpoints:
+        if dst == self.rank or not 0 <= dst < self._transport.num_endpoints:
             raise InputError(
-                f"rank {self.rank}: post to {dst}; valid: 0..{self._station.num_endpoints - 1}, "
+                f"rank {self.rank}: post to {dst}; valid: 0..{self._transport.num_endpoints - 1}, "
                 "not itself"
             )
         if packet.is_meta:
@@ -143,7 +142,7 @@ class SocketComm(Comm):
     def _check_open(self) -> None:
         if self._run.closed:
             raise InputError(f"rank {self.rank}: this comm has been closed")
-        if self._station.forgotten:
+        if self._transport.forgotten:
             raise InputError(f"rank {self.rank}: this comm belongs to the process that forked this")
 
     def wait(self, src: int = ANY, tag: Tag = 0, deadline: float | None = None) -> Arrival:
@@ -152,14 +151,14 @@ class SocketComm(Comm):
             refuse_in_backward(f"rank {self.rank}: wait({src}, {tag!r})")
         if self._debt:
             self._pay()
-        station, endpoint, loop = self._station, self._endpoint, self._loop
-        channel = station.away.get(src)
+        transport, endpoint, loop = self._transport, self._endpoint, self._loop
+        channel = transport.away.get(src)
         if channel is None:
             self._check_source(src)
         key = self._run.encode((self._key, tag))
         with loop.lock:
             self._check_open()
-            arrival = station.take(endpoint, src, key, tag)
+            arrival = transport.take(endpoint, src, key, tag)
         if arrival is not None:
             return arrival
         phases = self.phases
@@ -168,14 +167,14 @@ class SocketComm(Comm):
         try:
             if channel is not None:
                 head = head_of(src, self.rank, key)
-                found = loop.watch(partial(station.look, channel, endpoint, src, key, head))
+                found = loop.watch(partial(transport.look, channel, endpoint, src, key, head))
                 if found is not None:
                     return Arrival(found[0], tag, found[1], found[2])
             arrival = self._blocked(src, key, tag, began, deadline)
             awaited = arrival.src
             return arrival
         finally:
-            here = station.endpoints
+            here = transport.endpoints
             counter = self.meter.local if awaited in here else self.meter.peers[awaited]
             counter.waited += time.monotonic() - began
             if phases is not None:
@@ -186,9 +185,9 @@ class SocketComm(Comm):
         self._endpoint.needs = ranks
 
     def _check_source(self, src: int) -> None:
-        if src != ANY and (not 0 <= src < self._station.num_endpoints or src == self.rank):
+        if src != ANY and (not 0 <= src < self._transport.num_endpoints or src == self.rank):
             raise InputError(
-                f"rank {self.rank}: wait for {src}; valid: 0..{self._station.num_endpoints - 1}, "
+                f"rank {self.rank}: wait for {src}; valid: 0..{self._transport.num_endpoints - 1}, "
                 f"not itself, or ANY"
             )
 
@@ -197,7 +196,7 @@ class SocketComm(Comm):
     ) -> Arrival:
         """What comes, or the error of a wait that ends without."""
         with self._loop.lock:
-            arrival = self._station.take(self._endpoint, src, key, tag)
+            arrival = self._transport.take(self._endpoint, src, key, tag)
             if arrival is not None:
                 return arrival
             if key in self._endpoint.waiters:
@@ -236,7 +235,7 @@ class SocketComm(Comm):
             with self._loop.lock:
                 if waiter.found is not None:  # since that look, by the other thread
                     return waiter.take(tag)
-                arrival = self._station.take(self._endpoint, waiter.src, key, tag)
+                arrival = self._transport.take(self._endpoint, waiter.src, key, tag)
                 waiter.ready = False
             if arrival is not None:
                 return arrival
@@ -245,7 +244,7 @@ class SocketComm(Comm):
             now = time.monotonic()
             if now >= end_at:
                 self._check_hope(waiter.src, tag, now - began, deadline)
-                end_at = now + self._station.heartbeat.every
+                end_at = now + self._transport.heartbeat.every
             if now >= warn_at:
                 self._warn(waiter.src, tag, now - began)
                 warn_at = now + (now - began)
@@ -253,26 +252,26 @@ class SocketComm(Comm):
     def _check_hope(self, src: int, tag: Tag, elapsed: float, deadline: float | None) -> None:
         """End a wait that has had its time: at once where that was its own, else if nothing can
         come any more."""
-        station = self._station
+        transport = self._transport
         with self._loop.lock:
             if deadline is None:
                 time_said = f"{elapsed:.0f}"
-                why = station.heartbeat.hopeless(src, self._run.deadline)
+                why = transport.heartbeat.hopeless(src, self._run.deadline)
             else:
                 time_said = f"{deadline:g}"
-                missing = station.missing(self._endpoint, src)
+                missing = transport.missing(self._endpoint, src)
                 why = f"the deadline has passed. Missing: {missing}"
         if why:
             raise DeadlineError(
-                f"rank {self.rank} waited {time_said} s for {station.name(src)} "
+                f"rank {self.rank} waited {time_said} s for {transport.name(src)} "
                 f"(tag {tag!r}, step {self.step}): {why}"
             )
 
     def _warn(self, src: int, tag: Tag, elapsed: float) -> None:
         text = (
-            f"{self._station.name(self.rank)} has waited {elapsed:.0f} s for "
-            f"{self._station.name(src)} (tag {tag!r}, step {self.step}). Missing: "
-            f"{self._station.missing(self._endpoint, src)}"
+            f"{self._transport.name(self.rank)} has waited {elapsed:.0f} s for "
+            f"{self._transport.name(src)} (tag {tag!r}, step {self.step}). Missing: "
+            f"{self._transport.missing(self._endpoint, src)}"
         )
         self._run.warn(text)
 
@@ -321,7 +320,7 @@ class SocketComm(Comm):
                 f"rank {self.rank}: serve({index}); servers 0..{self.num_servers - 1} live in the "
                 "process of rank 0"
             )
-        endpoint = self._station.endpoints[self.size + index]
+        endpoint = self._transport.endpoints[self.size + index]
         return self._begin(SocketComm(self._run, endpoint), program)
 
     def _begin(self, comm: SocketComm, program: Callable[[Comm], Any]) -> SocketTask:
@@ -363,26 +362,28 @@ class SocketComm(Comm):
 
     def _say_goodbye(self) -> None:
         """Let the tasks end, say goodbye, let the servers end, and part from every process."""
-        station, limit = self._station, self._run.deadline
+        transport, limit = self._transport, self._run.deadline
         with self._loop.lock:
             tasks = list(self._run.tasks)
         for task in [t for t in tasks if t.comm.rank == self.rank]:
             self._join(task)
         with self._loop.lock:
-            station.finish(self.rank)
+            transport.finish(self.rank)
         for task in [t for t in tasks if t.comm.rank != self.rank]:
             self._join(task)
         with self._loop.lock:
-            station.leave()
+            transport.leave()
 
         def parted(channel: Channel) -> bool:
             # What was sent last may still be on a slow line: only a silent peer is given up.
-            return channel.acked or not channel.open or station.heartbeat.silence(channel) >= limit
+            return (
+                channel.acked or not channel.open or transport.heartbeat.silence(channel) >= limit
+            )
 
         self._wait_until(
-            lambda: station.broken is not None or all(map(parted, station.channels.values())),
+            lambda: transport.broken is not None or all(map(parted, transport.channels.values())),
             math.inf,
-            pause=station.heartbeat.every,
+            pause=transport.heartbeat.every,
         )
 
     def _join(self, task: SocketTask) -> None:
@@ -392,18 +393,18 @@ class SocketComm(Comm):
 
     def _fail(self, error: BaseException) -> None:
         """Tell the others who failed and why; a launcher is to see the first failure first."""
-        station = self._station
+        transport = self._transport
         self._run.stop.ignore(_one_line(error))
         if isinstance(error, InjectedCrash):
             return
         self._loop.kill_fibers()
         with self._loop.lock:
-            loss = station.loss
-            text = f"{station.full_name(self.rank)} failed at step {self.step}: "
+            loss = transport.loss
+            text = f"{transport.full_name(self.rank)} failed at step {self.step}: "
             mine = Loss(self.rank, text + _one_line(error), time.monotonic())
-            station.abort(loss or mine)
+            transport.abort(loss or mine)
         self._wait_until(
-            lambda: all(not c.open or c.drained for c in station.channels.values()),
+            lambda: all(not c.open or c.drained for c in transport.channels.values()),
             time.monotonic() + _LAST_WORDS,
             pause=0.005,
         )
@@ -417,7 +418,7 @@ class SocketComm(Comm):
         """Block, also after losses, until a condition of the connections holds."""
         with self._loop.lock:
             waiter = self._loop.enlist(time.monotonic())
-            self._station.waiters.append(waiter)
+            self._transport.waiters.append(waiter)
         while time.monotonic() < until:
             with self._loop.lock:
                 if condition():
@@ -429,7 +430,7 @@ class SocketComm(Comm):
         self._run.closed = True
         self._loop.stop()
         with self._loop.lock:
-            self._station.close()
+            self._transport.close()
         self._loop.close()
         self._run.stop.remove()
 

@@ -15,8 +15,8 @@ from thinwire._base.fibers import FiberExit, refuse_in_backward
 from thinwire._base.phases import Phases
 from thinwire.errors import DeadlineError, PeerDiedError
 from thinwire.wire._loop import Waiter
-from thinwire.wire._station import Station
 from thinwire.wire._stop import GRACE, StopHandler
+from thinwire.wire._transport import Transport
 from thinwire.wire.base import Comm, Task, Work
 from thinwire.wire.faults import FaultPlan
 
@@ -28,15 +28,15 @@ class Run:
 
     def __init__(
         self,
-        station: Station,
+        transport: Transport,
         deadline: float,
         warn_after: float,
         faults: FaultPlan | None,
         spend: Callable[[Work], float] | None,
         store: Any,
     ):
-        self.station = station
-        self.loop = station.loop
+        self.transport = transport
+        self.loop = transport.loop
         self.deadline = deadline
         self.warn_after = warn_after
         self.faults = faults
@@ -47,23 +47,25 @@ class Run:
         self.warned = False
         self.encode = msgspec.msgpack.Encoder().encode
         self.stop = StopHandler(
-            blocked=lambda: station.loop.driving,
-            known=lambda: station.loss is not None or station.broken is not None,
-            interrupt=station.loop.interrupt,
+            blocked=lambda: transport.loop.driving,
+            known=lambda: transport.loss is not None or transport.broken is not None,
+            interrupt=transport.loop.interrupt,
             error=self.stopped_error,
         )
 
     @property
     def phases(self) -> Phases:
         """Of the process's own program."""
-        return self.station.endpoints[self.station.rank].meter.phases
+        return self.transport.endpoints[self.transport.rank].meter.phases
 
     def stopped_error(self) -> BaseException:
         """What ends a process that was told to stop."""
-        station = self.station
-        me = f"rank {station.rank}, step {station.endpoints[station.rank].step}"
-        if station.loss is not None:
-            return PeerDiedError(station.loss.rank, f"{station.loss.text}; {me} was told to stop")
+        transport = self.transport
+        me = f"rank {transport.rank}, step {transport.endpoints[transport.rank].step}"
+        if transport.loss is not None:
+            return PeerDiedError(
+                transport.loss.rank, f"{transport.loss.text}; {me} was told to stop"
+            )
         return SystemExit(
             f"thinwire: {me} was told to stop (SIGTERM); no rank is known to have died"
         )
@@ -123,7 +125,7 @@ class SocketTask(Task):
             self._end(error)
 
     def _end(self, error: BaseException | None) -> None:
-        station, endpoint = self._run.station, self._run.station.endpoints[self.comm.rank]
+        transport, endpoint = self._run.transport, self._run.transport.endpoints[self.comm.rank]
         self._error = error
         self._done = True
         endpoint.tasks.pop(self._name, None)
@@ -131,11 +133,11 @@ class SocketTask(Task):
             joiner.wake()
         if error is None:
             del self._run.tasks[self]
-            if endpoint.rank != station.rank and not endpoint.tasks:
-                station.finish(endpoint.rank)
-        elif not self._joiners and station.loss is None:
+            if endpoint.rank != transport.rank and not endpoint.tasks:
+                transport.finish(endpoint.rank)
+        elif not self._joiners and transport.loss is None:
             # Nobody may ever ask for the result: a failure must not go unseen.
-            station.fail(error)
+            transport.fail(error)
 
     def wait(self, deadline: float | None = None) -> Any:
         """See `Task`."""
@@ -156,7 +158,7 @@ class SocketTask(Task):
                 run.block(waiter, until)
                 if not self._done and time.monotonic() >= until:
                     self._check_hope(time.monotonic() - began, deadline)
-                    until = time.monotonic() + run.station.heartbeat.every
+                    until = time.monotonic() + run.transport.heartbeat.every
         finally:
             if phases is not None:
                 phases.enter(before)
@@ -170,7 +172,7 @@ class SocketTask(Task):
     def _check_hope(self, elapsed: float, deadline: float | None) -> None:
         """End a wait that has had its time: at once where that was its own, else if nothing can
         come any more. The task's own waits are to say so first."""
-        heartbeat = self._run.station.heartbeat
+        heartbeat = self._run.transport.heartbeat
         why = "the deadline has passed"
         if deadline is None:
             with self._run.loop.lock:

@@ -1,4 +1,4 @@
-"""Processes that come late get their connections: what a program does with the `Door`."""
+"""Processes that come late get their connections: what a program does with the `LateJoin`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import time
 from collections.abc import Collection
 
 from thinwire.errors import RendezvousError
-from thinwire.wire._station import Station
-from thinwire.wire.door import Contact, Door
+from thinwire.wire._late_join import Contact, LateJoin
+from thinwire.wire._transport import Transport
 
 __all__ = ["Contact", "Entrance"]
 
@@ -22,14 +22,14 @@ class Entrance:
         founders: the ranks that it began with, where it hasn't.
     """
 
-    def __init__(self, station: Station, door: Door | None):
-        self._station, self._door = station, door
-        self.late = door is not None and door.knocked
-        self.founders = sorted([station.rank, *station.channels])
+    def __init__(self, transport: Transport, late_join: LateJoin | None):
+        self._transport, self._late_join = transport, late_join
+        self.late = late_join is not None and late_join.requested
+        self.founders = sorted([transport.rank, *transport.channels])
 
     def admit(self, free: Collection[int]) -> Contact | None:
         """Rank 0: connect to a process that waits for one of these ranks, if there is one."""
-        found = None if self._door is None else self._door.answer(free)
+        found = None if self._late_join is None else self._late_join.answer(free)
         if found is None:
             return None
         self._attach(found[0].rank, found[1])
@@ -43,15 +43,15 @@ class Entrance:
             living: all ranks that have a process.
             now: rank 0's clock, which the newcomer takes.
         """
-        assert self._door is not None
-        if newcomer.rank != self._station.rank:
+        assert self._late_join is not None
+        if newcomer.rank != self._transport.rank:
             with contextlib.suppress(RendezvousError):  # it misses the call, says so and ends
-                self._attach(newcomer.rank, self._door.call(newcomer))
+                self._attach(newcomer.rank, self._late_join.call(newcomer))
             return
-        self._station.began = time.monotonic() - now
-        for rank, sock in self._door.callers(set(living) - {0, newcomer.rank}):
+        self._transport.began = time.monotonic() - now
+        for rank, sock in self._late_join.callers(set(living) - {0, newcomer.rank}):
             self._attach(rank, sock)
 
     def _attach(self, rank: int, sock: socket.socket) -> None:
-        with self._station.loop.lock:
-            self._station.attach(rank, sock)
+        with self._transport.loop.lock:
+            self._transport.attach(rank, sock)

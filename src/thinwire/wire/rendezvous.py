@@ -34,8 +34,8 @@ from thinwire.wire._address import (
 )
 from thinwire.wire._connections import Contact, connect_all
 from thinwire.wire._generation import Generation, Notes, own_card
+from thinwire.wire._late_join import LateJoin
 from thinwire.wire._place import Place, place_from_environment
-from thinwire.wire.door import Door
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = ["Meeting", "Place", "meet", "open_store", "place_from_environment", "reachable_master"]
@@ -62,7 +62,7 @@ class Meeting:
         lines: likewise, for signs of life only.
         names: process and host of each rank, for messages.
         store: the run's key-value store under a prefix of this meeting; None when alone.
-        door: where processes may come late. One that has is connected to rank 0 only.
+        late_join: where processes may come late. One that has is connected to rank 0 only.
     """
 
     rank: int = 0
@@ -71,7 +71,7 @@ class Meeting:
     lines: dict[int, socket.socket] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
     store: Store | None = None
-    door: Door | None = None
+    late_join: LateJoin | None = None
 
 
 def meet(
@@ -81,7 +81,7 @@ def meet(
     deadline: float = 1800.0,
     warn_after: float = 10.0,
     watch: Callable[[list[int], int], None] | None = None,
-    open_door: bool = False,
+    allow_late: bool = False,
 ) -> Meeting:
     """Find all processes of the run and connect to each.
 
@@ -94,14 +94,14 @@ def meet(
         warn_after: seconds after which it is said who hasn't.
         watch: called on rank 0 while ranks are waited for, with those that have come and the world
             size; says who is missing instead.
-        open_door: whether a process may join after the run has begun.
+        allow_late: whether a process may join after the run has begun.
 
     Raises:
         RendezvousError: naming who never came or cannot be reached, or what differs and where.
     """
     global _num_meetings, _number
     place = place_from_environment()
-    if place is None or (place.size == 1 and not open_door):
+    if place is None or (place.size == 1 and not allow_late):
         return Meeting(size=1)
     until = time.monotonic() + deadline
     _num_meetings += 1
@@ -110,7 +110,7 @@ def meet(
     notes = Notes(store, place)
     generation = Generation(notes, place, "thinwire", _num_meetings, _number)
     rendezvous = _Rendezvous(place, notes, generation, until, warn_after, watch)
-    meeting = rendezvous.run(settings, interface, master, open_door)
+    meeting = rendezvous.run(settings, interface, master, allow_late)
     _number = generation.number
     meeting.store = PrefixStore(notes.prefix + generation.key("run"), store)
     return meeting
@@ -136,30 +136,30 @@ class _Rendezvous:
         self._warn_at = warn_after
         self._watch = watch
         self._taken = False
-        self._door: Door | None = None
+        self._late_join: LateJoin | None = None
 
     @property
     def _late(self) -> bool:
-        return self._door is not None and self._door.knocked
+        return self._late_join is not None and self._late_join.requested
 
     def run(
-        self, settings: Mapping[str, str], interface: str | None, master: str, open_door: bool
+        self, settings: Mapping[str, str], interface: str | None, master: str, allow_late: bool
     ) -> Meeting:
         place = self._place
         interface = interface or os.environ.get("THINWIRE_INTERFACE") or None
         listener: socket.socket | None = None
         try:
-            alone = place.one_host and not open_door and not names_loopback(master)
+            alone = place.one_host and not allow_late and not names_loopback(master)
             address = choose_address(interface, "127.0.0.1" if alone else master)
             listener = listen(address, 2 * place.size)
             mine = self._card(address, listener, interface is not None, settings)
-            if open_door:
-                self._door = Door(self._notes, self._generation, mine, listener)
+            if allow_late:
+                self._late_join = LateJoin(self._notes, self._generation, mine, listener)
             cards = self._follow(mine) if place.rank else self._lead(mine)
             if isinstance(cards, socket.socket):
-                listener = None  # the door closes it when the others have called
+                listener = None  # `LateJoin` closes it when the others have called
                 return Meeting(
-                    rank=place.rank, size=place.size, sockets={0: cards}, door=self._door
+                    rank=place.rank, size=place.size, sockets={0: cards}, late_join=self._late_join
                 )
             self._until = time.monotonic() + _CONNECTING
             cards, listener = self._leave_loopback(cards, listener)
@@ -183,7 +183,7 @@ class _Rendezvous:
             sockets=sockets,
             lines=lines,
             names=names,
-            door=self._door,
+            late_join=self._late_join,
         )
 
     def _card(
@@ -247,14 +247,14 @@ class _Rendezvous:
         self._come(card)
 
         def admitted() -> list[Contact] | socket.socket | None:
-            begun = self._door is not None and self._generation.begun()
+            begun = self._late_join is not None and self._generation.begun()
             cards = self._generation.admitted(card)
             if cards is not None:
                 return msgspec.json.decode(cards, type=list[Contact])
             if self._generation.moved():
                 self._come(card)
-            elif begun and self._door is not None:
-                return self._door.knock()
+            elif begun and self._late_join is not None:
+                return self._late_join.request()
             return None
 
         return self._wait(admitted)
@@ -383,7 +383,7 @@ class _Rendezvous:
             text = notes.replace(key("verdict"), b"", text.encode()).decode()
             notes.add(key("told"), 1)
             if self._place.rank == 0 and not self._place.agent_store:
-                # Ranks that are still starting are to find the verdict, not a closed door.
+                # Ranks that are still starting are to find the verdict, not a closed port.
                 until = min(self._until, time.monotonic() + _FAREWELL)
                 while notes.add(key("told"), 0) < self._place.size and time.monotonic() < until:
                     time.sleep(0.02)

@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping
 from thinwire._base.allocator import keep_freed_memory
 from thinwire.errors import InputError
 from thinwire.wire._socket_comm import SocketComm
-from thinwire.wire._station import Station
 from thinwire.wire._task import Run
+from thinwire.wire._transport import Transport
 from thinwire.wire.base import Losses, Work
 from thinwire.wire.entrance import Entrance
 from thinwire.wire.faults import FaultPlan
@@ -87,14 +87,14 @@ def connect(
         deadline=meeting_deadline,
         warn_after=warn_after,
         watch=watch,
-        open_door=capacity > 0,
+        allow_late=capacity > 0,
     )
     meeting.size = capacity or meeting.size
-    station = Station(meeting, num_servers, losses, max_queued, deadline)
-    run = Run(station, deadline, warn_after, faults, spend, meeting.store)
-    station.loop.begin()
+    transport = Transport(meeting, num_servers, losses, max_queued, deadline)
+    run = Run(transport, deadline, warn_after, faults, spend, meeting.store)
+    transport.loop.begin()
     run.stop.install()
-    comm = SocketComm(run, station.endpoints[station.rank])
+    comm = SocketComm(run, transport.endpoints[transport.rank])
     if capacity:
-        comm.entrance = Entrance(station, meeting.door)
+        comm.entrance = Entrance(transport, meeting.late_join)
     return comm

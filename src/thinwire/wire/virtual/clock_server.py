@@ -30,7 +30,7 @@ from thinwire.errors import (
 from thinwire.wire.base import ANY, Comm, Posted, Task, Work
 from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
-from thinwire.wire.virtual._council import Council, Shared
+from thinwire.wire.virtual._coordinator import Coordinator, Shared
 from thinwire.wire.virtual._line import Frames, LineEnded, Message, Reader, encode
 from thinwire.wire.virtual.clock import NS
 from thinwire.wire.virtual.compute import Job
@@ -138,7 +138,7 @@ class ClockServer:
         self._by_fd = {peer.sock.fileno(): peer for peer in self._peers}
         for peer in self._peers:
             self._poll.register(peer.sock, select.POLLIN)
-        self._councils: dict[str, Council] = {}
+        self._coordinators: dict[str, Coordinator] = {}
         self._serves: dict[int, deque[int]] = {}
         self._idle: dict[int, VirtualComm] = {}
         self._served: dict[int, None] = {}
@@ -294,9 +294,9 @@ class ClockServer:
             self.notes[text] = self._now() / NS
             self._warn(text)
 
-    def council(self, key: str | None) -> Council:
+    def coordinator(self, key: str | None) -> Coordinator:
         """Of the meeting with this key."""
-        return self._councils.setdefault(key or "", Council(self.size))
+        return self._coordinators.setdefault(key or "", Coordinator(self.size))
 
     def block(self, comm: VirtualComm, what: str) -> Any:
         """Suspend a proxy's fibre until `wake`."""
@@ -602,7 +602,7 @@ class Proxy:
         server = self._server
         assert server.world is not None
         facts = {**expected, "number of servers": str(num_servers)}
-        server.council(key).compare(
+        server.coordinator(key).compare(
             self._peer.rank, "meeting", facts, _DIFFER, RendezvousError.__name__
         )
         if num_servers > server.world.num_servers:
@@ -619,8 +619,8 @@ class Proxy:
     def _share(self, key: str | None, name: str, value: Any) -> None:
         server, comm = self._server, self._comm
         self._settle()
-        council, frames = server.council(key), self._frames
-        council.share(
+        coordinator, frames = server.coordinator(key), self._frames
+        coordinator.share(
             self._peer.rank, name, value, frames, lambda shared: server.wake(comm, shared)
         )
         shared: Shared = server.block(comm, f"{name} of all ranks")
@@ -630,26 +630,26 @@ class Proxy:
         server.step_back(comm)  # all get their answers before any one's next request is awaited
 
     def _tell(self, name: str, number: int, value: Any) -> None:
-        self._server.council(None).tell(self._peer.rank, name, number, value)
+        self._server.coordinator(None).tell(self._peer.rank, name, number, value)
 
     def _quit(self, name: str) -> None:
-        self._server.council(None).quit(self._peer.rank, name)
+        self._server.coordinator(None).quit(self._peer.rank, name)
 
     def _hear(self, name: str, number: int) -> None:
-        server, comm, council = self._server, self._comm, self._server.council(None)
-        if not council.has_heard(name, number):
+        server, comm, coordinator = self._server, self._comm, self._server.coordinator(None)
+        if not coordinator.has_heard(name, number):
             self._settle()
-        if council.has_heard(name, number):  # no time passes, nor is work that is owed rounded
-            council.hear(self._peer.rank, name, number, self._answer)
+        if coordinator.has_heard(name, number):  # no time passes, nor is work that is owed rounded
+            coordinator.hear(self._peer.rank, name, number, self._answer)
             return
-        council.hear(self._peer.rank, name, number, lambda values: server.wake(comm, values))
+        coordinator.hear(self._peer.rank, name, number, lambda values: server.wake(comm, values))
         self._answer(server.block(comm, f"{name} of all ranks"))
         server.step_back(comm)
 
     def _compare(
         self, key: str | None, name: str, facts: dict[str, Any], words: str, error: str
     ) -> None:
-        self._server.council(key).compare(self._peer.rank, name, facts, words, error)
+        self._server.coordinator(key).compare(self._peer.rank, name, facts, words, error)
 
     def _log(self, kind: str, step: int, values: dict[str, float]) -> None:
         self._compute()
@@ -665,17 +665,17 @@ class Proxy:
         self._server.step_back(self._comm)
 
     def _begin(self, key: str | None, step: int, settings: Any) -> None:
-        self._server.council(key).begin(self._peer.rank, step, settings)
+        self._server.coordinator(key).begin(self._peer.rank, step, settings)
 
     def _leave(self, key: str | None, step: int, begun: int, settings: Any) -> None:
         self._settle()
-        self._server.council(key).leave(self._peer.rank, step, begun, settings)
+        self._server.coordinator(key).leave(self._peer.rank, step, begun, settings)
 
     def _beyond(self, key: str | None, step: int) -> None:
         server, comm = self._server, self._comm
         self._settle()
-        council = server.council(key)
-        council.beyond(self._peer.rank, step, lambda found: server.wake(comm, found))
+        coordinator = server.coordinator(key)
+        coordinator.beyond(self._peer.rank, step, lambda found: server.wake(comm, found))
         self._answer(*server.block(comm, "the end of the other loops"))
         server.step_back(comm)
 

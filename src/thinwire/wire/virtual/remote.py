@@ -21,7 +21,7 @@ from thinwire.errors import InputError, PeerDiedError, ThinwireError
 from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
 from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet
-from thinwire.wire.virtual._council import Shared, error_of
+from thinwire.wire.virtual._coordinator import Shared, error_of
 from thinwire.wire.virtual._line import Frames, Line
 from thinwire.wire.virtual.clock import NS
 
@@ -298,7 +298,7 @@ class RemoteComm(Comm):
         self._session.tell(self, "serve", index, task.number)
         return task
 
-    # What costs no virtual time, see `_council.py`.
+    # What costs no virtual time, see `_coordinator.py`.
 
     def share(self, name: str, value: Any, frames: Frames = ()) -> Shared:
         """Every rank's value, by rank, and rank 0's frames; all ranks call. Blocks."""
@@ -306,11 +306,11 @@ class RemoteComm(Comm):
         return Shared(values, found)
 
     def tell(self, name: str, number: int, value: Any) -> None:
-        """See `Council.tell`."""
+        """See `Coordinator.tell`."""
         self._session.tell(self, "tell", name, number, value)
 
     def quit(self, name: str) -> None:
-        """See `Council.quit`."""
+        """See `Coordinator.quit`."""
         self._session.tell(self, "quit", name)
 
     def hear(self, name: str, number: int) -> list[Any]:
@@ -319,7 +319,7 @@ class RemoteComm(Comm):
         return values
 
     def compare(self, name: str, facts: Mapping[str, Any], words: str, error: str) -> None:
-        """See `Council.compare`; what differs ends the run."""
+        """See `Coordinator.compare`; what differs ends the run."""
         self._session.tell(self, "compare", self.key, name, dict(facts), words, error)
 
     def log(self, kind: str, step: int, values: Mapping[str, float]) -> None:
@@ -337,15 +337,15 @@ class RemoteComm(Comm):
         return weights
 
     def begin_step(self, step: int, settings: Any) -> None:
-        """See `Council.begin`."""
+        """See `Coordinator.begin`."""
         self._session.tell(self, "begin", self.key, step, settings)
 
     def leave_steps(self, step: int, begun: int, settings: Any) -> None:
-        """See `Council.leave`."""
+        """See `Coordinator.leave`."""
         self._session.tell(self, "leave", self.key, step, begun, settings)
 
     def beyond(self, step: int) -> tuple[bool, Any, Any, int]:
-        """See `Council.beyond`. Blocks."""
+        """See `Coordinator.beyond`. Blocks."""
         (further, settings, last, begun), _ = self._session.call(self, "beyond", self.key, step)
         return further, settings, last, begun
 

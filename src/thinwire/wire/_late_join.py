@@ -18,7 +18,7 @@ from thinwire.wire._channel import tune
 from thinwire.wire._connections import FIREWALL, Contact, accept, call
 from thinwire.wire._generation import Generation, Notes
 
-__all__ = ["Contact", "Door"]
+__all__ = ["Contact", "LateJoin"]
 
 _CALLING, _ACCEPTING = 5.0, 20.0
 """Seconds that one call may take, and all of them."""
@@ -27,8 +27,8 @@ _BUILDING = 60.0
 """Seconds that a newcomer may spend building its model before it accepts the ranks after 0."""
 
 
-class Door:
-    """One process's side of it.
+class LateJoin:
+    """One process's side of joining late: the newcomer's, or that of a rank in the run.
 
     Args:
         notes: the run's store.
@@ -40,29 +40,29 @@ class Door:
     def __init__(self, notes: Notes, generation: Generation, own: Contact, listener: socket.socket):
         self._notes, self._generation = notes, generation
         self._own, self._listener = own, listener
-        self._knocked = (-1, 0)  # in which start, as which number
+        self._requested = (-1, 0)  # in which start, as which number
         self._heard = 0
 
     # The newcomer.
 
     @property
-    def knocked(self) -> bool:
+    def requested(self) -> bool:
         """Whether this process has asked to join the present start."""
-        return self._knocked[0] == self._generation.number
+        return self._requested[0] == self._generation.number
 
-    def knock(self) -> socket.socket | None:
+    def request(self) -> socket.socket | None:
         """Ask to join, once; the connection to rank 0 when it has called.
 
         Raises:
             RendezvousError: rank 0 refuses.
         """
         notes, key = self._notes, self._generation.key
-        if not self.knocked:
+        if not self.requested:
             card, number = msgspec.json.encode(self._own), 1
             while notes.replace(key(f"knock/{number}"), b"", card) != card:
                 number += 1
-            self._knocked = self._generation.number, number
-        refusal = notes.get(key(f"refusal/{self._knocked[1]}"))
+            self._requested = self._generation.number, number
+        refusal = notes.get(key(f"refusal/{self._requested[1]}"))
         if refusal is not None:
             raise RendezvousError(f"rank {self._own.rank} can't join: {refusal.decode()}")
         found = accept(self._listener, self._own.token)

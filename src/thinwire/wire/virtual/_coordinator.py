@@ -40,7 +40,7 @@ class _Round:
         self.heard = 0
 
 
-class Council:
+class Coordinator:
     """The ranks of one meeting.
 
     Args:

@@ -19,7 +19,7 @@ import time
 _ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def keep(text: str) -> None:
+def supervise(text: str) -> None:
     """Run a command to its end, or to that of standard input.
 
     Args:

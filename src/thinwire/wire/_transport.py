@@ -10,7 +10,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -25,12 +25,11 @@ from thinwire.errors import (
 )
 from thinwire.units import format_size
 from thinwire.wire._channel import ABORT, ACK, ALIVE, FINISHED, LEAVE, Channel, encode
-from thinwire.wire._endpoint import Endpoint
 from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
 from thinwire.wire._outbox import Outbox, Soon
 from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag
-from thinwire.wire.meter import PeerMeter
+from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet
 from thinwire.wire.rendezvous import Meeting
 
@@ -48,6 +47,52 @@ _here: list[Heartbeat] = []
 and is then busy in none."""
 
 
+class Endpoint:
+    """An address in this process: what has arrived there and who waits for what.
+
+    Attributes:
+        boxes: by key (the tag as it travels), in the order of arrival.
+        waiters: by key.
+        departures: endpoints whose departure no wait for anyone has reported yet (elastic).
+        needs: see `Comm.depend_on`.
+        tasks: keys of running tasks.
+    """
+
+    def __init__(self, rank: int):
+        self.rank = rank
+        self.meter = Meter()
+        self.boxes: dict[bytes, deque[tuple[int, Packet, float]]] = {}
+        self.waiters: dict[bytes, Waiter] = {}
+        self.departures: deque[int] = deque()
+        self.tasks: dict[str, None] = {}
+        self.needs: Sequence[int] = ()
+        self.step = 0
+
+    def take(self, src: int, key: bytes) -> tuple[int, Packet, float] | None:
+        """The earliest arrival that a wait for (src, key) would get."""
+        box = self.boxes.get(key)
+        if box is None:
+            return None
+        for i, found in enumerate(box):
+            if src in (ANY, found[0]):
+                del box[i]
+                if not box:
+                    del self.boxes[key]
+                return found
+        return None
+
+    def put_back(self, key: bytes, found: tuple[int, Packet, float]) -> None:
+        """Undo a take: it is the earliest arrival again."""
+        self.boxes.setdefault(key, deque()).appendleft(found)
+
+    def forget(self, src: int) -> None:
+        """Drop what is left of a process whose rank another one takes."""
+        for key in list(self.boxes):
+            while self.take(src, key):
+                pass
+        self.departures = deque(rank for rank in self.departures if rank != src)
+
+
 class Loss(msgspec.Struct, frozen=True):
     """The first death that this process learned of: which endpoint, what happened, and when."""
 
@@ -56,7 +101,7 @@ class Loss(msgspec.Struct, frozen=True):
     time: float
 
 
-class Station:
+class Transport:
     """Everything that the endpoints of a process share. Methods want the loop's lock held.
 
     Args:
@@ -115,7 +160,9 @@ class Station:
         self.address = next((s.getsockname()[0] for s in meeting.sockets.values()), None)
         for channel in self.channels.values():
             self.loop.register(channel.sock.fileno(), channel.handle)
-        self.heartbeat = Heartbeat(self, deadline, meeting.lines, drops=meeting.door is not None)
+        self.heartbeat = Heartbeat(
+            self, deadline, meeting.lines, drops=meeting.late_join is not None
+        )
         if self.num_endpoints > 1:
             self.heartbeat.begin()
         _stations.add(self)
@@ -423,12 +470,12 @@ class Station:
                 channel.sock.close()
 
 
-_stations: weakref.WeakSet[Station] = weakref.WeakSet()
+_stations: weakref.WeakSet[Transport] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    for station in list(_stations):
-        station.forget_in_child()
+    for transport in list(_stations):
+        transport.forget_in_child()
 
 
 os.register_at_fork(after_in_child=_after_fork)
@@ -464,7 +511,7 @@ class Heartbeat:
     They are no method's bytes and are not counted.
 
     Args:
-        station: whose connections carry the signs.
+        transport: whose connections carry the signs.
         deadline: of the run's waits, in seconds.
         lines: see `Liveness`.
         drops: whether a silent process other than rank 0 counts as dead.
@@ -475,7 +522,7 @@ class Heartbeat:
 
     def __init__(
         self,
-        station: Station,
+        transport: Transport,
         deadline: float,
         lines: Mapping[int, socket.socket],
         *,
@@ -483,7 +530,7 @@ class Heartbeat:
     ):
         self.every = min(_EVERY, deadline / 8)
         self._patience = min(_DROPPED, deadline / 2) if drops else math.inf
-        self._station = station
+        self._transport = transport
         self._last = self._moved = time.monotonic()
         self._queued = 0
         self._turns = -1
@@ -507,8 +554,8 @@ class Heartbeat:
         self._states[channel.peer] = time.monotonic(), msgspec.msgpack.decode(sign, type=_State)
 
     def _beat(self) -> None:
-        station, now = self._station, time.monotonic()
-        channels = list(station.channels.values())
+        transport, now = self._transport, time.monotonic()
+        channels = list(transport.channels.values())
         if self._was_stopped(now):  # or kept from running: it can't blame the others
             for channel in channels:
                 channel.last_heard = now
@@ -517,19 +564,19 @@ class Heartbeat:
         for channel in channels:
             channel.check()
         for process in self._liveness.heard():
-            channel = station.channels[process]
+            channel = transport.channels[process]
             channel.last_heard = channel.last_sign = now
         for channel in channels:
             if channel.peer and channel.open and now - channel.last_heard > self._patience:
-                station.lose(channel, "fell silent")
+                transport.lose(channel, "fell silent")
         state = msgspec.msgpack.encode(self._state(now))
-        self._turns = station.loop.turns
+        self._turns = transport.loop.turns
         for channel in channels:
-            channel.interject(encode(ALIVE, station.rank, 0, state)[0])
-        station.loop.after(self.every, self._beat)
+            channel.interject(encode(ALIVE, transport.rank, 0, state)[0])
+        transport.loop.after(self.every, self._beat)
 
     def _state(self, now: float) -> _State:
-        step = self._station.endpoints[self._station.rank].step
+        step = self._transport.endpoints[self._transport.rank].step
         everywhere = tuple(_here)
         for each in everywhere:
             each._look(now, blocked=any(other._waiting() for other in everywhere))
@@ -538,7 +585,7 @@ class Heartbeat:
             return _State(self.every, step)
         waits: dict[int, bytes] = {}
         for each in everywhere:
-            for endpoint in each._station.endpoints.values():
+            for endpoint in each._transport.endpoints.values():
                 for key, waiter in list(endpoint.waiters.items()):
                     if not waiter.listens:
                         waits.setdefault(waiter.src, key)
@@ -546,12 +593,12 @@ class Heartbeat:
 
     def _waiting(self) -> bool:
         """Whether the process's own program is blocked in this run, for a message or a task."""
-        station = self._station
-        return station.endpoints[station.rank].meter.phases.current == "wait"
+        transport = self._transport
+        return transport.endpoints[transport.rank].meter.phases.current == "wait"
 
     def _look(self, now: float, blocked: bool) -> None:
         """Note when something has last moved: a program, or bytes that came or went."""
-        loop, channels = self._station.loop, list(self._station.channels.values())
+        loop, channels = self._transport.loop, list(self._transport.channels.values())
         queued = sum(c.queued for c in channels)
         computes = loop.running and loop.turns == self._turns  # a task, since the last sign
         if not blocked or computes or queued != self._queued:
@@ -585,24 +632,24 @@ class Heartbeat:
             src: whom it is for; None: a task of this process.
             limit: seconds of silence, or of nothing moving, that are enough.
         """
-        station, now = self._station, time.monotonic()
+        transport, now = self._transport, time.monotonic()
         if self._was_stopped(now):
             return ""  # see first what has come meanwhile
         own = self._state(now)
         found: dict[int, _State] = {}
-        todo = [station.rank] if src is None else self._processes([src])
+        todo = [transport.rank] if src is None else self._processes([src])
         while todo:
             process = todo.pop(0)
             if process in found:
                 continue
-            if process == station.rank:
+            if process == transport.rank:
                 state = own
             else:
                 state = self._said(process)
-                silence = self.silence(station.channels[process])
+                silence = self.silence(transport.channels[process])
                 if silence >= max(limit, 3 * state.every):
                     return (
-                        f"{station.full_name(process)} has been silent for {silence:.0f} s: "
+                        f"{transport.full_name(process)} has been silent for {silence:.0f} s: "
                         "stopped, swapped out, or cut off"
                     )
             if state.idle < limit:
@@ -617,21 +664,21 @@ class Heartbeat:
 
     def _processes(self, endpoints: Iterable[int]) -> list[int]:
         """The processes, of those that are still here, that a wait for these may be served by."""
-        station = self._station
+        transport = self._transport
         wanted = list(endpoints)
         if ANY in wanted:
-            wanted = list(range(station.num_endpoints))
-        living = [e for e in wanted if e not in station.gone]
-        return list(dict.fromkeys(e if e < station.size else 0 for e in living))
+            wanted = list(range(transport.num_endpoints))
+        living = [e for e in wanted if e not in transport.gone]
+        return list(dict.fromkeys(e if e < transport.size else 0 for e in living))
 
     def _told(self, process: int, state: _State) -> str:
-        name = self._station.name
+        name = self._transport.name
         waits = ", ".join(f"{name(src)} (tag {_tag(key)})" for src, key in state.waits[:3])
         return f"{name(process)} (step {state.step}) waits for {waits or 'its own tasks'}"
 
     def describe(self, process: int) -> str:
         """What another process is doing, for messages."""
-        channel, state = self._station.channels[process], self._said(process)
+        channel, state = self._transport.channels[process], self._said(process)
         silence = self.silence(channel)
         if silence > 2 * state.every + 1.0:
             return f"silent for {silence:.0f} s"
@@ -640,7 +687,7 @@ class Heartbeat:
             return f"whose message is arriving, {format_size(have)} of {format_size(size)}"
         if not state.idle:
             return f"alive and busy, at step {state.step}"
-        names = ", ".join(self._station.name(src) for src, _ in state.waits[:3])
+        names = ", ".join(self._transport.name(src) for src, _ in state.waits[:3])
         return f"alive, and itself waiting for {names or 'its own tasks'} at step {state.step}"
 
 
