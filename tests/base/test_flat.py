@@ -149,6 +149,3 @@ def test_only_some_parameters_may_be_taken():
     net = model()
     flat = Flat(net, only=net[2].parameters())
     assert [la.name for la in flat.layers] == ["2.weight", "2.bias"]
-    assert flat.attached
-    net.double()
-    assert not flat.attached

@@ -30,6 +30,13 @@ def test_no_other_file_imports_a_private_name_of_torch():
     assert [f.name for f in files if private.search(f.read_text())] == ["torch_internals.py"]
 
 
+def test_no_other_file_assigns_to_a_name_of_torch():
+    assigns = re.compile(r"setattr\((torch|dist|c10d|parallel)\b|^ *(torch|dist)(\.\w+)+ = ", re.M)
+    files = Path(thinwire.__file__).parent.rglob("*.py")
+    assert [f.name for f in files if assigns.search(f.read_text())] == []
+    assert [p for p in internals.OVERWRITTEN if not internals.find(p)] == []
+
+
 @pytest.mark.parametrize("first", [0, 1])
 def test_patches_are_undone_in_any_order(first):
     before, scaler = torch.GradScaler.scale, torch.GradScaler("cpu", enabled=False)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -19,7 +20,6 @@ from thinwire.errors import InputError
 from thinwire.loop import checkpoint
 from thinwire.loop._running import running
 from thinwire.run.script import Scripting, run_script
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import Ended, run_processes
 
 AREA = "Checkpoints"

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -28,7 +29,6 @@ from thinwire.federated.client import batches
 from thinwire.federated.machines import SITES
 from thinwire.methods.averaging import ServerOptimizer, UpdateCodec
 from thinwire.seeds import seed_for
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 
 X = torch.randn(120, 30, generator=torch.Generator().manual_seed(0))

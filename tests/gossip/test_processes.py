@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
 from thinwire._base.flat import digest
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 
 REPEATING: list[tuple[str, dict[str, Any]]] = [

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 import torch
+from simulated_accelerator import SimulatedAccelerator, simulate_accelerator
 from torch import nn
 
 import thinwire as tw
 from thinwire._base.flat import digest
-from thinwire.testing.accelerator import SimulatedAccelerator, simulate_accelerator
 from thinwire.testing.processes import run_processes
 
 METHODS: dict[str, dict[str, Any]] = {

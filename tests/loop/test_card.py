@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
@@ -17,7 +18,6 @@ from thinwire.errors import NonFiniteError
 from thinwire.loop._refuse import why_not_in_loops
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import METHODS, SSGD, GTopK, TopK
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.wire.sockets import connect
 from thinwire.worker import Plan, Replica, Worker

@@ -6,12 +6,12 @@ import gc
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
 from thinwire._base.flat import digest
 from thinwire.run.settings import MethodSpec
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]

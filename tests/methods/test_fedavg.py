@@ -4,13 +4,13 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
 from thinwire.cluster import load_cluster
 from thinwire.methods import ASTW, FedAvg
 from thinwire.tasks import AbstractClassification
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Worker

@@ -13,7 +13,7 @@ from thinwire.cluster import load_cluster
 from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.methods.background import start_sum, start_sum_in_pieces
+from thinwire.methods.background import start_sum_in_pieces
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.reproduce._rounds_bed import scene_of
@@ -74,7 +74,7 @@ def test_a_sum_in_four_bits_can_be_formed_and_read_in_pieces(monkeypatch):
         read = start_sum_in_pieces(w, x, 4, "sum")()
         return torch.cat([read(slice(start, start + 167)) for start in range(0, len(x), 167)])
 
-    wanted = summed(lambda w, x: start_sum(w, x, 4, "sum")())
+    wanted = summed(lambda w, x: start_sum_in_pieces(w, x, 4, "sum")()(slice(0, len(x))))
     monkeypatch.setattr(flat, "PIECE", 256)
     assert all(map(torch.equal, summed(in_pieces), wanted))
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
@@ -19,7 +20,6 @@ from thinwire.loop._refuse import check_method
 from thinwire.methods import build_method
 from thinwire.report import read_record
 from thinwire.run.real import Running, run_here
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.testing.toys import Moons
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 from torch import nn
 
 import thinwire as tw
@@ -15,7 +16,6 @@ from thinwire.models._pretrained import with_lora
 from thinwire.planner import Workload, make_workload, plan
 from thinwire.planner.memory import peak_memory
 from thinwire.tasks.decoder import Decoder, Shape
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 
 CASES = [

@@ -13,11 +13,11 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
+from simulated_accelerator import simulate_accelerator
 
 from thinwire._base.rounding import REMEDY
 from thinwire.report import Record, read_record
 from thinwire.run.real import Running, begin_alike, run_here, start_processes
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons, Quadratic
 from thinwire.wire.packet import header_nbytes

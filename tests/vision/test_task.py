@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from simulated_accelerator import simulate_accelerator
 
 from thinwire.errors import InputError
-from thinwire.testing.accelerator import simulate_accelerator
 from thinwire.testing.processes import run_processes
 from thinwire.vision import Box, networks, read_images
 from thinwire.vision.backbones import load_backbone, save_backbone

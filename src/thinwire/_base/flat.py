@@ -221,13 +221,6 @@ class Flat:
         """The model's own parameters, in the order of `layers`."""
         return self._params
 
-    @property
-    def attached(self) -> bool:
-        """Whether the first and the last parameter lie where they did: moving a model to another
-        device or dtype, or sharing it with other processes, gives it other memory."""
-        first, last = self._params[0], self._params[-1]
-        return first.data_ptr() == self._places[0] and last.data_ptr() == self._places[-1]
-
     def attach(self, pull: bool = True) -> list[str]:
         """Follow parameters that have been given other memory: they are taken back into the vector,
         or kept apart where their device or dtype is another or other processes see them.

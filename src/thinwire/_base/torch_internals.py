@@ -32,7 +32,7 @@ PATCHES = (
     "GradScaler.update",
     "utils.data.DataLoader.__iter__",
     "utils.data.DistributedSampler.__iter__",
-    # In simulated ranks, where `run/_guards.py` also replaces the public torch.distributed.
+    # In simulated ranks.
     "nn.parallel.DistributedDataParallel.__init__",
     "autograd.backward",
     # In the ranks of `thinwire compare SCRIPT`.
@@ -40,6 +40,22 @@ PATCHES = (
     "Tensor.backward",
 )
 """All that `patch` may wrap, as paths below `torch`."""
+
+OVERWRITTEN = (
+    # In simulated ranks.
+    "distributed",
+    "nn.parallel.distributed",
+    "autograd.backward",
+    "autograd.grad",
+    "multiprocessing.spawn",
+    "cuda.graph",
+    "cuda.CUDAGraph",
+    "cuda.make_graphed_callables",
+    # While a model is described.
+    "autocast",
+    "amp.autocast",
+)
+"""All that `overwrite` may replace, with the names inside."""
 
 SIMULATED_DDP = (
     "distributed.Reducer",
@@ -51,15 +67,6 @@ SIMULATED_DDP = (
     "nn.parallel.distributed._verify_param_shape_across_processes",
 )
 """What `run/_ddp.py` replaces or calls in the processes of simulated ranks."""
-
-SIMULATED_DEVICE = (
-    "_C._acc.create_empty_tensor",
-    "_C._construct_storage_from_data_pointer",
-    "_C.DispatchKeySet",
-    "_C.DispatchKey.CPU",
-    "utils.backend_registration._setup_privateuseone_for_python_backend",
-)
-"""What `testing/accelerator.py` builds its device from."""
 
 # Attributes that are set, or read with a default.
 STEP_UNSCALES = "_step_supports_amp_scaling"
@@ -132,6 +139,13 @@ def patch(path: str, around: Callable[..., Any]) -> Callable[[], None]:
 
     setattr(owner, name, wrapper)
     return undo
+
+
+def overwrite(path: str, value: Any) -> None:
+    """Put something else in the place of a name below `torch`."""
+    assert any(f"{path}.".startswith(f"{each}.") for each in OVERWRITTEN), path
+    home, _, name = path.rpartition(".")
+    setattr(find(home) if home else torch, name, value)
 
 
 # Autograd.

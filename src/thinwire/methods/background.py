@@ -16,16 +16,10 @@ from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["Reader", "start_sum", "start_sum_in_pieces"]
+__all__ = ["Reader", "start_sum_in_pieces"]
 
 Reader: TypeAlias = Callable[[slice], torch.Tensor]
 """Returns a piece of a vector."""
-
-
-def start_sum(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], torch.Tensor]:
-    """As `start_sum_in_pieces`; the wait returns the whole sum."""
-    wait = start_sum_in_pieces(w, x, bits, key)
-    return lambda: wait()(slice(0, len(x)))
 
 
 def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], Reader]:

@@ -26,6 +26,7 @@ from thinwire._base.torch_internals import (
     find,
     operator_name,
     operator_packet,
+    overwrite,
     storage_id,
 )
 from thinwire.errors import InputError
@@ -424,8 +425,10 @@ def _no_autocast_on_meta() -> Iterator[None]:
             return contextlib.nullcontext()
         return original(device_type, *args, **kwargs)
 
-    torch.autocast = torch.amp.autocast = autocast
+    overwrite("autocast", autocast)
+    overwrite("amp.autocast", autocast)
     try:
         yield
     finally:
-        torch.autocast = torch.amp.autocast = original
+        overwrite("autocast", original)
+        overwrite("amp.autocast", original)

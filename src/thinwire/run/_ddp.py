@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.nn.parallel.distributed as parallel
 from torch import nn
 
 from thinwire import collectives
@@ -23,7 +22,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.flat import Layer
 from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.passes import step_bytes
-from thinwire._base.torch_internals import SIMULATED_DDP, find, patch, require
+from thinwire._base.torch_internals import SIMULATED_DDP, find, overwrite, patch, require
 from thinwire.errors import InputError
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._ddp_base import open_hooks
@@ -286,13 +285,13 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
         "_register_comm_hook": lambda reducer, state, hook: reducer.register(state, hook),
     }
     for name, ours in replaced.items():
-        setattr(dist, name, ours)
+        overwrite(f"distributed.{name}", ours)
     replaced = {
         "_get_default_group": lambda: group,
         "_verify_param_shape_across_processes": lambda *args, **kwargs: None,  # at the meeting
     }
     for name, ours in replaced.items():
-        setattr(parallel, name, ours)
+        overwrite(f"nn.parallel.distributed.{name}", ours)
     _watch()
 
 

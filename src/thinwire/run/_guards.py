@@ -15,9 +15,9 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
 
 from thinwire import collectives
+from thinwire._base.torch_internals import overwrite
 from thinwire.errors import ThinwireError
 from thinwire.loop._cost import charging_backward
 from thinwire.run._ddp import replace_reducer
@@ -179,6 +179,7 @@ _REDUCED: dict[Any, Callable[[torch.Tensor], torch.Tensor]] = {
     dist.ReduceOp.PRODUCT: lambda each: each.prod(0),
 }
 
+_C10D = "distributed.distributed_c10d"
 _SOME = "on the virtual cluster torch.distributed has the group of all ranks only"
 
 _REFUSED = (
@@ -203,28 +204,30 @@ def install(session: Session) -> None:
     """Guard this process, which is a rank of a world; there is no way back."""
     engine = _Engine(session)
     for name in [n for n in vars(_Engine) if n[0] != "_" and hasattr(dist, n)]:
-        _replace(name, getattr(engine, name))
+        _replace_in_distributed(name, getattr(engine, name))
     for name in _REFUSED:
         if hasattr(dist, name):
-            _replace(name, _refuser(session, f"torch.distributed.{name}()", _WHY_TRAFFIC))
+            _replace_in_distributed(
+                name, _refuser(session, f"torch.distributed.{name}()", _WHY_TRAFFIC)
+            )
     # Whatever else wants the default group, FullyShardedDataParallel for one.
     refuse = _refuser(session, "torch.distributed", _WHY_TRAFFIC)
-    setattr(c10d, "_get_default_group", refuse)  # noqa: B010 - no attribute of the stubs
+    overwrite(f"{_C10D}._get_default_group", refuse)
     for name in ("backward", "grad"):
-        setattr(torch.autograd, name, charging_backward(getattr(torch.autograd, name)))
+        overwrite(f"autograd.{name}", charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
     spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
-    setattr(torch.multiprocessing, "spawn", spawn)  # noqa: B010
+    overwrite("multiprocessing.spawn", spawn)
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
         refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})
-        setattr(torch.cuda, name, refused)
-    torch.cuda.make_graphed_callables = graph
+        overwrite(f"cuda.{name}", refused)
+    overwrite("cuda.make_graphed_callables", graph)
 
 
-def _replace(name: str, function: Callable[..., Any]) -> None:
-    setattr(dist, name, function)
-    setattr(c10d, name, function)
+def _replace_in_distributed(name: str, function: Callable[..., Any]) -> None:
+    overwrite(f"distributed.{name}", function)
+    overwrite(f"{_C10D}.{name}", function)
 
 
 def _refuser(session: Session, what: str, why: str) -> Callable[..., NoReturn]:

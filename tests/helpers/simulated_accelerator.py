@@ -34,7 +34,6 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import (
-    SIMULATED_DEVICE,
     require,
     tree_leaves,
     tree_map,
@@ -44,6 +43,15 @@ from thinwire._base.torch_internals import (
 __all__ = ["SimulatedAccelerator", "simulate_accelerator"]
 
 _NAME = "simulated"
+SIMULATED_DEVICE = (
+    "_C._acc.create_empty_tensor",
+    "_C._construct_storage_from_data_pointer",
+    "_C.DispatchKeySet",
+    "_C.DispatchKey.CPU",
+    "utils.backend_registration._setup_privateuseone_for_python_backend",
+)
+"""The private names of torch that the device is built from."""
+
 _FEATURE = "simulate an accelerator"
 
 _aten = torch.ops.aten
