@@ -187,3 +187,9 @@ def write_whole(path: Path, data: bytes) -> None:
     except BaseException:
         os.unlink(temporary)
         raise
+
+
+def quoted(value: Any) -> str:
+    """A string or a list as TOML writes it."""
+    # JSON's escapes are TOML's too, except that TOML wants DEL escaped.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

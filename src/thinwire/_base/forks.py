@@ -103,3 +103,15 @@ def end_with_parent() -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
     threading.Thread(target=watch, name="thinwire-parent", daemon=True).start()
+
+
+def without_processes(arguments: list[str]) -> Iterator[str]:
+    """A command line without its option --processes."""
+    skip = False
+    for argument in arguments:
+        if skip:
+            skip = False
+        elif argument == "--processes":
+            skip = True
+        elif not argument.startswith("--processes="):
+            yield argument

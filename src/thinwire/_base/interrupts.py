@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from types import FrameType
+from typing import Any
 
-__all__ = ["interrupted_once"]
+__all__ = ["handling", "interrupted_once"]
 
 
-@contextlib.contextmanager
-def interrupted_once() -> Iterator[None]:
+def interrupted_once() -> contextlib.AbstractContextManager[None]:
     """Within, the first SIGINT or SIGTERM raises KeyboardInterrupt, and the next ones do nothing.
 
     At Ctrl-C the terminal and the launcher may each send one: the second is not to cut short what
@@ -25,12 +25,18 @@ def interrupted_once() -> Iterator[None]:
             signal.signal(number, signal.SIG_IGN)
         raise KeyboardInterrupt
 
+    return handling(dict.fromkeys(numbers, stop))
+
+
+@contextlib.contextmanager
+def handling(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
+    """Within, signals have these handlers. Outside the main thread nothing changes."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = [signal.signal(number, stop) for number in numbers]
+    before = {each: signal.signal(each, handler) for each, handler in handlers.items()}
     try:
         yield
     finally:
-        for number, handler in zip(numbers, before, strict=True):
-            signal.signal(number, handler)
+        for each, handler in before.items():
+            signal.signal(each, handler)

@@ -106,3 +106,8 @@ def _write(stream: Any, text: str) -> None:
     data = memoryview(text.encode(stream.encoding, "backslashreplace"))
     while data:
         data = data[os.write(stream.fileno(), data) :]
+
+
+def one_line(error: BaseException) -> str:
+    """An error's class and text, on one line."""
+    return f"{type(error).__name__}: {error}".replace("\n", " ")

@@ -158,18 +158,20 @@ def _recurrent(x: torch.Tensor, weights: Sequence[torch.Tensor]) -> int:
     return 2 * math.prod(x.shape[:-1]) * sum(w.numel() for w in weights if w.dim() == 2)
 
 
-def _convolution_backward(
-    grad: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, *rest: Any, **_: Any
+def convolution_backward_flops(
+    grad: Sequence[int], x: Sequence[int], weight: Sequence[int], *rest: Any, **_: Any
 ) -> int:
-    """Each of the two gradients takes what the forward pass took; torch's own formula forgets the
-    groups for the weight's."""
+    """By shapes. Each of the two gradients takes what the forward pass took. torch's own formula
+    forgets the groups for the weight's: 32 times too much for 32 depthwise channels."""
     transposed, mask = rest[4], rest[7]
-    pixels = math.prod((x if transposed else grad).shape[2:])
-    return 2 * len(x) * pixels * weight.numel() * (bool(mask[0]) + bool(mask[1]))
+    pixels = math.prod((x if transposed else grad)[2:])
+    return 2 * x[0] * pixels * math.prod(weight) * (bool(mask[0]) + bool(mask[1]))
 
 
 _FORMULAS: dict[str, Callable[..., int]] = {
-    "convolution_backward": _convolution_backward,
+    "convolution_backward": lambda grad, x, weight, *rest, **_: convolution_backward_flops(
+        grad.shape, x.shape, weight.shape, *rest
+    ),
     "_scaled_dot_product_flash_attention_for_cpu": _attention,
     # Five products for the forward pass's two: it computes the scores again.
     "_scaled_dot_product_flash_attention_for_cpu_backward": (

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from thinwire._base.files import check_file
+from thinwire._base.forks import without_processes
 from thinwire.cli.everyday import PANEL, DataOption, TaskOption
 from thinwire.errors import InputError
 
@@ -221,13 +222,5 @@ def _run_in_processes(count: int, farewell: float = 0.0) -> int | None:
 
     if count and "RANK" in os.environ:
         raise InputError("--processes has no effect in a process that torchrun has started")
-    return start_processes(count, _without_processes(sys.argv[1:]), farewell) if count > 1 else None
-
-
-def _without_processes(arguments: list[str]) -> list[str]:
-    kept, skip = [], False
-    for argument in arguments:
-        if not skip and argument != "--processes" and not argument.startswith("--processes="):
-            kept.append(argument)
-        skip = not skip and argument == "--processes"
-    return kept
+    arguments = list(without_processes(sys.argv[1:]))
+    return start_processes(count, arguments, farewell) if count > 1 else None

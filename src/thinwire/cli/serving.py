@@ -150,7 +150,7 @@ def serve(
 
 
 def _write_keys(context: typer.Context, folder: Path) -> None:
-    from thinwire.serve.keys import new_keys
+    from thinwire.wire.keys import new_keys
 
     sources = map(context.get_parameter_source, context.params)
     if sum(source is _GIVEN for source in sources) > 1:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import math
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Context, Decimal, localcontext
 from typing import Any
 
+from thinwire._base.files import quoted
 from thinwire.cluster._price import price_text
 from thinwire.cluster.spec import Cluster, Link, Node
 from thinwire.cluster.trace import Trace
@@ -39,8 +39,8 @@ def cluster_to_toml(cluster: Cluster) -> str:
     """
     lines = [
         "schema = 1",
-        f"name = {_quoted(cluster.name)}",
-        f"description = {_quoted(cluster.description)}",
+        f"name = {quoted(cluster.name)}",
+        f"description = {quoted(cluster.description)}",
         f"latency = {_quantity(cluster.default_latency, 'time')}",
     ]
     if cluster.message_overhead:
@@ -50,28 +50,23 @@ def cluster_to_toml(cluster: Cluster) -> str:
     if cluster.measured_links:
         lines.append("measured_links = true")
     if cluster.servers:
-        lines.append(f"servers = [{', '.join(map(_quoted, cluster.servers))}]")
+        lines.append(f"servers = [{', '.join(map(quoted, cluster.servers))}]")
     for site in cluster.sites:
-        lines += ["", "[[sites]]", f"name = {_quoted(site.name)}"]
+        lines += ["", "[[sites]]", f"name = {quoted(site.name)}"]
         for key in ("uplink", "downlink"):
             if (value := getattr(site, key)) is not None:
                 lines.append(f"{key} = {_quantity(value, 'rate')}")
         if site.traffic_price is not None:
-            lines.append(f"traffic_price = {_quoted(price_text(site.traffic_price, 'GB'))}")
+            lines.append(f"traffic_price = {quoted(price_text(site.traffic_price, 'GB'))}")
     for name, count, node in _runs(cluster):
-        lines += ["", "[[nodes]]", f"name = {_quoted(name)}"]
+        lines += ["", "[[nodes]]", f"name = {quoted(name)}"]
         lines += [f"count = {count}"] if count else []
         lines += _node_lines(node)
     return "\n".join([*lines, *_link_lines(cluster)]) + "\n"
 
 
-def _quoted(text: str) -> str:
-    # JSON's escapes are TOML's too, except that TOML wants DEL escaped.
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
 def _quantity(value: float, quantity: Quantity) -> str:
-    return _quoted(exact_text(value, quantity))
+    return quoted(exact_text(value, quantity))
 
 
 def _runs(cluster: Cluster) -> Iterator[tuple[str, int, Node]]:
@@ -111,13 +106,13 @@ def _node_lines(node: Node) -> Iterator[str]:
         elif key == "away":
             yield f"{key} = [{', '.join(_interval(*each) for each in value)}]"
         elif key == "price":
-            yield f"{key} = {_quoted(price_text(value, 'h'))}"
+            yield f"{key} = {quoted(price_text(value, 'h'))}"
         elif value == math.inf:
             yield f'{key} = "enough"'
         elif key in _QUANTITIES:
             yield f"{key} = {_quantity(value, _QUANTITIES[key])}"
         elif isinstance(value, str):
-            yield f"{key} = {_quoted(value)}"
+            yield f"{key} = {quoted(value)}"
         else:
             yield f"{key} = {value!r}"
 
@@ -173,7 +168,7 @@ def _matrix(
     ):
         unit, scaled = units[0], rows
     body = [f"  [{', '.join(row)}]," for row in scaled]
-    return ["", f"[{key}]", f"unit = {_quoted(unit)}", "matrix = [", *body, "]"]
+    return ["", f"[{key}]", f"unit = {quoted(unit)}", "matrix = [", *body, "]"]
 
 
 def _plain(number: Decimal) -> str:
@@ -196,8 +191,8 @@ def _link_tables(cluster: Cluster) -> list[str]:
             lines += [
                 "",
                 "[[links]]",
-                f"from = [{', '.join(map(_quoted, names))}]",
-                f"to = [{', '.join(map(_quoted, others))}]",
+                f"from = [{', '.join(map(quoted, names))}]",
+                f"to = [{', '.join(map(quoted, others))}]",
                 "both_ways = false",
                 *_link_fields(link),
             ]

@@ -24,7 +24,15 @@ import torch
 from thinwire.collectives._moves import take
 from thinwire.collectives._schedule import dealt
 from thinwire.collectives.dense import all_gather, all_reduce
-from thinwire.collectives.sparse import Form, Plain, Sparse, gather_sets, sum_sparse, top
+from thinwire.collectives.sparse import (
+    NOT_FINITE,
+    Form,
+    Plain,
+    Sparse,
+    gather_sets,
+    sum_sparse,
+    top,
+)
 from thinwire.errors import NonFiniteError
 from thinwire.wire.base import Comm, Posted, Tag, Work
 
@@ -275,8 +283,5 @@ def _tag(tag: Tag, what: str) -> Tag:
 
 def _finite(chosen: Sparse) -> Sparse:
     if not chosen.is_meta and not bool(torch.isfinite(chosen.value).all()):
-        raise NonFiniteError(
-            "a sum of sparse values is NaN or infinite: the values sent were too large; lower the "
-            "learning rate or clip the gradient"
-        )
+        raise NonFiniteError(NOT_FINITE)
     return chosen

@@ -40,6 +40,11 @@ __all__ = [
     "top",
 ]
 
+NOT_FINITE = (
+    "a sum of sparse values is NaN or infinite: the values sent were too large; lower the "
+    "learning rate or clip the gradient"
+)
+
 
 def index_dtype(numel: int) -> torch.dtype:
     """int32 where it holds every index, int64 from 2^31 + 1 elements on."""
@@ -194,10 +199,7 @@ def keep_largest(magnitude: np.ndarray, k: int) -> np.ndarray:
 def _kept(s: Sparse, k: int) -> np.ndarray:
     magnitude = np.abs(s.value.numpy())
     if not np.isfinite(magnitude.max()):
-        raise NonFiniteError(
-            "a sum of sparse values is NaN or infinite: the values sent were too large; lower the "
-            "learning rate or clip the gradient"
-        )
+        raise NonFiniteError(NOT_FINITE)
     return keep_largest(magnitude, k)
 
 

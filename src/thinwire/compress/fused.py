@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.collectives.sparse import Sparse, index_dtype
 from thinwire.compress._accelerator import entries_at, take_largest
 from thinwire.compress._native import kernels, loaded
@@ -237,15 +238,11 @@ def _selected(
     flat: torch.Tensor, grad: torch.Tensor, scale: float, total: torch.Tensor, k: int
 ) -> Sparse:
     """The k largest of the sum, which has been refused already if it is the memory itself."""
-    if total is not flat and not _is_finite(total):
+    if total is not flat and not is_finite(total):
         _refuse_bad_sum(flat, grad, scale)
     own = select_top(total, k)
     own.zero_in(total)
     return own
-
-
-def _is_finite(x: torch.Tensor) -> bool:
-    return bool(torch.isfinite(x.sum())) or bool(torch.isfinite(x).all())
 
 
 def _sparse(index: np.ndarray, value: np.ndarray, numel: int) -> Sparse:
@@ -302,7 +299,7 @@ def _refuse_bad_sum(flat: torch.Tensor, grad: torch.Tensor, scale: float) -> Non
     for start in range(0, flat.numel(), BLOCK):
         block = grad[start : start + BLOCK]
         total = flat[start : start + BLOCK].add(block, alpha=scale)
-        if _is_finite(total):
+        if is_finite(total):
             continue
         at = int((~torch.isfinite(total)).nonzero()[0])
         raise NonFiniteError(

@@ -12,13 +12,13 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
+from thinwire._base.interrupts import handling
 from thinwire._base.posix import fcntl
 from thinwire.energy.control import Control, ControlError, controls_of_uuid
 from thinwire.errors import InputError
@@ -161,25 +161,12 @@ def _signals_raise() -> Iterator[None]:
 
     # What is ignored stays so: nohup ignores the end of the terminal.
     heard = [each for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
-    with _handled(dict.fromkeys(heard, end)):
+    with handling(dict.fromkeys(heard, end)):
         yield
 
 
 @contextmanager
 def _signals_wait() -> Iterator[None]:
     """Nothing interrupts the block; what comes meanwhile is forgotten, for the end is near."""
-    with _handled({each: signal.SIG_IGN for each in (signal.SIGINT, *_SIGNALS)}):
+    with handling({each: signal.SIG_IGN for each in (signal.SIGINT, *_SIGNALS)}):
         yield
-
-
-@contextmanager
-def _handled(handlers: dict[signal.Signals, Any]) -> Iterator[None]:
-    if threading.current_thread() is not threading.main_thread():
-        yield  # only the main thread may; the watchdog is there for all
-        return
-    before = {each: signal.signal(each, handler) for each, handler in handlers.items()}
-    try:
-        yield
-    finally:
-        for each, handler in before.items():
-            signal.signal(each, handler)

@@ -19,7 +19,7 @@ from thinwire._base.fibers import pause
 from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
 from thinwire._base.torch_internals import mark_stepped
-from thinwire.errors import InputError, NonFiniteError
+from thinwire.errors import NonFiniteError
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
@@ -27,6 +27,7 @@ from thinwire.methods import Method
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
+from thinwire.worker.trainee import check_direction
 
 __all__ = ["APPLY", "BATCH", "GRADIENT", "LoopBody", "ServedBody"]
 
@@ -191,7 +192,7 @@ class LoopBody:
         """
         grad_P = self.flat.grad_P  # the parameters' own gradients since the last collect or clear
         if direction is not grad_P:
-            _check_shape(direction, grad_P)
+            check_direction(direction, grad_P)
             grad_P.copy_(direction)
         if (self.in_vain or self.flat.discarded) and not bool(grad_P.any()):
             return
@@ -282,7 +283,7 @@ class ServedBody:
 
     def apply(self, direction: torch.Tensor) -> None:
         """One step of the copied optimizer along (P,)."""
-        _check_shape(direction, self.params)
+        check_direction(direction, self.params)
         self._grad_P.copy_(direction)
         for own, theirs in zip(
             self._optimizer.param_groups, self._leader.param_groups, strict=True
@@ -313,11 +314,3 @@ class ServedBody:
         """Go on from there; called while no worker has sent anything."""
         self.params.copy_(state["params"])
         self._optimizer.load_state_dict(state["optimizer"])
-
-
-def _check_shape(direction: torch.Tensor, wanted: torch.Tensor) -> None:
-    if direction.shape != wanted.shape:
-        raise InputError(
-            f"apply() was given a vector of {tuple(direction.shape)}; "
-            f"the model has {tuple(wanted.shape)}"
-        )

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -24,6 +23,7 @@ from thinwire._base.forks import without_interrupts
 from thinwire._base.interrupts import interrupted_once
 from thinwire._base.posix import refuse_windows
 from thinwire.errors import RendezvousError
+from thinwire.wire._address import free_port
 from thinwire.wire._generation import Card, Generation, Notes, own_card
 from thinwire.wire.keys import token_environment
 from thinwire.wire.rendezvous import Place
@@ -271,7 +271,7 @@ def start_processes(count: int, arguments: Sequence[str], farewell: float = 0.0)
         "WORLD_SIZE": str(count),
         "LOCAL_WORLD_SIZE": str(count),
         "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(_free_port()),
+        "MASTER_PORT": str(free_port()),
     }
     environment.setdefault("OMP_NUM_THREADS", str(threads_per_process(count)))
     command = [sys.executable, "-m", "thinwire", *arguments]
@@ -307,9 +307,3 @@ def _wait_for_exit(children: Sequence[subprocess.Popen[bytes]]) -> int:
         except subprocess.TimeoutExpired:
             break
     return code if code >= 0 else 1
-
-
-def _free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]

@@ -10,15 +10,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-import torch
-
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Traits, Wishes
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 from thinwire.worker.batches import split_batch
 
-__all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average", "average_models", "check_outer",
+__all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average_models", "check_outer",
            "check_rounds", "local_rounds", "long_look"]  # fmt: skip
 
 Pace: TypeAlias = Literal["equal", "speed"]
@@ -81,12 +79,6 @@ def local_rounds(
         done, total = min(done + length, w.plan.steps), sum(samples)
         yield Round(done=done, shares=tuple(each / total for each in samples))
         w.evaluate(done)
-
-
-def average(w: Worker, x_P: torch.Tensor, ended: Round) -> torch.Tensor:
-    """The mean of a vector over the workers, weighted by their samples of a round. Blocks."""
-    with w.phase("apply"):
-        return w.all_reduce_(x_P * ended.shares[w.rank])
 
 
 def average_models(w: Worker, ended: Round) -> None:

@@ -7,13 +7,13 @@ import importlib
 import importlib.util
 import inspect
 import sys
-import types
 import typing
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
 
+from thinwire._base.importing import import_user_module
 from thinwire.errors import InputError, nearest
 from thinwire.methods.adacomm import AdaComm
 from thinwire.methods.adpsgd import ADPSGD
@@ -130,7 +130,7 @@ def load_method(name: str) -> type[Method]:
             f"method = {name!r}: {class_name!r} is no setting; settings are written KEY=VALUE, as "
             f"in ssgd:accumulate=8. No module {module_name} on Python's path defines it either"
         )
-    found = getattr(_import(name, module_name), class_name, None)
+    found = getattr(import_user_module("method", name, module_name), class_name, None)
     if not (isinstance(found, type) and issubclass(found, Method)):
         raise InputError(f"method = {name!r}: {class_name} is no class derived from Method there")
     if inspect.isabstract(found):
@@ -146,32 +146,7 @@ def _defines(name: str, module_name: str, class_name: str) -> bool:
     if class_name in METHODS[module_name].__dataclass_fields__ or not class_name.isidentifier():
         return False  # a mistyped setting must not run a script such as ddp.py
     exists = module_name in sys.modules or importlib.util.find_spec(module_name) is not None
-    return exists and hasattr(_import(name, module_name), class_name)
-
-
-def _import(name: str, module_name: str) -> types.ModuleType:
-    try:
-        return importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        raise InputError(
-            f"method = {name!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
-        ) from error
-    except Exception as error:
-        raise InputError(
-            f"method = {name!r}: importing {module_name} raised {type(error).__name__}: {error}"
-            f"{_place_of(error)}"
-        ) from error
-
-
-def _place_of(error: Exception) -> str:
-    """Where in the user's own files it was raised, as " (file:line)"."""
-    trace, place = error.__traceback__, ""
-    while trace is not None:
-        code = trace.tb_frame.f_code
-        if code.co_name == "<module>" and code.co_filename != __file__:
-            place = f" ({code.co_filename}:{trace.tb_lineno})"
-        trace = trace.tb_next
-    return place
+    return exists and hasattr(import_user_module("method", name, module_name), class_name)
 
 
 def build_method(name: str, settings: Mapping[str, Any]) -> Method:

@@ -21,6 +21,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.flop_counter import FlopCounterMode
 
+from thinwire._base.operations import convolution_backward_flops
 from thinwire._base.torch_internals import (
     TorchDispatchMode,
     find,
@@ -329,26 +330,6 @@ def _first_line(error: Exception) -> str:
     return (str(error).strip().splitlines() or [""])[0]
 
 
-def _convolution_backward(
-    grad: Sequence[int],
-    x: Sequence[int],
-    weight: Sequence[int],
-    _bias: Any,
-    _stride: Any,
-    _padding: Any,
-    _dilation: Any,
-    transposed: bool,
-    _output_padding: Any,
-    _groups: int,
-    mask: Sequence[bool],
-    **_: Any,
-) -> int:
-    """Each of the two gradients takes what the forward pass took. torch's own formula forgets the
-    groups for the weight's: 32 times too much for a depthwise convolution of 32 channels."""
-    pixels = math.prod((x if transposed else grad)[2:])
-    return 2 * x[0] * pixels * math.prod(weight) * (bool(mask[0]) + bool(mask[1]))
-
-
 def _matrix_vector(matrix: Sequence[int], vector: Sequence[int], **_: Any) -> int:
     return 2 * math.prod(matrix)
 
@@ -360,7 +341,7 @@ def _grouped(a: Sequence[int], b: Sequence[int], *_: Any, **__: Any) -> int:
 
 _FORMULAS = {
     **({find("ops.aten._grouped_mm"): _grouped} if find("_grouped_mm") else {}),
-    torch.ops.aten.convolution_backward: _convolution_backward,
+    torch.ops.aten.convolution_backward: convolution_backward_flops,
     torch.ops.aten.mv: _matrix_vector,
 }
 

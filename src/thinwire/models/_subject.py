@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import nn
 
+from thinwire._base.importing import import_user_module
 from thinwire._base.operations import without_data
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.errors import InputError, nearest
@@ -289,16 +290,7 @@ def _torchvision(name: str, make: Make) -> tuple[nn.Module, int]:
 def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any]:
     """What `module:function` makes: a model, or a model and its inputs."""
     module_name, _, name = spec.partition(":")
-    try:
-        make = getattr(importlib.import_module(module_name), name, None)
-    except ModuleNotFoundError as error:
-        raise InputError(
-            f"model = {spec!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
-        ) from error
-    except Exception as error:
-        raise InputError(
-            f"model = {spec!r}: importing {module_name} raised {type(error).__name__}: {error}"
-        ) from error
+    make = getattr(import_user_module("model", spec, module_name), name, None)
     if not callable(make):
         raise InputError(f"model = {spec!r}: module {module_name} has no function {name!r}")
     try:

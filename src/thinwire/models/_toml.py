@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from thinwire.errors import InputError
 
-__all__ = ["parsed", "quoted"]
+__all__ = ["parsed"]
 
 T = TypeVar("T")
 
@@ -33,9 +32,3 @@ def parsed(text: str, kind: type[T], source: str, *, strict: bool = True) -> T:
         raise InputError(f"{source}: not TOML: {error}") from None
     except msgspec.ValidationError as error:
         raise InputError(f"{source}: {error}") from None
-
-
-def quoted(value: Any) -> str:
-    """A string or a list as TOML writes it."""
-    # JSON's escapes are TOML's too, except that TOML wants DEL escaped.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 
-from thinwire._base.files import read_text
+from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError
-from thinwire.models._toml import parsed, quoted
+from thinwire.models._toml import parsed
 
 __all__ = [
     "LOSS_COPIES",

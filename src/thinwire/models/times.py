@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 
-from thinwire._base.files import read_text
+from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError, nearest
-from thinwire.models._toml import parsed, quoted
+from thinwire.models._toml import parsed
 
 __all__ = ["LayerTimes", "NodeTimes", "TimedTensor", "layers_beside", "load_layer_times"]
 

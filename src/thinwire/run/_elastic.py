@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from thinwire._base.observing import tell
 from thinwire.elastic import RollCall
+from thinwire.wire._address import free_port
 from thinwire.wire._stop import defer_sigterm
 from thinwire.wire.keys import TOKEN, TOKEN_FILE
 
@@ -31,8 +31,7 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
 def _run_ranks(
     count: int, arguments: Sequence[str], env: Mapping[str, str], token_file: str
 ) -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = str(probe.getsockname()[1])
+    port = str(free_port())
     place = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     place[TOKEN_FILE] = token_file
     command = [sys.executable, "-m", "thinwire", *arguments]

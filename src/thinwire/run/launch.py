@@ -26,6 +26,7 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, TextIO
 
+from thinwire._base.interrupts import handling
 from thinwire._base.posix import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
@@ -193,23 +194,14 @@ class _Stopped(KeyboardInterrupt):
     """SIGTERM or SIGHUP came."""
 
 
-@contextlib.contextmanager
-def _signals() -> Iterator[None]:
+def _signals() -> contextlib.AbstractContextManager[None]:
     """A launcher that is asked to end ends its hosts first."""
 
     def stop(number: int, _frame: FrameType | None) -> None:
         raise _Stopped(number)
 
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
     numbers = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
-    before = [signal.signal(number, stop) for number in numbers]  # nohup keeps its meaning
-    try:
-        yield
-    finally:
-        for number, handler in zip(numbers, before, strict=True):
-            signal.signal(number, handler)
+    return handling(dict.fromkeys(numbers, stop))  # nohup keeps its meaning
 
 
 class _Printer:

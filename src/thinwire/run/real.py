@@ -22,6 +22,7 @@ from rich.console import Console
 from thinwire import collectives
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import num_processors, threads_per_process
+from thinwire._base.forks import without_processes
 from thinwire._base.observing import LastingStream, Observer, tell
 from thinwire._base.rounding import rounding, rounding_warning
 from thinwire._version import __version__
@@ -116,7 +117,7 @@ def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     refuse_used(request.out)
     if request.device is not None:
         choose_device(request.device)
-    kept = list(_without_processes(arguments))
+    kept = list(without_processes(arguments))
     environment = {**os.environ, **token_environment()}
     environment.setdefault("OMP_NUM_THREADS", str(threads_per_process(count)))
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup: torchrun would end at a hangup
@@ -128,17 +129,6 @@ def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     if job.wire.losses == "elastic":
         return start_independently(count, kept, environment)
     os.execve(sys.executable, command + kept, environment)
-
-
-def _without_processes(arguments: list[str]) -> Iterator[str]:
-    skip = False
-    for argument in arguments:
-        if skip:
-            skip = False
-        elif argument == "--processes":
-            skip = True
-        elif not argument.startswith("--processes="):
-            yield argument
 
 
 def _job(request: Running, size: int) -> tuple[Job, Task]:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
-import sys
-import zlib
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
+from thinwire._base.importing import import_user_module
 from thinwire.errors import InputError, nearest
 from thinwire.tasks.base import Task
 from thinwire.tasks.digits import Digits
@@ -60,41 +57,13 @@ def _refuse_unknown(name: str, make: Callable[..., Task], given: dict[str, Any])
             raise InputError(f"{key} = {value} has no effect on task {name}: {hint}")
 
 
-def _import_file(path: Path) -> ModuleType:
-    """Run a file once. Like a script, it may import the files beside it."""
-    path = path.resolve()
-    name = f"{path.stem}_{zlib.crc32(bytes(path)):x}"  # its own name may be another module's
-    if name in sys.modules:
-        return sys.modules[name]
-    spec = importlib.util.spec_from_file_location(name, path)
-    assert spec is not None
-    assert spec.loader is not None
-    sys.path.append(str(path.parent))
-    module = sys.modules[name] = importlib.util.module_from_spec(spec)
-    try:
-        spec.loader.exec_module(module)
-    except BaseException:
-        del sys.modules[name]
-        raise
-    return module
-
-
 def import_named(key: str, name: str) -> Any:
     """The object that `module:name` or `file.py:name` refers to; errors name the setting `key`."""
     module_name, _, class_name = name.rpartition(":")
     file = Path(module_name).expanduser() if module_name.endswith(".py") else None
     if file is not None and not file.is_file():
         raise InputError(f"{key} = {name!r}: there is no file {file}")
-    try:
-        module = importlib.import_module(module_name) if file is None else _import_file(file)
-    except ModuleNotFoundError as error:
-        raise InputError(
-            f"{key} = {name!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
-        ) from error
-    except Exception as error:
-        raise InputError(
-            f"{key} = {name!r}: importing {module_name} raised {type(error).__name__}: {error}"
-        ) from error
+    module = import_user_module(key, name, file or module_name)
     found = getattr(module, class_name, None)
     if found is None:
         raise InputError(f"{key} = {name!r}: module {module_name} has no {class_name!r}")

@@ -308,3 +308,10 @@ def _family(address: str) -> socket.AddressFamily:
 def _name(address: str, port: int) -> Any:
     """What a socket is bound to: for IPv6 with the number of the interface."""
     return socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0][4]
+
+
+def free_port() -> int:
+    """A port of the loopback address that nothing listens at now."""
+    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any
 
 from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.observing import one_line
 from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of
@@ -394,14 +395,14 @@ class SocketComm(Comm):
     def _fail(self, error: BaseException) -> None:
         """Tell the others who failed and why; a launcher is to see the first failure first."""
         transport = self._transport
-        self._run.stop.ignore(_one_line(error))
+        self._run.stop.ignore(one_line(error))
         if isinstance(error, InjectedCrash):
             return
         self._loop.kill_fibers()
         with self._loop.lock:
             loss = transport.loss
             text = f"{transport.full_name(self.rank)} failed at step {self.step}: "
-            mine = Loss(self.rank, text + _one_line(error), time.monotonic())
+            mine = Loss(self.rank, text + one_line(error), time.monotonic())
             transport.abort(loss or mine)
         self._wait_until(
             lambda: all(not c.open or c.drained for c in transport.channels.values()),
@@ -433,7 +434,3 @@ class SocketComm(Comm):
             self._transport.close()
         self._loop.close()
         self._run.stop.remove()
-
-
-def _one_line(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}".replace("\n", " ")

@@ -27,6 +27,7 @@ from thinwire.worker.batch_norm import estimate_statistics
 from thinwire.worker.parts import Samples
 from thinwire.worker.plan import Batch, Plan
 from thinwire.worker.stepping import step_work
+from thinwire.worker.trainee import check_direction
 
 __all__ = ["DeviceGenerator", "Learner", "Replica"]
 
@@ -454,19 +455,11 @@ class Replica:
         Raises:
             InputError: a vector of another size.
         """
-        self._check_shape(direction)
+        check_direction(direction, self.flat.params_P)
         if self._by_layer:
             raise InputError("apply() after wait_and_apply(): a program takes one of the two")
         with self.comm.phase("apply"):
             self._apply(direction)
-
-    def _check_shape(self, direction: torch.Tensor) -> None:
-        params_P = self.flat.params_P
-        if direction.shape != params_P.shape:
-            raise InputError(
-                f"apply() was given a vector of {tuple(direction.shape)}; "
-                f"the model has {tuple(params_P.shape)}"
-            )
 
     def _apply(self, direction: torch.Tensor) -> None:
         params_P = self.flat.params_P
@@ -500,7 +493,7 @@ class Replica:
 
     def apply_late(self, direction: torch.Tensor, wait: Callable[[int], None]) -> None:
         """See `Layered`. Each layer has an optimizer of its own, with its part of the state."""
-        self._check_shape(direction)
+        check_direction(direction, self.flat.params_P)
         self.wait_applied()
         if not self._by_layer:
             if self.updates:

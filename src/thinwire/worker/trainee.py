@@ -146,3 +146,12 @@ class Training(Talking):
     def log(self, **values: float) -> None:
         """Put numbers into the run record: the report draws them, by worker and server."""
         self.replica.log({key: float(value) for key, value in values.items()})
+
+
+def check_direction(direction: torch.Tensor, wanted: torch.Tensor) -> None:
+    """Raise an InputError if the vector given to `apply` has another shape than the model's."""
+    if direction.shape != wanted.shape:
+        raise InputError(
+            f"apply() was given a vector of {tuple(direction.shape)}; "
+            f"the model has {tuple(wanted.shape)}"
+        )

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from thinwire._base.fibers import Fiber, FiberExit, pause, refuse_in_backward
+from thinwire._base.observing import one_line
 from thinwire.errors import InputError, PeerDiedError, ThinwireError
 from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
 from thinwire.wire.meter import Meter, PeerMeter
@@ -362,7 +363,9 @@ class RemoteComm(Comm):
     ) -> None:
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
             if not isinstance(error, PeerDiedError):
-                self._session.fail(f"rank {self.rank} failed at step {self.step}: {_line(error)}")
+                self._session.fail(
+                    f"rank {self.rank} failed at step {self.step}: {one_line(error)}"
+                )
             return
         for task in self._begun:
             if not (task.seen and task.done):
@@ -380,10 +383,6 @@ class _RemotePosted(Posted):
 
     def __del__(self) -> None:
         self._session.dropped.append(self.number)
-
-
-def _line(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}".replace("\n", " ")
 
 
 _session: Session | None = None
