@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,7 +18,6 @@ if TYPE_CHECKING:
     from thinwire.vision import ImageSet
 
 _MAX_ROWS = 25
-_UNITS = {"classification": "images", "detection": "boxes", "segmentation": "masks"}
 
 
 def add_to(group: typer.Typer) -> None:
@@ -50,41 +48,21 @@ def data(
 
     thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png
     """
-    from thinwire.vision import split_clients, train_test
+    from thinwire.vision.summary import draw_summary, summarize
 
     check_file("--picture", picture, ".png", ".jpg")
     images = read_with_progress(path)
     task = task or images.tasks[0]
-    labelled = images.for_task(task)
-    train, _ = train_test(labelled, seed=seed, task=task)
-    parts = {}
-    if split or clients or len({record.client for record in train} - {None}) > 1:
-        found = split_clients(train, split or "auto", clients, seed=seed, task=task)
-        parts = {name: _counted(train.subset(part), task) for name, part in found.items()}
-    splits = {name or "unsplit": labelled.split(name) for name in ("train", "val", "test", None)}
-    summary = {
-        "layout": images.layout,
-        "task": task,
-        "tasks": images.tasks,
-        "images": len(images),
-        "classes": len(images.classes_of(task)),
-        "class_names": images.classes_of(task),
-        "boxes": sum(len(record.boxes or ()) for record in images),
-        "masks": sum(record.mask is not None for record in images),
-        "backgrounds": sum(record.boxes == () for record in images),
-        "groups": len({record.group for record in images} - {None}),
-        "splits": {name: _counted(part, task) for name, part in splits.items() if part},
-        "clients": parts,
-        "skipped": sum(flaw.skipped for flaw in images.flaws),
-        "flaws": [flaw._asdict() for flaw in images.flaws],
-        "notes": images.notes,
-    }
+    summary = summarize(images, task, split, clients, seed)
     if json_:
         print(json.dumps(summary))
     else:
         _print(images, summary)
     if picture:
-        _draw(labelled, summary, picture)
+        try:
+            draw_summary(images.for_task(task), summary, picture)
+        except OSError as error:
+            raise InputError(f"--picture {picture}: cannot be written: {error.strerror}") from None
         progress().print(f"Picture: {picture}")
     elif not json_:
         progress().print("\nAdd --picture FILE.png to see samples with their labels.")
@@ -102,22 +80,16 @@ def read_with_progress(path: Path) -> ImageSet:
         return read_images(path, progress=lambda done, n: bar.update(job, completed=done, total=n))
 
 
-def _counted(images: ImageSet, task: str) -> dict[str, Any]:
-    from thinwire.vision.splits import classes_shown
-
-    names = images.classes_of(task)
-    counts = Counter(names[index] for shown in classes_shown(images, task) for index in shown)
-    return {"images": len(images), "by_class": counts}
-
-
 def _print(images: ImageSet, summary: dict[str, Any]) -> None:
+    from thinwire.vision.summary import UNITS
+
     console, splits = page(), summary["splits"]
     counted = ("images", "classes", "boxes", "masks", "backgrounds", "groups", "skipped")
     console.print(Text(f"Layout: {images.layout}, for {' or '.join(images.tasks)}", "bold"))
     console.print(", ".join(f"{key}: {summary[key]:,}" for key in counted if summary[key]))
     names = [n for n in summary["class_names"] if any(s["by_class"][n] for s in splits.values())]
     rows = [[name, *(part["by_class"][name] for part in splits.values())] for name in names]
-    console.print("", _table([f"{_UNITS[summary['task']]} by class", *splits], rows))
+    console.print("", _table([f"{UNITS[summary['task']]} by class", *splits], rows))
     rows = []
     for name, part in summary["clients"].items():
         counts = part["by_class"]
@@ -140,18 +112,3 @@ def _table(header: list[str], rows: list[list[Any]]) -> RenderableType:
     if len(rows) > _MAX_ROWS:
         table.caption = f"{len(rows) - _MAX_ROWS:,} more in --json"
     return table
-
-
-def _draw(images: ImageSet, summary: dict[str, Any], path: Path) -> None:
-    import numpy as np
-
-    from thinwire.vision.draw import sample_sheet, split_chart, stacked
-
-    parts, names = summary["clients"] or summary["splits"], summary["class_names"]
-    names = names[1:] if summary["task"] == "segmentation" else names
-    counts = np.array([[part["by_class"][name] for name in names] for part in parts.values()])
-    title = f"{_UNITS[summary['task']].capitalize()} by class"
-    try:
-        stacked(sample_sheet(images), split_chart(counts, list(parts), names, title)).save(path)
-    except OSError as error:
-        raise InputError(f"--picture {path}: cannot be written: {error.strerror}") from None

@@ -101,21 +101,9 @@ def place(
     console.print()
     console.print(_comparison(scores, decisions))
     if plot is not None:
-        write_file("--plot", plot, _plot(found.name, scores))
+        from thinwire.placement.compare import plot_scores
 
-
-def _plot(name: str, scores: list[Score]) -> str:
-    """Means of five decisions each, since a single one is cheap or dear by chance."""
-    from thinwire.report.curves import Curve
-    from thinwire.report.figures import costs_svg
-
-    curves = []
-    for score in scores:
-        size = 5 if len(score.ratios) > 5 else 1
-        groups = [slice(i, i + size) for i in range(0, len(score.ratios), size)]
-        points = [(float(score.decisions[g].mean()), float(score.ratios[g].mean())) for g in groups]
-        curves.append(Curve.through(score.solver, points))
-    return costs_svg(name, curves)
+        write_file("--plot", plot, plot_scores(found.name, scores))
 
 
 def _placement(scenario: Scenario, places: np.ndarray) -> Table:

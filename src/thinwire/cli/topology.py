@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.console import RenderableType
@@ -17,13 +16,8 @@ from thinwire.cli.research import PANEL
 from thinwire.errors import InputError
 from thinwire.units import format_rate
 
-if TYPE_CHECKING:
-    from thinwire.cluster import Cluster
-
-
 _MAX_WORKERS = 512
 _MAX_PRINTED = 16
-_LEFT = 0.01
 
 
 def add_to(app: typer.Typer) -> None:
@@ -50,7 +44,7 @@ def topology(
     thinwire topology 8 --matrix torus
     """
     from thinwire.cluster import load_cluster
-    from thinwire.gossip import TOPOLOGIES
+    from thinwire.gossip.graphs import TOPOLOGIES, describe_topology
 
     check_file("--json", json_)
     described = None if cluster.isdecimal() else load_cluster(cluster)
@@ -59,7 +53,9 @@ def topology(
         raise InputError(f"workers = {size}: topologies are compared for 2 to {_MAX_WORKERS}")
     if matrix and size > _MAX_PRINTED and json_ is None:
         raise InputError(f"--matrix prints up to {_MAX_PRINTED} workers: add --json FILE for more")
-    rows = [_row(name, size, described) for name in ([matrix] if matrix else TOPOLOGIES)]
+    rows = [
+        describe_topology(name, size, described) for name in ([matrix] if matrix else TOPOLOGIES)
+    ]
     if json_ is not None:
         found = {"schema": 1, "workers": size, "topologies": rows}
         write_file("--json", json_, json.dumps(found) + "\n")
@@ -76,24 +72,6 @@ def topology(
     )
     console.print(Text(legend, style="dim"))
     return 0
-
-
-def _row(name: str, size: int, cluster: Cluster | None) -> dict[str, Any]:
-    from thinwire.gossip.graphs import matrices_of, neighbours, spectral_gap
-
-    matrices = matrices_of(name, size)
-    gap = spectral_gap(matrices)
-    sends = [(src, neighbours(each[:, src], src)) for each in matrices for src in range(size)]
-    slowest = cluster and min(cluster.rate(src, dst) for src, to in sends for dst in to)
-    turns = 1 if gap == 1 else math.ceil(math.log(_LEFT, 1 - gap) / len(matrices))
-    return {
-        "name": name,
-        "peers": max(len(to) for _, to in sends),
-        "spectral_gap": gap,
-        "steps_to_1_percent": turns * len(matrices),
-        "slowest_bytes_per_second": slowest,
-        "matrices": [each.tolist() for each in matrices],
-    }
 
 
 def _table(rows: list[dict[str, Any]]) -> RenderableType:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Literal, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 import numpy as np
 
@@ -17,6 +17,8 @@ from thinwire.errors import InputError, nearest
 
 if TYPE_CHECKING:
     import networkx as nx
+
+    from thinwire.cluster import Cluster
 
 Undirected: TypeAlias = Literal["ring", "torus", "hypercube", "star", "complete"]
 Topology: TypeAlias = Literal[Undirected, "exponential", "one-peer-exponential"]
@@ -125,3 +127,20 @@ def spectral_gap(matrices: Sequence[np.ndarray]) -> float:
     product = functools.reduce(lambda before, matrix: matrix @ before, matrices)
     second = np.sort(np.abs(np.linalg.eigvals(product)))[:-1].max(initial=0.0)
     return 1.0 if second < _ROUNDING else max(0.0, 1 - float(second) ** (1 / len(matrices)))
+
+
+def describe_topology(name: str, size: int, cluster: Cluster | None) -> dict[str, Any]:
+    """A topology's peers, spectral gap, slowest link and matrices, as plain values."""
+    matrices = matrices_of(name, size)
+    gap = spectral_gap(matrices)
+    sends = [(src, neighbours(each[:, src], src)) for each in matrices for src in range(size)]
+    slowest = cluster and min(cluster.rate(src, dst) for src, to in sends for dst in to)
+    turns = 1 if gap == 1 else math.ceil(math.log(0.01, 1 - gap) / len(matrices))
+    return {
+        "name": name,
+        "peers": max(len(to) for _, to in sends),
+        "spectral_gap": gap,
+        "steps_to_1_percent": turns * len(matrices),
+        "slowest_bytes_per_second": slowest,
+        "matrices": [each.tolist() for each in matrices],
+    }

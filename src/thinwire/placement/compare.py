@@ -137,3 +137,17 @@ def compare(
             Score(solver=name, decisions=own, costs=costs, ratios=ratios, seconds=seconds)
         )
     return scores
+
+
+def plot_scores(name: str, scores: Sequence[Score]) -> str:
+    """An SVG of the costs, in means of five decisions: a single one is cheap or dear by chance."""
+    from thinwire.report.curves import Curve
+    from thinwire.report.figures import costs_svg
+
+    curves = []
+    for score in scores:
+        size = 5 if len(score.ratios) > 5 else 1
+        groups = [slice(i, i + size) for i in range(0, len(score.ratios), size)]
+        points = [(float(score.decisions[g].mean()), float(score.ratios[g].mean())) for g in groups]
+        curves.append(Curve.through(score.solver, points))
+    return costs_svg(name, curves)

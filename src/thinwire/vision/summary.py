@@ -1,0 +1,60 @@
+"""What a set of images holds: its counts by class, split and client, and a picture of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from thinwire.vision.draw import sample_sheet, split_chart, stacked
+from thinwire.vision.images import ImageSet
+from thinwire.vision.splits import classes_shown, split_clients, train_test
+
+UNITS = {"classification": "images", "detection": "boxes", "segmentation": "masks"}
+
+
+def summarize(
+    images: ImageSet, task: str, split: str | None, clients: int | None, seed: int
+) -> dict[str, Any]:
+    """The JSON of `thinwire fed data`. Clients are counted if asked for or named by the data."""
+    labelled = images.for_task(task)
+    train, _ = train_test(labelled, seed=seed, task=task)
+    parts = {}
+    if split or clients or len({record.client for record in train} - {None}) > 1:
+        found = split_clients(train, split or "auto", clients, seed=seed, task=task)
+        parts = {name: _counted(train.subset(part), task) for name, part in found.items()}
+    splits = {name or "unsplit": labelled.split(name) for name in ("train", "val", "test", None)}
+    return {
+        "layout": images.layout,
+        "task": task,
+        "tasks": images.tasks,
+        "images": len(images),
+        "classes": len(images.classes_of(task)),
+        "class_names": images.classes_of(task),
+        "boxes": sum(len(record.boxes or ()) for record in images),
+        "masks": sum(record.mask is not None for record in images),
+        "backgrounds": sum(record.boxes == () for record in images),
+        "groups": len({record.group for record in images} - {None}),
+        "splits": {name: _counted(part, task) for name, part in splits.items() if part},
+        "clients": parts,
+        "skipped": sum(flaw.skipped for flaw in images.flaws),
+        "flaws": [flaw._asdict() for flaw in images.flaws],
+        "notes": images.notes,
+    }
+
+
+def _counted(images: ImageSet, task: str) -> dict[str, Any]:
+    names = images.classes_of(task)
+    counts = Counter(names[index] for shown in classes_shown(images, task) for index in shown)
+    return {"images": len(images), "by_class": counts}
+
+
+def draw_summary(images: ImageSet, summary: dict[str, Any], path: Path) -> None:
+    """Write a picture of some labelled images above the summary's counts."""
+    parts, names = summary["clients"] or summary["splits"], summary["class_names"]
+    names = names[1:] if summary["task"] == "segmentation" else names
+    counts = np.array([[part["by_class"][name] for name in names] for part in parts.values()])
+    title = f"{UNITS[summary['task']].capitalize()} by class"
+    stacked(sample_sheet(images), split_chart(counts, list(parts), names, title)).save(path)
