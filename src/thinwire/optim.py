@@ -112,7 +112,9 @@ class _ByLayer(torch.optim.Optimizer):
                 if param.grad is None:
                     continue
                 if param.grad.layout is not torch.strided:
-                    raise InputError("a sparse gradient is not supported: build its layer without")
+                    raise InputError(
+                        "a sparse gradient is not supported: build its layer with sparse=False"
+                    )
                 self._update(param, param.grad, group, self.state[param])
         return loss
 
@@ -340,7 +342,9 @@ def _covering(
         return None
     params = [param for group in groups for param in group["params"]]
     if len(params) != 1 or params[0].dim() != 1:
-        raise InputError(f"layers with {len(params)} parameters: they are of one flat vector")
+        raise InputError(
+            f"layers with {len(params)} parameters: layers must describe one flat parameter"
+        )
     stops = [0, *(layer.stop for layer in layers)]
     starts = [*(layer.start for layer in layers), params[0].numel()]
     if starts != stops:

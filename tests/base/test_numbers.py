@@ -44,7 +44,7 @@ def test_a_comma_before_three_digits_needs_a_hint():
     "text", ["", "x", "1,2,3", "1 2", "12,34,567", "nan", "0x1", "1_000", "--1"]
 )
 def test_what_is_no_number_is_refused(text: str):
-    with pytest.raises(InputError, match="is no number"):
+    with pytest.raises(InputError, match="is not a number"):
         read_number(text)
 
 

@@ -26,7 +26,7 @@ def test_a_failure_is_told_once_and_later_calls_do_nothing(capsys: pytest.Captur
     assert [chart(draw, number) for number in (1, 2, 3)] == [1, None, None]
     assert calls == [1, 2]
     assert chart.failed
-    assert capsys.readouterr().err.count("the training: no ink") == 1
+    assert capsys.readouterr().err.count("training continues: no ink") == 1
 
 
 def test_a_user_who_interrupts_is_heard():

@@ -116,7 +116,7 @@ def test_a_damaged_one_is_passed_over(tmp_path: Path):
 def test_where_none_is_whole_it_is_said(tmp_path: Path):
     saved(Store(tmp_path), 1)
     next(tmp_path.glob("*/model.pt")).unlink()
-    with pytest.raises(InputError, match=r"no whole checkpoint: 0001.*model.pt is missing"):
+    with pytest.raises(InputError, match=r"no complete checkpoint: 0001.*model.pt is missing"):
         Store(tmp_path).load()
 
 
@@ -149,7 +149,7 @@ class Shell:
 @pytest.mark.support("Checkpoints", "a checkpoint with code in it", "refused")
 def test_nothing_in_a_file_is_run(tmp_path: Path):
     torch.save({"format": 1, "model": Shell()}, tmp_path / "model.pt")
-    with pytest.raises(InputError, match="no checkpoint of thinwire"):
+    with pytest.raises(InputError, match="not a thinwire checkpoint"):
         read_file(tmp_path / "model.pt")
 
 

@@ -92,7 +92,7 @@ def test_json_holds_the_simulation_or_null(thinwire):
         (["--scale", "2,4", "--no-simulate"], "--no-simulate has no effect with --scale"),
         (["--plot", "x.png"], "must end in .svg"),
         (["--plot", "nowhere/x.svg"], "a folder that exists"),
-        (["--layer-times", "x.toml"], "--layer-times without --model"),
+        (["--layer-times", "x.toml"], "--layer-times needs --model"),
     ],
 )
 def test_what_has_no_effect_is_refused(thinwire, arguments, says):

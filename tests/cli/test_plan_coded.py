@@ -56,7 +56,7 @@ def test_the_layers_of_known_models_are_found():
         (("--widths", "64"), "two or more"),
         (("--widths", "64,4"), "not sound"),
         (("--widths", "64,64", "--pauses", "10:30ms"), "such as 0.1:30ms"),
-        (("--widths", "64,64", "--nodes", "3"), "3 workers at least"),
+        (("--widths", "64,64", "--nodes", "3"), "at least 3 workers"),
         (("--widths", "64,64", "--density", "0.1"), "--density has no effect"),
         (("--model", "resnet20"), "nothing to code"),
     ],

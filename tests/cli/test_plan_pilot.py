@@ -102,7 +102,7 @@ def test_a_task_alone_is_planned_for_with_its_own_batch(thinwire):
         (["--model", "resnet20", "--data", "here"], "--data has no effect"),
         (["--task", "digits", "--pilot", "--pilot-steps", "0"], "pilot-steps"),
         (["--task", "digits", "--pilot", "--set", "lr"], "the form is key=value"),
-        (["--task", "digits", "--pilot", "--set", "train.epochs=3"], "the plan says it"),
+        (["--task", "digits", "--pilot", "--set", "train.epochs=3"], "takes it from the plan"),
         (["--task", "digits", "--pilot", "--set", "train.lrr=1"], "train.lr"),
     ],
 )

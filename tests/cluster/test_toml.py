@@ -177,7 +177,7 @@ MISTAKES = [
     ("count = 2", "speed = {times_s = [\n0],value = [1]}", "value =", "did you mean 'values'"),
     ("count = 2", "speed = {times_s = [0]}", "speed", "times_s and values"),
     ("count = 2", "speed = {times_s = 0, values = [1]}", "speed", "list of numbers"),
-    ("count = 2", "speed = {file = 'x.csv'}", "speed", "cannot name another"),
+    ("count = 2", "speed = {file = 'x.csv'}", "speed", "cannot refer to a file"),
     ('egress = "10 Mbit/s"\n', "", 'name = "b"', "no route to the others"),
     ('ingress = "20 Mbit/s"\n', "", 'name = "b"', "no route from the others"),
     ('flops = "20 GFLOP/s"\n', "", 'name = "b"', "has no flops"),
@@ -217,10 +217,10 @@ def test_a_mistake_is_named_with_file_and_line(old: str, new: str, where: str, s
 
 # What is added to GOOD, where the error is, what it says.
 LINK_MISTAKES = [
-    ("[[links]]\nfrom = 'a'\nto = 'b'\n", "from", "says nothing"),
+    ("[[links]]\nfrom = 'a'\nto = 'b'\n", "from", "needs a rate or a latency"),
     ("[[links]]\nfrom = 'a'\nrate = '1 B/s'\n", "[[links]]", "needs to"),
     ("[[links]]\nfrom = 'a'\nto = 'B'\nrate = '1 B/s'\n", "to = ", "named 'B'"),
-    ("[[links]]\nfrom = 'b'\nto = 'b'\nrate = '1 B/s'\n", "to = ", "no two different"),
+    ("[[links]]\nfrom = 'b'\nto = 'b'\nrate = '1 B/s'\n", "to = ", "must join two different"),
     ("[[links]]\nfrom = 'a'\nto = []\nrate = '1 B/s'\n", "to = ", "name of a node"),
     (
         "[[links]]\nfrom = 'a'\nto = 'b'\nrate = '0 B/s'\n",
@@ -248,7 +248,7 @@ LINK_MISTAKES = [
     (MATRIX.replace("24", "0"), "[2, 0", "no route from 'b' to 'a-1'"),
     (MATRIX + "symmetric = 'low'", "symmetric", "one of min, max, mean"),
     (MATRIX + "file = 'x'", "matrix", "either matrix"),
-    ("[rates]\nunit = 'B/s'\nfile = 'x'", "file", "cannot name another"),
+    ("[rates]\nunit = 'B/s'\nfile = 'x'", "file", "cannot refer to a file"),
     ("[rates]\nunit = 'B/s'\nmatrix = 3", "matrix", "list of rows"),
 ]
 

@@ -117,11 +117,11 @@ def test_csv_is_scaled(tmp_path: Path):
         ("time,value\n0,1\n", 1, "time_s,value"),  # in which unit?
         ("0,1\n5,2\n", 1, "time_s,value"),
         ("time_s,value,value\n0,1,1\n", 1, "one column value"),
-        ("time_s,value\n0,1\nlater,2\n", 3, "'later' is no number"),
+        ("time_s,value\n0,1\nlater,2\n", 3, "'later' is not a number"),
         ("time_s,value\n0,0,5\n", 2, "decimal comma"),
         ("time_s;value\n0;1,500\n", 2, r"could be 1\.500 or 1500"),
         ("time_s;value\n0;1.500\n", 2, r"could be 1\.500 or 1500"),
-        ("time_s,value\n0,1\n3\n", 3, "'' is no number"),
+        ("time_s,value\n0,1\n3\n", 3, "'' is not a number"),
         ("time_s,value\n0,1\n3,-2\n", 3, "0 or more"),
         ("time_s,value\n0,nan\n", 2, "finite"),
         ("time_s,value\n0,1\n3,2\n3,4\n", 4, "does not rise"),

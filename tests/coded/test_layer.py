@@ -252,11 +252,11 @@ def test_what_would_go_wrong_silently_is_an_error(coded):
             layer(torch.randn(4, 64))
         late = layer(torch.randn(4, 32)).sum()
         optimizer.step()
-        with pytest.raises(InputError, match="whose input has been dropped"):
+        with pytest.raises(InputError, match="layer's input has been dropped"):
             master.backward(late)
         twice = layer(torch.randn(4, 32)).sum()
         master.backward(twice)
-        with pytest.raises(InputError, match="whose input has been dropped"):
+        with pytest.raises(InputError, match="layer's input has been dropped"):
             master.backward(twice)
 
     coded(program, 6)

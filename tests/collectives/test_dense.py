@@ -281,7 +281,7 @@ def test_a_broadcast_may_carry_booleans_but_a_sum_may_not(lab):
         ),
         (
             lambda c: co.broadcast(c, torch.zeros(2, dtype=[torch.int8, torch.int16][c.rank])),
-            "rank 0 sent 2 x torch.int8 where 2 x torch.int16 were due",
+            "rank 0 sent 2 x torch.int8 where 2 x torch.int16 were expected",
         ),
     ],
 )

@@ -62,5 +62,5 @@ def test_what_no_packet_can_hold_is_refused(lab, width):
 
 
 def test_unequal_numbers_of_buffers_are_named(lab):
-    with pytest.raises(WorkerFailedError, match="rank 0 sent 1 buffers where 2 were due"):
+    with pytest.raises(WorkerFailedError, match="rank 0 sent 1 buffers where 2 were expected"):
         lab.run(2, lambda c: co.all_gather_buffers(c, [torch.zeros(1)] * (1 + c.rank)))

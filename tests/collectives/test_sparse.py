@@ -150,7 +150,10 @@ INDEX, VALUE = torch.tensor([1, 2]).int(), torch.tensor([1.0, 2.0])
         (lambda: co.top(Sparse(INDEX, VALUE, 9), 0), "k = 0; it must be >= 1"),
         (lambda: co.split_top(Sparse(INDEX, VALUE, 9), -1), "k = -1"),
         (lambda: co.sum_sparse([]), "at least one"),
-        (lambda: Sparse(INDEX, VALUE, 9).add_into(torch.zeros(8)), "9 elements meets a dense .* 8"),
+        (
+            lambda: Sparse(INDEX, VALUE, 9).add_into(torch.zeros(8)),
+            "9 elements does not match a dense .* 8",
+        ),
     ],
 )
 def test_impossible_sets_are_refused_by_name(call, text):

@@ -108,7 +108,9 @@ def test_meta_vectors_pass_through():
 
 def test_another_size_is_refused():
     codec = feedback(topk(0.1))
-    with pytest.raises(InputError, match="101 elements meets a memory of 100"):
+    with pytest.raises(
+        InputError, match="101 elements does not match the error-feedback memory of 100"
+    ):
         codec.encode(torch.ones(101), codec.init(torch.ones(100)))
 
 

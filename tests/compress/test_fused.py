@@ -156,7 +156,7 @@ def test_a_gradient_of_nothing_but_nan_is_refused(path, way):
 
 def test_another_vector_must_fit_and_be_another():
     memory, grad = normal(100, "memory"), normal(100, "grad")
-    with pytest.raises(InputError, match=r"out of 99 x torch.float32 on cpu .* a memory of 100"):
+    with pytest.raises(InputError, match=r"out of 99 x torch.float32 on cpu .* memory of 100"):
         accumulate_and_select(memory, grad, 1.0, 10, out=torch.empty(99))
     with pytest.raises(InputError, match="out is the memory itself"):
         accumulate_and_select(memory, grad, 1.0, 10, out=memory)
@@ -227,7 +227,10 @@ def test_meta_vectors_give_nominal_entries():
         ({"scale": math.nan}, "scale = nan"),
         ({"scale": 1e39}, "finite in float32"),
         ({"num_threads": 0}, "num_threads = 0"),
-        ({"grad": torch.ones(9)}, "9 x torch.float32 on cpu meets a memory of 10"),
+        (
+            {"grad": torch.ones(9)},
+            "9 x torch.float32 on cpu does not match the error-feedback memory of 10",
+        ),
         ({"grad": torch.ones(10, dtype=torch.float64)}, "10 x torch.float64"),
     ],
 )

@@ -83,7 +83,7 @@ def test_layers_may_be_given_as_the_workers_table():
 
 def test_a_vector_of_another_size_is_refused():
     codec = per_layer(sign(), SIZES)
-    with pytest.raises(InputError, match="a vector of 826 elements meets layers of 827"):
+    with pytest.raises(InputError, match="a vector of 826 elements does not match layers of 827"):
         codec.encode(torch.ones(826), codec.init(torch.ones(827)))
 
 

@@ -126,6 +126,6 @@ def test_an_elastic_run_is_resumed_from_the_state_of_rank_0(tmp_path, quiet_loss
     codes, _, _ = start(tmp_path, 2, [(0, {"AT_14": "SIGTERM"}), (1, {})], resume="saved")
     assert "has lost rank 0" in str(codes[1])
     codes, found, text = start(tmp_path, 2, [(0, {}), (1, {})], resume="saved")
-    assert "goes on after step 20" in text
+    assert "resumes after step 20" in text
     assert (codes, found.end.agree) == ([0, 0], True)
     assert found.evals[-1].loss == pytest.approx(quiet_loss, rel=1e-4)

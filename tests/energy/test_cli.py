@@ -92,7 +92,7 @@ def test_a_command_that_fails_ends_the_sweep_and_restores(thinwire, nvml):
         (("choose", "none.csv"), 2, "none.csv: cannot be read"),
         (("measure", "no-such-command"), 1, "cannot be started"),
         (("slack", "--work", "abacus"), 2, "no such measurement; there are: A40,"),
-        (("slack", "--out", "c.toml"), 2, "one measurement must be left"),
+        (("slack", "--out", "c.toml"), 2, "needs exactly one measurement"),
     ],
 )
 def test_bad_input_is_named_and_nothing_is_set(thinwire, nvml, arguments, code, named):
@@ -142,7 +142,7 @@ def test_a_plan_gives_each_machine_its_power_limit(thinwire):
     [
         (("--slack", "H100"), "V100, resnet50"),
         (("--slack-idle", "30 W"), "no effect without --slack"),
-        (("--slack", "V100, resnet50", "--slack-idle", "200 W"), "the least at work"),
+        (("--slack", "V100, resnet50", "--slack-idle", "200 W"), "lowest power measured"),
     ],
 )
 def test_a_plan_refuses_slack_that_it_cannot_compute(thinwire, words, named):

@@ -48,7 +48,7 @@ def test_the_slowest_machine_keeps_its_clock_and_the_step_its_length():
 
 
 def test_a_machine_that_idles_above_its_work_is_refused():
-    with pytest.raises(InputError, match="the least at work"):
+    with pytest.raises(InputError, match="lowest power measured"):
         pace([1.0], [CURVE], idle=200.0)
 
 

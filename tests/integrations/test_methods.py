@@ -290,7 +290,10 @@ def test_auto_chooses_resumes_and_goes_by_speed(tmp_path):
 
 def inexact_checkpoints(folder):
     whole = weights(in_ddp("diloco", f"{folder}/a", False)[0])
-    for method, text in ("diloco", "lacks the own state"), ("localsgd", "checkpoint is of DiLoCo"):
+    for method, text in (
+        ("diloco", "lacks the per-rank state"),
+        ("localsgd", "was saved with DiLoCo"),
+    ):
         with warnings.catch_warnings(record=True, action="always") as told:
             model, _ = in_ddp(method, f"{folder}/a", True, of_rank=0)
         assert any(text in str(each.message) for each in told) == (tw.rank() == 0)

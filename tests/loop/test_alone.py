@@ -339,7 +339,7 @@ def test_a_method_that_cannot_follow_an_unfrozen_part_says_so():
     tw.distribute(model, optimizer, method="wfbp")
     plain_step(model, optimizer, 0)
     model[0].requires_grad_(True)
-    with pytest.raises(InputError, match=r"WFBP can't follow"):
+    with pytest.raises(InputError, match=r"WFBP doesn't support"):
         plain_step(model, optimizer, 1)
 
 
@@ -509,7 +509,7 @@ def test_a_method_that_ends_by_itself_is_named():
 
 
 def test_a_method_that_never_ends_is_stopped():
-    with pytest.raises(ThinwireError, match="Endless goes on asking for batches"):
+    with pytest.raises(ThinwireError, match="Endless keeps asking for batches"):
         train(method=Endless(), steps=3)
 
 
@@ -576,7 +576,7 @@ def test_a_nan_gradient_never_gets_through_a_method_with_a_memory():
     with pytest.raises(NonFiniteError, match=r"element 0 .* is nan"):
         optimizer.step()
     assert torch.equal(flat(model), before)
-    with pytest.raises(InputError, match="training has failed before"):
+    with pytest.raises(InputError, match="training has already failed"):
         optimizer.step()
     with pytest.raises(NonFiniteError):
         tw.finish()
@@ -620,7 +620,7 @@ def doubled(model: nn.Module) -> nn.Module:
         (None, {"method": "gtpok"}, "did you mean 'gtopk'"),
         (None, {"method": "gtopk", "densty": 0.1}, "did you mean 'density'"),
         (None, {"method": "topk", "density": 0}, "density"),
-        (None, {"method": SSGD(), "accumulate": 2}, "settings go with a method's name"),
+        (None, {"method": SSGD(), "accumulate": 2}, "only be passed with a method's name"),
         (None, {"method": "adpsgd", "pace": "speed"}, "pace='speed'.* steps by speed"),
     ],
 )
@@ -651,7 +651,7 @@ def test_optimizers_that_do_not_fit_are_refused():
     model, other = network(), network()
     with pytest.raises(InputError, match="LBFGS"):
         tw.distribute(model, torch.optim.LBFGS(model.parameters()))
-    with pytest.raises(InputError, match=r"group 0 .* no parameter of the model"):
+    with pytest.raises(InputError, match=r"group 0 .* not a parameter of the model"):
         tw.distribute(model, sgd(other))
     with pytest.raises(InputError, match="optimizer is a str"):
         tw.distribute(model, "sgd")  # pyright: ignore[reportArgumentType]

@@ -209,7 +209,7 @@ def hooked_before(rank: int, size: int) -> str:
     join()
     ddp = DistributedDataParallel(model())
     ddp.register_comm_hook(None, fp16_compress_hook)
-    with pytest.raises(InputError, match="leave that one out"):
+    with pytest.raises(InputError, match="remove the existing one"):
         ddp_hook(ddp, method="ssgd")
     dist.destroy_process_group()
     return "refused"

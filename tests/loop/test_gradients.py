@@ -244,7 +244,7 @@ def test_the_norm_is_that_of_the_exchanged_gradient_and_reading_it_sends_nothing
 def test_replicas_that_went_astray_are_brought_back_with_a_warning(found):
     (first, said), (second, also) = (each["astray"] for each in found)
     assert first == second
-    assert any("rank 1 were not rank 0's" in text for text in said)
+    assert any("rank 1 differed from rank 0's" in text for text in said)
     assert said == also
 
 
@@ -288,7 +288,7 @@ def test_settings_that_a_method_can_not_follow_are_refused():
     with pytest.raises(InputError, match="clipping = 'exchange'; did you mean 'exchanged'"):
         tw.distribute(model, optimizer, clipping="exchange")  # pyright: ignore[reportArgumentType]
     with (
-        pytest.raises(InputError, match="no meaning with LocalSGD"),
+        pytest.raises(InputError, match="can't be used with LocalSGD"),
         tw.distribute(model, optimizer, method="localsgd"),
     ):
         tw.weigh(3)

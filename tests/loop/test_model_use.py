@@ -195,7 +195,7 @@ def test_a_parameter_that_was_replaced_is_named():
     with tw.distribute(model, optimizer):
         model.load_state_dict({k: v.clone() for k, v in model.state_dict().items()}, assign=True)
         loss_of(model, 0).backward()
-        with pytest.raises(InputError, match=r"'0\.weight' is another object.*assign=True"):
+        with pytest.raises(InputError, match=r"'0\.weight' was replaced.*assign=True"):
             optimizer.step()
 
 

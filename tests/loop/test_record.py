@@ -238,7 +238,7 @@ def test_a_training_ends_well_whatever_that_observes_it_breaks(
     train(12, record=tmp_path, progress=True, tensorboard=tmp_path if by else None)
     assert read_record(tmp_path).runs[0].status == "ok"
     told = capsys.readouterr().err
-    assert told.count("which does not concern the training") == 1, told
+    assert told.count("but training continues") == 1, told
 
 
 def test_a_record_that_is_deleted_meanwhile_is_not_begun_again(

@@ -75,7 +75,7 @@ def test_ranks_that_train_on_the_same_data_are_told_once():
     for kind in ("same order", "drawn"):
         assert "all 2 ranks train on the same batches" in first[kind]
         assert "tw.shard(loader)" in first[kind]
-    assert "goes through all 32 samples by itself" in first["own order"]
+    assert "iterates over all 32 samples by itself" in first["own order"]
     for kind, words in UNEQUAL.items():
         assert words in first[kind]
     # One batch that is all of the data is meant so; and divided data are as they should be.

@@ -261,7 +261,7 @@ def test_batches_of_ones_own_stay_whole(join: Join):
     with pytest.warns(UserWarning, match="6 batches can't be divided evenly among 4 ranks: 2 more"):
         found = of_all(make, 4, join)
     assert [len(rank[0]) for rank in found] == [2] * 4
-    with pytest.raises(InputError, match="dealt out whole"):
+    with pytest.raises(InputError, match="go to the ranks whole"):
         tw.shard(make(), split_batches=True)
 
 
@@ -356,7 +356,7 @@ def test_what_is_divided_already_is_refused():
         (DataLoader(range(8), batch_sampler=wrapped), "DistributedSampler divides"),
         (DataLoader(Node()), r"split_dataset_by_node\(\) has"),
         (tw.shard(DataLoader(range(8))), "call it once"),
-        (Repeating(range(8)), "Repeating goes through its data by an __iter__ of its own"),
+        (Repeating(range(8)), "Repeating overrides __iter__"),
         ([torch.ones(2)], "batch_size=None"),
     ):
         with pytest.raises(InputError, match=told):

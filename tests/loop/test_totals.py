@@ -190,7 +190,7 @@ def test_an_evaluation_that_cannot_be_right_is_refused():
         (divided, lambda x, y: y, None, "DistributedSampler divides the data"),
         ([], lambda x: x, None, "no data"),
         ([3], lambda x: 1.0, None, "the batch holds no tensor"),
-        ([X], lambda x: 1.0, len, "`metric` is to see all"),
+        ([X], lambda x: 1.0, len, "`metric` takes all of them"),
     ):
         with pytest.raises(InputError, match=told):
             tw.evaluate(model, data, measure, metric)

@@ -82,7 +82,7 @@ def test_an_unknown_model_and_one_without_products_are_bad_input(own):
     with pytest.raises(InputError, match="resnet20"):
         model_subject("resnet21", 1)
     own.__dict__["make"] = lambda: (torch.nn.BatchNorm1d(4), torch.randn(3, 4))
-    with pytest.raises(InputError, match="no FLOP/s"):
+    with pytest.raises(InputError, match="FLOP/s can't be measured"):
         model_subject("own_models:make", 3)
 
 

@@ -75,7 +75,7 @@ def test_the_exit_code_says_whether_it_holds_and_the_files_are_written(
         (("own_papers:Tiny", "--plot", "r.png"), "must end in .svg or .html"),
         (("own_papers:Tiny", "--json", "no/where.json"), "folder that exists"),
         (("own_papers:Tiny", "--plot", "no/where.svg"), "folder that exists"),
-        (("gtopk", "--list"), "--list stands alone"),
+        (("gtopk", "--list"), "--list takes no other argument"),
     ],
 )
 def test_bad_input_is_exit_code_2_before_anything_is_done(thinwire, tmp_path, arguments, named):

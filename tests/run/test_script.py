@@ -367,8 +367,8 @@ WRONG: dict[str, tuple[int, str]] = {
     "kill": (1, "error: rank 1 was killed by SIGKILL, after 4 steps"),
     "early": (1, "error: rank 1 ended with exit code 1"),
     "differ": (2, r"error: the optimizers differ: 'lr' of parameter group 0 is 0\.\d on rank"),
-    "traffic": (1, r"torch\.distributed\.send\(\) is not to be had on the virtual cluster"),
-    "graph": (1, "a CUDA graph is not to be had on the virtual cluster"),
+    "traffic": (1, r"torch\.distributed\.send\(\) is not supported on the virtual cluster"),
+    "graph": (1, "a CUDA graph is not supported on the virtual cluster"),
 }
 
 

@@ -131,7 +131,7 @@ def test_a_setting_without_a_value_is_not_taken_for_a_module():
         ("x = undefined\n", r"importing broken raised NameError: .*broken\.py:1\)"),
         ("def f(:\n", r"importing broken raised SyntaxError"),
         ("import a_module_that_is_not_there\n", "a_module_that_is_not_there"),
-        ("X = 3\n", "X is no class derived from Method"),
+        ("X = 3\n", "X is not a class derived from Method"),
         ("from thinwire import Method\nclass X(Method): pass\n", "missing: worker"),
         (
             "from thinwire import Method\nclass X(Method):\n    h: int = 1\n"

@@ -40,7 +40,9 @@ def test_an_interface_gives_its_address_of_the_kind_of_the_master(host, interfac
 @pytest.mark.parametrize("wanted", ["0.0.0.0", "::", "224.0.0.1", "ff02::1"])
 @pytest.mark.support(AREA, "`--interface 0.0.0.0`, or another that nobody can dial", "refused")
 def test_an_address_that_others_cannot_dial_is_refused(host, wanted):
-    with pytest.raises(RendezvousError, match="others can't dial it; here are lo") as refused:
+    with pytest.raises(
+        RendezvousError, match="other hosts can't connect to it; here are lo"
+    ) as refused:
         _address.choose_address(wanted, "127.0.0.1")
     assert "eth0 (192.168.1.10, fd97::10" in str(refused.value)
 

@@ -139,5 +139,5 @@ def test_a_foreign_or_damaged_packet_is_refused_by_name(change, message):
 def test_unknown_kinds_and_dtypes_are_refused():
     with pytest.raises(InputError, match=r"kind = 'dence'; valid: dense"):
         Packet((), kind="dence").header()
-    with pytest.raises(InputError, match="complex64 cannot travel"):
+    with pytest.raises(InputError, match="complex64 cannot be sent"):
         Packet((torch.zeros(1, dtype=torch.complex64),)).header()

@@ -51,9 +51,8 @@ def unequal(rank: int, size: int) -> Any:
 
 @pytest.mark.distributed
 def test_tensors_of_unequal_size_are_an_error_on_every_rank_not_the_end_of_a_process():
-    told = (
-        r"rank \d sent \d+ x torch.float32 where \d+ x torch.float32 were due .*'all_reduce', step"
-    )
+    told = r"rank \d sent \d+ x torch.float32 where \d+ x torch.float32 were expected "
+    told += r".*'all_reduce', step"
     for rank, outcome in enumerate(run_processes(unequal, 2, env=QUIET)):
         assert isinstance(outcome, InputError), outcome
         assert re.match(rf"rank {rank}: {told}", str(outcome)), outcome

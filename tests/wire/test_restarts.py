@@ -78,14 +78,14 @@ def test_a_process_of_the_start_before_does_not_get_into_the_new_one(launcher):
     stale, *fresh = run_processes(come_as_told, 2, ranks=[1, 0, 1], env=launcher, env_of=counts)
     assert fresh == [2, 2]
     assert isinstance(stale, RendezvousError)
-    assert "another process has already come as rank 1" in str(stale)
+    assert "another process has already joined as rank 1" in str(stale)
 
 
 def test_two_runs_on_one_port_are_found_out(launcher):
     first, second = run_processes(meet, 2, 0.0, 4.0, ranks=[0, 0], env=launcher)
     texts = sorted(map(str, (first, second)), key=len)
-    assert "these ranks never came: 1" in texts[0]
-    assert "another process has come as rank 0 since this one did" in texts[1]
+    assert "these ranks never joined: 1" in texts[0]
+    assert "a newer process has joined as rank 0" in texts[1]
     assert f"another run uses MASTER_PORT = {launcher['MASTER_PORT']}" in texts[1]
 
 

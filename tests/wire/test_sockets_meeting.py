@@ -55,14 +55,14 @@ def test_a_wrong_world_size_is_named_at_once():
 def test_ranks_that_never_came_are_named():
     options = {r: {"meeting_deadline": 1.0} for r in range(4)}
     for message in errors(run_processes(meet, 4, options, ranks=[0, 2])):
-        assert "these ranks never came: 1, 3" in message
+        assert "these ranks never joined: 1, 3" in message
 
 
 def test_a_rank_that_comes_twice_is_refused_and_the_first_is_named():
     options = {r: {"meeting_deadline": 2.0} for r in range(2)}
     messages = errors(run_processes(meet, 2, options, env_of=[{"RANK": "1"}] * 2))
-    assert any("another process has already come as rank 1" in message for message in messages)
-    assert any("never came: 0" in message for message in messages)
+    assert any("another process has already joined as rank 1" in message for message in messages)
+    assert any("never joined: 0" in message for message in messages)
 
 
 def test_a_rank_outside_the_world_is_refused():
@@ -95,7 +95,7 @@ def test_a_missing_rank_0_is_named():
     env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": free_port()}
     options = {1: {"meeting_deadline": 1.0}}
     (message,) = errors(run_processes(meet, 2, options, ranks=[1], env=env))
-    assert "rank 1 finds no meeting point" in message
+    assert "rank 1 finds no rendezvous store" in message
     assert "is rank 0 running" in message
 
 

@@ -501,5 +501,6 @@ def _check(named: Sequence[tuple[str, nn.Parameter]], apart: bool) -> None:
         if not apart and (param.dtype != first.dtype or param.device != first.device):
             raise InputError(
                 f"parameter {name!r} is {param.dtype} on {param.device}, {first_name!r} is "
-                f"{first.dtype} on {first.device}: all trainable parameters must be alike"
+                f"{first.dtype} on {first.device}: all trainable parameters need the same dtype "
+                "and device"
             )

@@ -18,7 +18,7 @@ def import_user_module(key: str, name: str, module: str | Path) -> ModuleType:
         return _import_file(module) if isinstance(module, Path) else importlib.import_module(module)
     except ModuleNotFoundError as error:
         raise InputError(
-            f"{key} = {name!r}: {error}; the module must lie on Python's path (PYTHONPATH)"
+            f"{key} = {name!r}: {error}; the module must be on Python's path (PYTHONPATH)"
         ) from error
     except Exception as error:
         raise InputError(

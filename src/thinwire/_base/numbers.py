@@ -47,7 +47,7 @@ def read_number(text: str, mark: str = "") -> Decimal:
         return Decimal(text.replace(",", "."))
     if found := _GROUPED.fullmatch(text):
         return Decimal(text.replace(found[1], "").replace(",", "."))
-    raise InputError(f"{text!r} is no number")
+    raise InputError(f"{text!r} is not a number")
 
 
 def _of_one_group(text: str, mark: str) -> Decimal:

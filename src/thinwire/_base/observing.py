@@ -53,7 +53,7 @@ class Observer:
         except Exception as error:
             self.failed = True
             reason = str(error) or type(error).__name__
-            tell(f"{self._what} failed, which does not concern the training: {reason}")
+            tell(f"{self._what} failed, but training continues: {reason}")
             return None
 
 

@@ -24,7 +24,7 @@ def parse_methods(text: str) -> tuple[str, ...]:
     """The value of --methods."""
     methods = tuple(m.strip() for m in text.split(",") if m.strip())
     if text and not methods:
-        raise InputError(f"--methods {text!r}: no method is named; as in ssgd,gtopk")
+        raise InputError(f"--methods {text!r}: no method is named; give a list such as ssgd,gtopk")
     return methods
 
 
@@ -33,7 +33,9 @@ def parse_seeds(text: str) -> tuple[int, ...]:
     try:
         numbers = [int(part) for part in text.split(",")]
     except ValueError:
-        raise InputError(f"--seeds {text!r}: a count, as 3, or seeds, as 7,8,9") from None
+        raise InputError(
+            f"--seeds {text!r}: give a count, such as 3, or a list, such as 7,8,9"
+        ) from None
     if len(numbers) == 1 and "," not in text:
         if numbers[0] < 1:
             raise InputError(f"--seeds {text}: at least 1 is needed")

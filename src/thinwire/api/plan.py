@@ -137,7 +137,9 @@ class Question:
         """The cluster that the options describe, and what was assumed about it."""
         if self.cluster:
             if given := self.given("nodes", "link", "latency", "device_flops", "gpu"):
-                raise InputError(f"--{given[0]} has no effect with --cluster: the file says it")
+                raise InputError(
+                    f"--{given[0]} has no effect with --cluster: set it in the cluster file"
+                )
             return load_cluster(self.cluster), ()
         if not (self.nodes and self.link):
             raise InputError(
@@ -172,7 +174,7 @@ class Planning:
         if q.sequence and not q.model:
             raise InputError("--sequence has no effect without --model")
         if q.layer_times and not q.model:
-            raise InputError("--layer-times without --model: which tensors were measured?")
+            raise InputError("--layer-times needs --model: name the model that was measured")
         if q.steps and q.samples:
             raise InputError("--steps and --samples both give the training's length: give one")
         job = self._workload()
@@ -218,7 +220,9 @@ class Planning:
         if q.layer_times:
             times = load_layer_times(Path(q.layer_times))
             if not workload.times_are_of(times, numels, ()):
-                raise InputError(f"layer times are of {times.model!r}: measure {job.name}")
+                raise InputError(
+                    f"the layer times were measured for {times.model!r}: measure {job.name}"
+                )
             return times
         if q.step_time or not (times := workload.measured_beside(q.cluster)):
             return None
@@ -341,7 +345,7 @@ def check_new(path: Path) -> Path:
     beside = path.with_name(f"{path.stem}.cluster.toml")
     for each in (path, beside):
         if each.exists():
-            raise InputError(f"--write {each}: is there already; give another name")
+            raise InputError(f"--write {each}: already exists; give another name")
     return beside
 
 

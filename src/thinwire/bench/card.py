@@ -172,7 +172,10 @@ def compare(first: Card, second: Card) -> list[Change]:
         InputError: they were measured with different lists, or have no row in common.
     """
     if first.list_ != second.list_:
-        raise InputError(f"one card has the list {first.list_!r}, the other {second.list_!r}")
+        raise InputError(
+            f"the cards measured different workloads: one has the list {first.list_!r}, the other "
+            f"{second.list_!r}"
+        )
     others = {row.label: row for row in second.rows if row.times}
     found = []
     for row in first.rows:

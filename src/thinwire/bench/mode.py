@@ -93,7 +93,9 @@ def modes_of(
         native += ["tf32"] if recent and not torch.version.hip else []
         native += ["bf16", "fp16"] if recent else ["fp16"]
     if "tf32" in precisions and "tf32" not in native:
-        raise InputError(f"precision 'tf32' needs an NVIDIA GPU, Ampere or newer; {device} is none")
+        raise InputError(
+            f"precision 'tf32' needs an NVIDIA GPU, Ampere or newer; {device} is not one"
+        )
     for name in executions:
         if name not in _EXECUTIONS:
             raise InputError(f"mode {name!r}: {nearest(name, _EXECUTIONS)}")

@@ -37,7 +37,7 @@ def works(device: torch.device, only: str = "") -> list[Work]:
     for part in parts:
         if not any(part in text for text in texts):
             kinds = ", ".join(dict.fromkeys(work.kind for work in found))
-            raise InputError(f"only = {part!r}: no such work; kinds: {kinds}")
+            raise InputError(f"only = {part!r}: no such workload; kinds: {kinds}")
     return [w for w, text in zip(found, texts, strict=True) if any(p in text for p in parts)]
 
 

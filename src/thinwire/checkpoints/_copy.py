@@ -74,9 +74,9 @@ def _walked(value: Any, where: str, copy: Callable[[torch.Tensor], torch.Tensor]
         if isinstance(value, kind):
             return kind(_walked(each, f"{where}[{i}]", copy) for i, each in enumerate(value))
     raise InputError(
-        f"{where} is a {type(value).__module__}.{type(value).__qualname__}, which could be read "
-        "again only by running code from the checkpoint; allowed: tensors, numbers, texts, and "
-        "dicts, lists, tuples and sets of them"
+        f"{where} is a {type(value).__module__}.{type(value).__qualname__}, which can't be loaded "
+        "without running code from the checkpoint; allowed: tensors, numbers, texts, and dicts, "
+        "lists, tuples and sets of them"
     )
 
 

@@ -150,10 +150,10 @@ def read_file(source: Path | IO[bytes], name: str = "") -> dict[str, Any]:
     try:
         found = torch.load(source, map_location="cpu", weights_only=True)
     except Exception as error:
-        raise InputError(f"{name} is no checkpoint of thinwire: {error}") from error
+        raise InputError(f"{name} is not a thinwire checkpoint: {error}") from error
     version = (_marker(found) or found).get("format") if isinstance(found, dict) else None
     if not isinstance(version, int):
-        raise InputError(f"{name} is no checkpoint of thinwire")
+        raise InputError(f"{name} is not a thinwire checkpoint")
     if version > FORMAT:
         raise InputError(
             f"{name} was written by a later version of thinwire (format {version}, this "

@@ -238,15 +238,15 @@ class Store:
         if choice is None:
             if single:
                 reason = losses.partition(": ")[2] or "it doesn't exist or was not finished"
-                raise InputError(f"{self._given} is no complete checkpoint: {reason}")
+                raise InputError(f"{self._given} is not a complete checkpoint: {reason}")
             if losses:
                 raise InputError(
-                    f"{self.folder} holds no whole checkpoint: {losses}. Copy what is missing into "
-                    "this folder of any host, or start over with an empty one"
+                    f"{self.folder} holds no complete checkpoint: {losses}. Copy what is missing "
+                    "into this folder of any host, or start over with an empty one"
                 )
             return None
         if losses and self.ranks.rank == 0:
-            _warn(f"{self.folder}: {losses}. The run resumes from {choice.name}, which is whole")
+            _warn(f"{self.folder}: {losses}. The run resumes from {choice.name}, which is complete")
         if choice.lost and self.ranks.rank == 0:
             _warn(
                 f"{self.folder}: {_loss(choice, ())} on all hosts. The run resumes from the other "

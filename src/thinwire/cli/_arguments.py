@@ -29,7 +29,9 @@ def cluster_and_script(words: Sequence[str] | None, option: str) -> tuple[str, l
     if option:
         raise InputError(f"--cluster {option} has no effect: the cluster is {cluster}")
     if command and not command[0].endswith(".py"):
-        raise InputError(f"{command[0]!r} follows the cluster {cluster!r}, but is no script (.py)")
+        raise InputError(
+            f"{command[0]!r} follows the cluster {cluster!r}, but is not a script (.py)"
+        )
     return cluster, command
 
 

@@ -138,7 +138,7 @@ def compare(
     from thinwire.api._jobs import compare_script, compare_task, resume_comparison
 
     if resume is not None:
-        why = "a comparison is finished as it was begun; start a new one for other settings"
+        why = "a resumed comparison keeps its settings; start a new one for other settings"
         refuse_others(context, ("resume", "processes"), f"with --resume: {why}")
         return _finish(lambda: resume_comparison(resume, processes, page(NARROW)))
     refuse_used(out, f", or --resume {out}")

@@ -254,7 +254,7 @@ def slack(
         raise InputError(f"--work {work!r}: no such measurement; there are: {'; '.join(found)}")
     if out is not None and len(chosen) > 1:
         names = "; ".join(curve.name for curve in chosen)
-        raise InputError(f"--out: one measurement must be left, --work leaves {names}")
+        raise InputError(f"--out needs exactly one measurement, but --work matches {names}")
     machines, watts, bound = load_cluster(cluster), parse_power(idle), _part(max_slowdown)
     table = Table("measured", "down to", "saved", "longer")
     print(f"simulating {len(chosen)} clusters ...", file=sys.stderr, flush=True)

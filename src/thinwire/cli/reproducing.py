@@ -50,7 +50,9 @@ def reproduce(
     from rich.console import Console
 
     if list_ and (name or json_ is not None or plot is not None):
-        raise InputError("--list stands alone: it prints the names of what can be reproduced")
+        raise InputError(
+            "--list takes no other argument: it prints the names of what can be reproduced"
+        )
     from thinwire import reproduce as reproducing
 
     console = page()
@@ -60,7 +62,7 @@ def reproduce(
         return 0
     if not name:
         names = ", ".join(reproducing.REPRODUCTIONS)
-        raise InputError(f"what is to be reproduced? Give one of: {names}")
+        raise InputError(f"name a result to reproduce. Give one of: {names}")
     check_file("--json", json_)
     check_file("--plot", plot, ".svg", ".html")
     reproduction = reproducing.load_reproduction(name)

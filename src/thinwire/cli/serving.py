@@ -199,7 +199,9 @@ def join(
     so it works behind NAT.
     """
     if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
-        raise InputError(f"{address} is no address; the form is: thinwire join ADDRESS [SCRIPT]")
+        raise InputError(
+            f"{address} is not an address; the form is: thinwire join ADDRESS [SCRIPT]"
+        )
     _check_script(context, script)
     addresses = parse_addresses(address)
     try:

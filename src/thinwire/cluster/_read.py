@@ -250,7 +250,7 @@ def _nodes(top: Table) -> tuple[list[Node], list[Table], dict[str, list[int]]]:
             tables.append(table)
             continue
         if name in groups:
-            table.fail("name", f"the group {name!r} is there twice")
+            table.fail("name", f"the group {name!r} is defined twice")
         count = table.get("count", _count, 1)
         first = _node(table, f"{name}-0")
         groups[name] = list(range(len(nodes), len(nodes) + count))
@@ -279,7 +279,11 @@ def _expand_link(table: Table) -> None:
         return
     for key in ("egress", "ingress"):
         if key in table.items:
-            table.fail(key, f"{key} beside link, which sets both: give link, or egress and ingress")
+            table.fail(
+                key,
+                f"{key} conflicts with link, which sets both directions: give link, or egress and "
+                "ingress",
+            )
     table.get("link", link_rate, 0.0)
     link = table.items.pop("link")
     table.items.update(egress=link, ingress=link)
@@ -387,7 +391,7 @@ _ENDS = "the name of a node, group or site, or a list of them"
 def _link_entry(table: Table, paths: Paths) -> None:
     table.only(("from", "to", "rate", "latency", "both_ways"), "a link")
     if "rate" not in table.items and "latency" not in table.items:
-        table.fail("from", "a link needs a rate or a latency: without either it says nothing")
+        table.fail("from", "a link needs a rate or a latency")
     sources, targets = (
         table.need(key, lambda value: paths.find(_names(value)), f"a link needs {key}: {_ENDS}")
         for key in ("from", "to")
@@ -395,7 +399,7 @@ def _link_entry(table: Table, paths: Paths) -> None:
     both = table.get("both_ways", _flag, True)
     pairs = paths.between(sources, targets, both)
     if not pairs:
-        table.fail("to", "the link joins no two different nodes")
+        table.fail("to", "the link must join two different nodes")
     for key, read in (("rate", link_rate), ("latency", link_latency)):
         if key in table.items:
             value = table.get(key, read, 0.0)

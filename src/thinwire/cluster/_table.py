@@ -32,7 +32,7 @@ class Source:
     def file(self, path: Path, name: str) -> FilePath:
         """The file that a key names, beside the text; it must exist."""
         if self.folder is None:
-            self.fail(path, f"file = {name!r}: this text is no file, so it cannot name another")
+            self.fail(path, f"file = {name!r}: a cluster given as text cannot refer to a file")
         # An accent in a name may be stored as macOS does, see `read_text`.
         for form in (name, unicodedata.normalize("NFD", name)):
             if (self.folder / form).is_file():

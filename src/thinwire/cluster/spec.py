@@ -145,7 +145,9 @@ class Node:
         check_number("jitter", self.jitter, "relative standard deviation", below=1.0)
         if self.inner is not None and self.devices == 1:
             raise FieldError(
-                ("inner",), f"node {self.name!r}: inner joins devices, and devices = 1 needs none"
+                ("inner",),
+                f"node {self.name!r}: inner has no effect with devices = 1: it is the link "
+                "between a node's devices",
             )
         self._check_traces()
         self._check_power()
@@ -279,7 +281,7 @@ class Cluster:
         sites = [site.name for site in self.sites]
         for i, name in enumerate(sites):
             if name in sites[:i]:
-                raise FieldError(("sites", i, "name"), f"site {name!r} is there twice")
+                raise FieldError(("sites", i, "name"), f"site {name!r} is defined twice")
         known, used, seen = set(sites), set(), set()
         for i, node in enumerate(self.nodes):
             if node.name in seen or node.name in known:
@@ -290,7 +292,7 @@ class Cluster:
             if node.site and node.site not in known:
                 raise FieldError(
                     ("nodes", i, "site"),
-                    f"node {node.name!r} stands at an unknown site, {node.site!r}: "
+                    f"node {node.name!r} is at an unknown site, {node.site!r}: "
                     + (nearest(node.site, sites) if sites else "the cluster has no sites"),
                 )
             seen.add(node.name)

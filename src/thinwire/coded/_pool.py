@@ -119,7 +119,7 @@ class Pool:
         while from_all or not code.enough(found):
             awaited = [i for i in self.machines("ready", code.n) if i not in found]
             if not code.enough([*found, *awaited]):
-                raise self._too_few(code, found, what, "too few others are left")
+                raise self._too_few(code, found, what, "too few workers are left")
             if not awaited:
                 break
             try:

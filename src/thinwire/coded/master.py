@@ -240,8 +240,9 @@ class Master:
             )
         if all(call.number != number for call in self.calls):
             raise InputError(
-                "a backward pass through a coded layer whose input has been dropped: each forward "
-                "pass has one, before the next step(). Call zero_grad() before the forward passes"
+                "a coded layer's input has been dropped before this backward pass. Each forward "
+                "pass allows one backward pass, before the next step(). Call zero_grad() before "
+                "the forward passes"
             )
 
     def update(self, settings: Sequence[float]) -> None:

@@ -39,7 +39,7 @@ def opened(
     if len(buffers) != 1 or buffers[0].numel() != numel or buffers[0].dtype != dtype:
         came = ", ".join(f"{b.numel()} x {b.dtype}" for b in buffers) or "nothing"
         raise InputError(
-            f"rank {comm.rank}: rank {src} sent {came} where {numel} x {dtype} were due (tag "
+            f"rank {comm.rank}: rank {src} sent {came} where {numel} x {dtype} were expected (tag "
             f"{tag!r}, step {comm.step}); all ranks must call the collective with equal tensors"
         )
     return buffers[0]

@@ -243,7 +243,7 @@ def barrier(comm: Comm, tag: Tag = "barrier") -> None:
 def _check_dtype(x: torch.Tensor) -> None:
     if x.dtype not in DTYPES:
         valid = ", ".join(map(str, DTYPES))
-        raise InputError(f"a tensor of {x.dtype} cannot travel; valid: {valid}")
+        raise InputError(f"a tensor of {x.dtype} cannot be sent; valid: {valid}")
 
 
 def _check_summable(x: torch.Tensor) -> None:

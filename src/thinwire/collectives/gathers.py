@@ -59,8 +59,8 @@ def all_gather_buffers(
             if len(came) != count * width:
                 raise InputError(
                     f"rank {comm.rank}: rank {source} sent {len(came)} buffers where "
-                    f"{count * width} were due (tag {tag!r}, step {comm.step}); all ranks must "
-                    "call the collective with equally many buffers"
+                    f"{count * width} were expected (tag {tag!r}, step {comm.step}); all ranks "
+                    "must call the collective with equally many buffers"
                 )
             held += [came[i : i + width] for i in range(0, len(came), width)]
     return [held[(rank - comm.rank) % comm.size] for rank in range(comm.size)]

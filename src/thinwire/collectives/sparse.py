@@ -132,7 +132,8 @@ class Sparse:
         looked at for an accelerator, where a wrong one would be the end of the process."""
         if dense.numel() != self.numel:
             raise InputError(
-                f"a sparse vector of {self.numel} elements meets a dense one of {dense.numel()}"
+                f"a sparse vector of {self.numel} elements does not match a dense one of "
+                f"{dense.numel()}"
             )
         if on_accelerator(dense) and len(self) and not self.is_meta:
             first, last = int(self.index.min()), int(self.index.max())

@@ -70,7 +70,8 @@ class Feedback(Codec):
         flat, memory = x.detach().reshape(-1), state.memory
         if flat.shape != memory.shape:
             raise InputError(
-                f"a vector of {flat.numel()} elements meets a memory of {memory.numel()}"
+                f"a vector of {flat.numel()} elements does not match the error-feedback memory of "
+                f"{memory.numel()}"
             )
         total = memory + flat
         if total.is_meta:

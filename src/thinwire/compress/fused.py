@@ -214,15 +214,15 @@ def _apart(flat: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     total = out.detach().view(-1)
     _check_fit("out", total, flat)
     if total.data_ptr() == flat.data_ptr() and not flat.is_meta:
-        raise InputError("out is the memory itself; leave it out to have that changed in place")
+        raise InputError("out is the memory itself; omit out to update the memory in place")
     return total
 
 
 def _check_fit(name: str, x: torch.Tensor, flat: torch.Tensor) -> None:
     if flat.shape != x.shape or flat.dtype != x.dtype or flat.device != x.device:
         raise InputError(
-            f"{name} of {x.numel()} x {x.dtype} on {x.device} meets a memory of "
-            f"{flat.numel()} x {flat.dtype} on {flat.device}"
+            f"{name} of {x.numel()} x {x.dtype} on {x.device} does not match the error-feedback "
+            f"memory of {flat.numel()} x {flat.dtype} on {flat.device}"
         )
 
 

@@ -111,7 +111,7 @@ def decode_indices(code: torch.Tensor, numel: int) -> torch.Tensor:
     native = kernels()
     unpack = native.rice_unpack if native else _unpack
     if not unpack(low, unary, block, parameters, numel, index):
-        raise _corrupt("its bits do not fit together")
+        raise _corrupt("its bits are inconsistent")
     return torch.from_numpy(index).to(index_dtype(numel))
 
 
@@ -227,7 +227,7 @@ def _read_head(data: np.ndarray, numel: int) -> tuple[int, int, int, int]:
     count, at = 0, 1
     while True:
         if at >= data.size or at > 6:
-            raise _corrupt("its head is cut short")
+            raise _corrupt("its header is truncated")
         count |= (int(data[at]) & 127) << 7 * (at - 1)
         at += 1
         if data[at - 1] < 128:

@@ -116,7 +116,7 @@ class PerLayer(Codec):
         flat = x.detach().reshape(-1)
         if flat.numel() != sum(self.sizes):
             raise InputError(
-                f"a vector of {flat.numel()} elements meets layers of {sum(self.sizes)}"
+                f"a vector of {flat.numel()} elements does not match layers of {sum(self.sizes)}"
             )
         return flat.split(list(self.sizes))
 

@@ -31,7 +31,7 @@ def check_away(nodes: Sequence[Node], staying: Sequence[Node], *, may_leave: boo
         if node.away and node.away[-1][1] == math.inf and not may_leave:
             raise InputError(
                 f"node {node.name!r} leaves for good, and this run would wait for it: give its "
-                "last absence an until, or take an elastic method with --set wire.losses=elastic"
+                "last absence an until, or use an elastic method with --set wire.losses=elastic"
             )
 
 

@@ -92,8 +92,8 @@ class RollCall:
         if told is None:
             raise PeerDiedError(
                 0,
-                f"rank {comm.rank} has lost rank 0. Either that has ended, or it went on without "
-                "this rank after a silence: then start this command again to rejoin",
+                f"rank {comm.rank} has lost rank 0. Either rank 0 has ended, or it dropped this "
+                "rank for not answering; in that case start this command again to rejoin",
             )
         self.last = decision = msgspec.convert(told, Decision)
         if comm.rank not in (*decision.living, *decision.leaving):

@@ -35,7 +35,7 @@ def nvml_sources(visible: str | None = None) -> tuple[list[Source], list[str]]:
         try:
             sources.append(_source(device))
         except NVMLFailure as error:
-            shared = ", which is cut into instances (MIG)" if _is_cut(device) else ""
+            shared = ", which is split into instances (MIG)" if _is_cut(device) else ""
             reasons.append(f"{error}{shared}")
     return sources, reasons or ([] if devices else ["NVIDIA GPUs: none is visible"])
 
@@ -43,7 +43,7 @@ def nvml_sources(visible: str | None = None) -> tuple[list[Source], list[str]]:
 def _source(device: Device) -> Source:
     def notes() -> Iterator[str]:
         if _is_cut(device):
-            yield f"{device.name}: cut into instances (MIG): the joules are the whole card's"
+            yield f"{device.name}: split into instances (MIG): the joules are the whole card's"
         processes = device.processes()
         if len(processes) > 1:
             listed = ", ".join(map(str, processes))

@@ -82,7 +82,7 @@ def watch(file: Path) -> None:
         try:
             _put_back(handle)
         except ControlError as error:
-            sys.exit(f"error: clocks are not put back: {error}; try: thinwire energy restore")
+            sys.exit(f"error: the clocks were not restored: {error}; try: thinwire energy restore")
 
 
 def _start_watchdog(file: Path) -> subprocess.Popen[str]:
@@ -99,7 +99,9 @@ def _start_watchdog(file: Path) -> subprocess.Popen[str]:
     with process.stdout as answers:
         ready = answers.readline() == "ready\n"
     if not ready:
-        raise ControlError("the watchdog that would put clocks back didn't start: nothing is set")
+        raise ControlError(
+            "the watchdog that restores the clocks didn't start, so nothing was changed"
+        )
     return process
 
 

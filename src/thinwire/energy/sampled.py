@@ -37,7 +37,7 @@ class SampledMeter:
 
     def start(self) -> None:
         """See `Meter`."""
-        assert self._thread is None, "the window before has not ended"
+        assert self._thread is None, "the previous measurement has not been stopped"
         self._tracks, self._failed = [Track(source) for source in self.sources], []
         self._begun = self.now()
         self._read()

@@ -28,7 +28,7 @@ def spread(values: Sequence[float], count: int = SPREAD, lowest: float = _LOWEST
     [757, 952, 1140, 1335, 1530]
     """
     if count < 2:
-        raise InputError(f"{count} settings: measure two or more, the highest is one of them")
+        raise InputError(f"{count} settings: at least two are needed, including the highest")
     top = max(values)
     valid = sorted(value for value in set(values) if value >= lowest * top)
     step = (top - valid[0]) / (count - 1)

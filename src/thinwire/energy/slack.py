@@ -122,7 +122,10 @@ def check_idle(idle: float, curves: Sequence[Curve]) -> None:
     """Raises `InputError` where a machine would draw less at work than these watts at rest."""
     least = min(point.power for curve in curves for point in curve.points)
     if not 0 <= idle <= least:
-        raise InputError(f"idle = {idle:g} W: must be between 0 and {least:g} W, the least at work")
+        raise InputError(
+            f"idle = {idle:g} W: must be between 0 and {least:g} W, the lowest power measured "
+            "under load"
+        )
 
 
 def _energy(taken: Sequence[tuple[float, Point]], idle: float, step: float) -> float:

@@ -71,7 +71,9 @@ def common_values(controls: Sequence[Control]) -> list[int]:
     first, *others = [control.values() for control in controls]
     values = [value for value in first if all(value in other for other in others)]
     if len(values) < 2:
-        raise ControlError(f"{controls[0].device.name}: there are no two settings to choose from")
+        raise ControlError(
+            f"{controls[0].device.name}: there are fewer than two settings to choose from"
+        )
     return values
 
 
@@ -171,7 +173,7 @@ def _check_alone(controls: Sequence[Control]) -> None:
         if others:
             raise ControlError(
                 f"{device.name}: other processes compute on it ({', '.join(others)}): they would "
-                "be slowed down and measured too; end them, or say --shared"
+                "be slowed down and measured too; end them, or add --shared"
             )
 
 

@@ -171,7 +171,7 @@ def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
         raise InputError(
             f"{folder}: the ranks have no checkpoint in common; their steps are "
             f"{[steps for steps, _ in told]}. Copy one to every host, or remove them to start "
-            "anew. Hosts with folders of their own need save_on_each_node=True"
+            "over. Hosts with folders of their own need save_on_each_node=True"
         )
     return str(found[max(exact.intersection(sorted(common)[-2:]) or common)]) if common else None
 

@@ -112,7 +112,7 @@ def send_missing(talk: AbstractTalk, comm: Comm, missing: Missing) -> None:
         names = [name for group in missing.values() for name in group]
         tell(
             f"sending {format_size(total)} of weights that differ between the ranks ({len(names)} "
-            f"tensors, first {names[0]!r}). Equal files and seeds on all hosts would spare this"
+            f"tensors, first {names[0]!r}). Equal files and seeds on all hosts would avoid this"
         )
     done, began = 0, comm.now()
     said = began

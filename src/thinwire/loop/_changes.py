@@ -52,9 +52,9 @@ class Changes:
             now = own.get(key)
             if now is not param and now is not None and now.requires_grad:
                 raise InputError(
-                    f"parameter {name!r} is another object since distribute(), which the optimizer "
-                    "does not step: load checkpoints without assign=True, or build the optimizer "
-                    "anew after tw.finish(), and call distribute() again"
+                    f"parameter {name!r} was replaced after distribute(), so the optimizer no "
+                    "longer updates it. Load checkpoints without assign=True, or call tw.finish(), "
+                    "rebuild the optimizer and call distribute() again"
                 )
 
     @property
@@ -120,8 +120,8 @@ def follow_moves(flat: Flat) -> None:
     apart = flat.attach()
     if apart:
         warnings.warn(
-            f"the model was moved or shared since distribute(): {len(apart)} of its "
-            f"parameters ({apart[0]} ...) are copied at every step from now on. To spare "
-            "that, move the model before distribute()",
+            f"the model was moved or shared since distribute(): {len(apart)} of its parameters "
+            f"({apart[0]} ...) are copied at every step from now on. To avoid that, move the model "
+            "before distribute()",
             stacklevel=5,
         )

@@ -93,9 +93,9 @@ def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterat
         epoch, before = _seen.get(sampler, (None, 0))
         if epoch == sampler.epoch and 0 <= before < max(told):
             warnings.warn(
-                f"the DistributedSampler gives the order of epoch {epoch} again, as no set_epoch() "
-                "came since: every epoch has the same batches. Call sampler.set_epoch(epoch) at "
-                "the beginning of each",
+                f"the DistributedSampler repeats the order of epoch {epoch} because set_epoch() "
+                "was not called, so every epoch has the same batches. Call "
+                "sampler.set_epoch(epoch) at the start of each epoch",
                 SameOrder,
                 stacklevel=3,
             )
@@ -223,8 +223,8 @@ def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
         seen = f"all {len(told)} ranks train on the same batches, and do the work of one"
     elif loaders[0] is not None and all(loader == loaders[0] for loader in loaders):
         seen = (
-            f"each of the {len(told)} ranks goes through all {loaders[0][0]} samples by itself, in "
-            "an order of its own: an epoch takes as long as on one"
+            f"each of the {len(told)} ranks iterates over all {loaders[0][0]} samples by itself, "
+            "in its own order, so an epoch takes as long as on one rank"
         )
     else:
         return

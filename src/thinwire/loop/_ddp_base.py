@@ -141,15 +141,15 @@ class AbstractHook(ABC):
         problem = next((text for text, _ in told if text), "")
         if problem or first is None:
             self._restore(None, None, steps)
-            self._warn(f"{problem}: the method starts anew from the loaded weights")
+            self._warn(f"{problem}: the method restarts from the loaded weights")
         elif all(whole for _, whole in told):
             self._restore(parts[rank]["state"], first["state"], steps)
         else:
             self._restore(None, first["state"], steps)
             self._warn(
-                f"the checkpoint lacks the own state of each of these {self.comm.size} ranks: all "
-                "resume from the loaded weights and optimizer and the method's shared state. To "
-                "resume exactly, save on every rank and keep their number"
+                f"the checkpoint lacks the per-rank state of some of these {self.comm.size} ranks, "
+                "so all resume from the loaded weights and optimizer and the method's shared "
+                "state. To resume exactly, save on every rank and keep the world size"
             )
 
     def _objections(self, part: Part | None) -> Iterator[str]:
@@ -158,7 +158,7 @@ class AbstractHook(ABC):
         elif part["format"] > _FORMAT:
             raise InputError("a later version of thinwire wrote this checkpoint: resume with it")
         elif part["method"] != repr(self.method):
-            yield f"the checkpoint is of {part['method']}, this run of {self.method}"
+            yield f"the checkpoint was saved with {part['method']}, but this run uses {self.method}"
         elif not self.method.traits.resumable:
             yield f"{self.method} can't be resumed"
         elif self.comm.rank == 0 and part["weights"] != self._weights():

@@ -47,8 +47,8 @@ _LOG_EVERY = 10
 """Steps between lines of the record, as in `distribute`."""
 
 _ONE_HOOK = (
-    "DDP allows one communication hook, and this model has another: leave that one out, also where "
-    "a framework was told to set it"
+    "DDP allows one communication hook, and this model has another: remove the existing one, or "
+    "the framework option that sets it"
 )
 
 

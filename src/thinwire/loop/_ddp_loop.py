@@ -137,8 +137,8 @@ class LoopHook(AbstractHook):
             self._told_own = True
             warnings.warn(
                 f"thinwire: rank {self.comm.rank} {verb} its own model at step {steps}, which "
-                f"under {type(self.method).__name__} is not the other ranks'. For one model, do it "
-                "after tw.finish(), or inside `with hook.shared():` on all ranks",
+                f"under {type(self.method).__name__} differs from the other ranks' models. For one "
+                "model, do it after tw.finish(), or inside `with hook.shared():` on all ranks",
                 stacklevel=6,
             )
 
@@ -182,7 +182,9 @@ class LoopHook(AbstractHook):
                 len(set(told := loop.talk.share(done, "resumed steps"))) > 1
                 and self.method.traits.synchronous
             ):
-                raise InputError(f"the ranks' checkpoints are of different steps, by rank: {told}")
+                raise InputError(
+                    f"the ranks' checkpoints are from different steps, by rank: {told}"
+                )
             loop.flat.pull()
             if own:
                 rng, shared_rng = saved["generators"]

@@ -48,9 +48,9 @@ def state_of(value: Any, name: str) -> Any:
         return value.state_dict()
     if isinstance(value, DataLoader):
         raise InputError(
-            f"{name} is a {type(value).__name__}, which can't tell where it is in its data. Give "
-            f"{name}=tw.shard({name}), which can, and go through that; or leave it out, save at "
-            "the end of each epoch, and resume with the next"
+            f"{name} is a {type(value).__name__}, which can't save its position in the data. "
+            f"Iterate over {name}=tw.shard({name}) and pass that; or leave it out, save at the end "
+            "of each epoch, and resume with the next"
         )
     return value
 

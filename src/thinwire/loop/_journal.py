@@ -237,7 +237,7 @@ class Journal:
     def _leave_out(self, key: str, error: InputError) -> None:
         if key not in self._left_out:
             self._left_out.append(key)
-            tell(f"{error}. It is left out; the training goes on")
+            tell(f"{error}. It is left out, and training continues")
 
     def _write(self) -> None:
         held, self._held = self._held, None

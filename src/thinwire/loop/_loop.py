@@ -326,7 +326,7 @@ class Loop:
 
     def _check_alive(self) -> None:
         if (error := self.runner.error) is not None:
-            raise InputError(f"rank {self.comm.rank}: training has failed before: {error}")
+            raise InputError(f"rank {self.comm.rank}: training has already failed: {error}")
         if not self.runner.paused:
             raise InputError(
                 f"rank {self.comm.rank}: the program of {type(self.method).__name__} ended by "
@@ -427,7 +427,7 @@ class Loop:
         traits = self.method.traits
         if not traits.synchronous or traits.evaluate_at == "call" or self._overlap is not None:
             raise InputError(
-                f"weigh() has no meaning with {type(self.method).__name__}, which does not add up "
+                f"weigh() can't be used with {type(self.method).__name__}, which does not add up "
                 "the gradients of a step after its backward pass"
             )
         self.decisions.weigh(amount)
@@ -464,8 +464,8 @@ class Loop:
         """Take in parameters that were frozen until now; all ranks do, at the same step."""
         if not (self.method.traits.resumable and self.method.equal_steps and self._overlap is None):
             raise InputError(
-                f"a parameter was frozen when distribute() was called and is not now, which "
-                f"{type(self.method).__name__} can't follow; call tw.finish() and distribute() "
+                "a parameter that was frozen when distribute() was called is trainable now, which "
+                f"{type(self.method).__name__} doesn't support; call tw.finish() and distribute() "
                 "again on every rank"
             )
         worker = self.worker
@@ -501,7 +501,10 @@ class Loop:
     def _run_out(self) -> None:
         own_steps = self.steps
         if self.method.paced and self.stride is not None:
-            raise InputError("the training ended inside a round: leave tw.rounds() between two")
+            raise InputError(
+                "the training ended inside a round: break out of tw.rounds() only between two "
+                "rounds"
+            )
         self._drop_exchanged()
         if self._overlap is not None:
             self._overlap.end()
@@ -525,8 +528,8 @@ class Loop:
             self.body.in_vain = self.body.wants is GRADIENT
             self.runner.advance(False)
         raise ThinwireError(
-            f"the program of {type(self.method).__name__} goes on asking for batches after their "
-            "end; end it when batches() gives none, or at w.plan.steps"
+            f"the program of {type(self.method).__name__} keeps asking for batches after the last "
+            "one; make it return when batches() is exhausted, or at w.plan.steps"
         )
 
     def _follow(self, ends: AbstractEnds) -> None:

@@ -100,8 +100,8 @@ class Overlap:
         if self._passes[layer] > self._accumulate:
             raise InputError(
                 f"{self._where()}: a backward pass has added to the gradient of "
-                f"{self._name(layer)!r} after it was sent: {self._passes[layer]} passes have come "
-                f"before optimizer.step(), accumulate = {self._accumulate}. A method that sends "
+                f"{self._name(layer)!r} after it was sent: {self._passes[layer]} passes ran before "
+                f"optimizer.step(), but accumulate = {self._accumulate}. A method that sends "
                 "during backward must be told how many there are: distribute(..., accumulate=N)"
             )
         if self._passes[layer] == self._accumulate:
@@ -154,8 +154,8 @@ class Overlap:
                 raise InputError(
                     f"{self._where()}: the gradient of {self._name(layer)!r} was changed between "
                     "backward and optimizer.step() (clipped, scaled or zeroed), after it was sent. "
-                    "Take a method that works at the step, such as ssgd, topk or gtopk, or leave "
-                    "the gradient as it is"
+                    "Use a method that exchanges in optimizer.step(), such as ssgd, topk or gtopk, "
+                    "or leave the gradient as it is"
                 )
             param.grad = self._flat.view(layer) if param.requires_grad else None
 

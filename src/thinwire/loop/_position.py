@@ -204,7 +204,7 @@ class Cursor:
             if self._owner is None and self._position.done and this.looking:
                 warnings.warn(
                     f"the rest of resumed epoch {self._position.epoch} is skipped, because the "
-                    "training's iter(loader) came under torch.no_grad(): call it outside",
+                    "training's iter(loader) was called under torch.no_grad(): call it outside",
                     stacklevel=2,
                 )
             if len(paces := this.paces) < 3:

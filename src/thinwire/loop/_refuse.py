@@ -84,8 +84,8 @@ def _check_groups(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             if id(param) not in own:
                 raise InputError(
                     f"parameter group {index} of the optimizer holds a tensor of shape "
-                    f"{tuple(param.shape)} that is no parameter of the model; build the optimizer "
-                    "from this model's parameters, and call distribute() for each pair"
+                    f"{tuple(param.shape)} that is not a parameter of the model; build the "
+                    "optimizer from this model's parameters, and call distribute() for each pair"
                 )
 
 

@@ -61,7 +61,7 @@ def match_layers(loop: Loop, saved: Sequence[str] | None) -> None:
     if set(trained_layers(loop)) != set(saved):
         raise InputError(f"{words}. Freeze the same parameters before distribute()")
     if not loop.comm.rank:
-        tell(f"{words}. The script's requires_grad counts")
+        tell(f"{words}. The script's requires_grad is used")
 
 
 def method_state(loop: Loop) -> dict[str, Any]:
@@ -73,8 +73,8 @@ def method_state(loop: Loop) -> dict[str, Any]:
     refuse_unresumable(loop.method, "state_dict()")
     if loop.method.num_servers:
         raise InputError(
-            f"state_dict(): {type(loop.method).__name__} keeps the model on a server, of which "
-            "this would save nothing; tw.save() and tw.load() do"
+            f"state_dict(): {type(loop.method).__name__} keeps the model on a server, whose state "
+            "this doesn't save; use tw.save() and tw.load()"
         )
     if not can_save(loop):
         raise InputError(
@@ -98,15 +98,15 @@ def load_method_state(loop: Loop, state: Mapping[str, Any]) -> None:
     for key, value in _identity(loop).items():
         if state.get(key) != value:
             raise InputError(
-                f"the checkpoint is of {key} {state.get(key)}, this is {key} {value}; each "
-                "rank loads its own, of a run with the same method on as many ranks (tw.save() "
-                "and tw.load() allow another number)"
+                f"the checkpoint has {key} {state.get(key)}, but this process has {key} {value}. "
+                "Each rank must load its own state, saved with the same method and world size "
+                "(tw.save() and tw.load() allow another world size)"
             )
     steps = int(state["steps"])
     if loop.comm.size > 1 and loop.method.traits.synchronous:
         told = loop.talk.share(steps, "resumed steps")
         if len(set(told)) > 1:
-            raise InputError(f"the ranks' checkpoints are of different steps, by rank: {told}")
+            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {told}")
     match_layers(loop, state.get("layers"))
     mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
     loop.go_on(steps, state["state"], state["rng"], state["shared_rng"])

@@ -38,8 +38,8 @@ def rules_for(method: Method, accumulate: int, clipping: str, non_finite: str) -
     if early and (clipping == "own" or non_finite == "skip"):
         raise InputError(
             f"{what} sends gradients during backward: they can't be clipped or held back on one "
-            'rank. Leave out clipping="own" and non_finite="skip", or take a method that works at '
-            "the step, such as ssgd"
+            'rank. Leave out clipping="own" and non_finite="skip", or use a method that exchanges '
+            "in optimizer.step(), such as ssgd"
         )
     if clipping == "exchanged" and method.num_servers:
         raise InputError(

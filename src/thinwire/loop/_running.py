@@ -43,8 +43,8 @@ def running_loop(what: str, optimizer: torch.optim.Optimizer | None = None) -> L
     meant = [lo for lo in running if optimizer is None or lo.optimizer is optimizer]
     if len(meant) != 1:
         raise InputError(
-            f"{what} found {len(meant)} models between distribute() and finish(); call it in "
-            "between, and name the optimizer where there are several"
+            f"{what} found {len(meant)} models in training; call it between distribute() and "
+            "finish(), and pass the optimizer if there are several"
         )
     return meant[0]
 

@@ -242,9 +242,9 @@ class Decisions:
         if astray and self.round_alike:
             ranks = ", ".join(map(str, astray))
             warnings.warn(
-                f"the parameters of rank {ranks} were not rank {root}'s at the end; all ranks have "
-                f"rank {root}'s now. A change of parameters, optimizer settings or state on some "
-                "ranks only does that",
+                f"the parameters of rank {ranks} differed from rank {root}'s at the end; all ranks "
+                f"have rank {root}'s now. This happens when a script changes parameters, optimizer "
+                "settings or optimizer state on some ranks only",
                 stacklevel=5,
             )
 

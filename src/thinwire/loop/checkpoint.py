@@ -149,7 +149,9 @@ class _Training:
         """The values that aren't saved anyway."""
         for name in ("steps", "path"):
             if name in values:
-                raise InputError(f"{name} has a meaning of its own in what load() returns")
+                raise InputError(
+                    f"{name} is a reserved key in what load() returns; use another name"
+                )
         known = [id(part) for loop in running for part in (inner(loop.model), loop.optimizer)]
         return {k: inner(v) for k, v in values.items() if id(inner(v)) not in known}
 
@@ -196,8 +198,8 @@ class _Training:
         if not begun and every:
             self._tell_once(
                 f"every = {every}",
-                f"the checkpoint of step {max(steps)} is left out, as the one before is still "
-                "being written",
+                f"the checkpoint of step {max(steps)} is skipped, because the previous one is "
+                "still being written",
             )
         return begun
 
@@ -293,8 +295,8 @@ class _Training:
             raise InputError(f"{found.path} was not written by tw.save(): give another folder")
         if left := [name for name in objects if name not in values]:
             raise InputError(
-                f"{found.path} has the state of {', '.join(left)}, which load() was not given: "
-                f"add {left[0]}={left[0]}, or {left[0]}=None to start it anew"
+                f"{found.path} has the state of {', '.join(left)}, which load() was not given: add "
+                f"{left[0]}={left[0]}, or {left[0]}=None to start it from scratch"
             )
         for loop, layers in zip(running, found.own.get("layers", ()), strict=False):
             match_layers(loop, layers)

@@ -237,5 +237,5 @@ def _point_out_frozen(model: nn.Module) -> None:
     if frozen > _MANY_FROZEN:
         tell(
             f"by default DDP broadcasts this model's {format_size(frozen)} of frozen weights at "
-            "every start. To spare that, call tw.keep_frozen(model) before it is wrapped"
+            "every start. To avoid that, call tw.keep_frozen(model) before it is wrapped"
         )

@@ -120,7 +120,7 @@ class Pacer:
         if any(theirs != rates for _, theirs in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
-                "unlike numbers of steps: step a scheduler of torch after every optimizer.step(), "
+                "different numbers of steps: step a torch scheduler after every optimizer.step(), "
                 "or compute the rate from the step that tw.rounds() gives"
             )
         self._speeds, self._seconds = [1 / max(each, 1e-9) for each, _ in told], []

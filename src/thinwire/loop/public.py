@@ -273,8 +273,8 @@ def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Me
         name = ":".join(part for part in method.split(":") if "=" not in part)
         given = ", ".join(part for part in method.split(":") if "=" in part)
         raise InputError(
-            f"method = {method!r}: settings are arguments here: "
-            f'distribute(..., method="{name}", {given})'
+            f"method = {method!r}: pass settings as keyword arguments: distribute(..., "
+            f'method="{name}", {given})'
         )
     cls = load_method(method) if isinstance(method, str) else type(method)
     passes = 1
@@ -287,8 +287,8 @@ def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Me
         return build_method(method, settings), passes
     if settings:
         raise InputError(
-            f"{', '.join(settings)}: settings go with a method's name; a {type(method).__name__} "
-            "has its own"
+            f"{', '.join(settings)}: settings can only be passed with a method's name; a "
+            f"{type(method).__name__} has its own"
         )
     return method, passes
 
@@ -377,7 +377,7 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
     for hook in hooks:
         hook.log(values)
     if not (open_ or over or hooks):
-        raise InputError("log() found no model that distribute() was called for: call it after")
+        raise InputError("log() found no model in training: call it after distribute()")
 
 
 def rank() -> int:
@@ -467,6 +467,6 @@ def _leave(error: BaseException | None) -> None:
     close_hooks(error)
     if running and error is None:
         warnings.warn(
-            "tw.finish() was not called; it is now, at the end of the program", stacklevel=1
+            "tw.finish() was not called, so it runs now, at the end of the program", stacklevel=1
         )
     end_loops(list(running), error)

@@ -137,8 +137,8 @@ class ShardedLoader(DataLoader[T]):
         if repeated and division.rank == 0:
             warnings.warn(
                 f"{num_items} {what} can't be divided evenly among {ranks} ranks: {repeated} more "
-                "are given a second time in each epoch, so that all take as many steps. With "
-                "even=False each comes once",
+                "are given a second time in each epoch, so that all ranks take the same number of "
+                "steps. With even=False none is repeated",
                 stacklevel=3,
             )
 
@@ -156,7 +156,7 @@ class ShardedLoader(DataLoader[T]):
             label = "twin order" if this.twin else "order"
             position.order = self._generators.seeded(seed_for(self._seed, label, position.epoch))
         if not (self._saved or getattr(self, "in_order", True)) and self.num_workers:
-            position.doubt = "with in_order=False, batches overtook each other"
+            position.doubt = "with in_order=False, batches came out of order"
         self._tell_epoch(position, always=True)
         states = dict(position.order or {})
         try:
@@ -469,8 +469,8 @@ def _division(loader: DataLoader[Any], even: bool, split_batches: bool) -> Divis
     if type(batches) is not BatchSampler:
         if split_batches:
             raise InputError(
-                "split_batches = True, but this loader has batches of its own (a batch_sampler, or "
-                "batch_size=None), which are dealt out whole; leave split_batches out"
+                "split_batches = True, but this loader makes its own batches (a batch_sampler, or "
+                "batch_size=None), which go to the ranks whole; leave split_batches out"
             )
         return Division(rank=rank(), size=ranks, step=ranks, whole=True, even=even)
     step = batches.batch_size * (1 if split_batches else ranks)
@@ -496,7 +496,7 @@ def _check(loader: Any) -> None:
         )
     if not is_plain(loader):
         raise InputError(
-            f"{name} goes through its data by an __iter__ of its own, which shard() can't divide; "
-            "give it a plain DataLoader, or divide the dataset by tw.rank() and tw.size()"
+            f"{name} overrides __iter__, which shard() can't divide; give it a plain DataLoader, "
+            "or divide the dataset by tw.rank() and tw.size()"
         )
     check_undivided(loader)

@@ -55,7 +55,7 @@ def total(**numbers: Any) -> dict[str, Any]:
     told = [own] if talk is None else talk.share(own, "total")
     if any(each.keys() != own.keys() for each in told):
         names = " / ".join(", ".join(each) for each in told)
-        raise InputError(f"total() was given other names on other ranks: {names}")
+        raise InputError(f"total() was given different names on different ranks: {names}")
     return {key: sum_of([unpacked(each[key]) for each in told]) for key in own}
 
 
@@ -251,8 +251,8 @@ class Values:
         count = value.numel() if value.dim() else _num_samples(batch)
         if not value.dim() and (self._keep or not count):
             raise InputError(
-                "measure gave one number for a batch, where a value for each sample is needed: "
-                + ("`metric` is to see all" if self._keep else "the batch holds no tensor")
+                "measure returned one number for a batch, but a value for each sample is needed: "
+                + ("`metric` takes all of them" if self._keep else "the batch holds no tensor")
             )
         if self._keep:
             self._kept.append(packed(value))

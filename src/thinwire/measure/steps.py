@@ -108,7 +108,9 @@ def step_subject(name: str, batch: int) -> Subject:
 
 def _step_flops(forward: float, what: str) -> float:
     if not forward:
-        raise InputError(f"{what}: without a matrix product or convolution it has no FLOP/s")
+        raise InputError(
+            f"{what}: without a matrix product or convolution its FLOP/s can't be measured"
+        )
     return 3.0 * forward
 
 

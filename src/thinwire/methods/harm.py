@@ -45,7 +45,7 @@ class Cautions:
         if self._size == 1 and _acts_alone(self._method):
             self._warn(
                 "changes the updates even in one process, where nothing is exchanged, and the "
-                'model may learn worse. For the plain loop, take method="auto" or "alone"'
+                'model may learn worse. For the plain loop, use method="auto" or "alone"'
             )
         if self._size > 1 and not self._method.traits.lockstep and _has_statistics(model):
             self._warn(

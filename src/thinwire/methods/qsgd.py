@@ -75,7 +75,7 @@ class QSGD(Method):
         if self.errors == "kept" and self.bucket > largest:
             raise InputError(
                 f"bucket = {self.bucket} with errors = 'kept': at {self.bits} bits the rounding "
-                f"may be larger than what is rounded, and the memory grows without end; allowed: "
+                "error may exceed the gradient, so the error memory grows without bound; allowed: "
                 f"1..{largest}"
             )
 

@@ -116,7 +116,7 @@ def load_method(name: str) -> type[Method]:
     if "=" in name:
         short = name.partition("=")[0].rpartition(":")[0]
         raise InputError(
-            f"method = {name!r}: in Python settings are keywords of their own, as in "
+            f"method = {name!r}: in Python, pass settings as keyword arguments, as in "
             f"method={short!r}, {name[len(short) + 1 :].replace(':', ', ')}"
         )
     if ":" not in name:
@@ -127,12 +127,12 @@ def load_method(name: str) -> type[Method]:
     module_name, _, class_name = name.partition(":")
     if module_name in METHODS and not _defines(name, module_name, class_name):
         raise InputError(
-            f"method = {name!r}: {class_name!r} is no setting; settings are written KEY=VALUE, as "
-            f"in ssgd:accumulate=8. No module {module_name} on Python's path defines it either"
+            f"method = {name!r}: {class_name!r} is not a setting; settings are written KEY=VALUE, "
+            f"as in ssgd:accumulate=8. No module {module_name} on Python's path defines it either"
         )
     found = getattr(import_user_module("method", name, module_name), class_name, None)
     if not (isinstance(found, type) and issubclass(found, Method)):
-        raise InputError(f"method = {name!r}: {class_name} is no class derived from Method there")
+        raise InputError(f"method = {name!r}: {class_name} is not a class derived from Method")
     if inspect.isabstract(found):
         missing = ", ".join(sorted(found.__abstractmethods__))
         raise InputError(f"method = {name!r}: these methods are missing: {missing}")

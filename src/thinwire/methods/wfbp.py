@@ -119,7 +119,7 @@ class WFBP(Method):
         if self.bucket_bytes != DDP_LIMIT and self.groups != "buckets":
             raise InputError(
                 f"bucket_bytes = {self.bucket_bytes} has no effect with groups = {self.groups!r}; "
-                "it is of groups = 'buckets'"
+                "it only applies to groups = 'buckets'"
             )
         if self.at_once < 0:
             raise InputError(f"at_once = {self.at_once}: at least 0 is needed; 0 is no limit")

@@ -139,9 +139,9 @@ def _forward(
     except Exception as error:
         raise InputError(
             f"the forward pass did not run on the meta device: {type(error).__name__}: "
-            f"{_first_line(error)}. A model whose shapes follow from values (boolean masks) cannot "
-            "be described so; one that takes other inputs can be given them; or plan with params "
-            "and step_time"
+            f"{_first_line(error)}. If the model takes other inputs, pass them. If its shapes "
+            "depend on values (boolean masks), it can't be described: plan with params and "
+            "step_time"
         ) from error
     if not isinstance(value, torch.Tensor) or value.numel() != 1:
         what = tuple(value.shape) if isinstance(value, torch.Tensor) else type(value).__name__
@@ -376,7 +376,7 @@ class _Unseen(TorchDispatchMode):
     def _look(self, tensor: torch.Tensor) -> bool | int | float:
         self._num_looks += 1
         if self._num_looks > _MAX_LOOKS:
-            raise RuntimeError(f"more than {_MAX_LOOKS:,} values were looked at")
+            raise RuntimeError(f"more than {_MAX_LOOKS:,} tensor values were read")
         if tensor.dtype is torch.bool:
             return False
         return 0.0 if tensor.is_floating_point() else 0

@@ -338,7 +338,7 @@ def _without_data(model: nn.Module) -> nn.Module:
     except Exception as error:
         raise InputError(
             f"model {type(model).__name__} cannot be copied ({type(error).__name__}: {error}); "
-            "give module:function instead, which makes it anew"
+            "give module:function instead, which builds a new one"
         ) from error
 
 
@@ -372,8 +372,8 @@ def _guess(model: nn.Module, sizes: Sizes) -> tuple[tuple[Any, ...], dict[str, A
         return (x,), {}, f"vector of {first.in_features}"
     what = "has no parameters" if first is None else f"begins with {type(first).__name__}"
     raise InputError(
-        f"model {type(model).__name__} {what}, from which its inputs do not follow: give inputs, "
-        "or a module:function that returns the model and its inputs"
+        f"model {type(model).__name__} {what}, so its inputs can't be inferred: give inputs, or a "
+        "module:function that returns the model and its inputs"
     )
 
 

@@ -97,8 +97,9 @@ class Exhaustive:
         num = problem.num_tasks
         if len(self._places) ** num > _MOST:
             raise InputError(
-                f"{num} tasks have {len(self._places)}^{num} placements, too many to try each: "
-                f"at most {_MOST:,} are tried; the mixed-integer solver has no such limit"
+                f"{num} tasks have {len(self._places)}^{num} placements, too many for an "
+                f"exhaustive search: at most {_MOST:,} are tried; the mixed-integer solver has no "
+                "such limit"
             )
         if num not in self._all:
             self._all[num] = np.array(list(product(self._places, repeat=num)))

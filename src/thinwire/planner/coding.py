@@ -109,7 +109,7 @@ def plan_coding(
         InputError: fewer than 4 machines, or a layer that is too small for any code.
     """
     if cluster.size < 4:
-        raise InputError(f"{cluster.size} machines: a code needs a master and 3 workers at least")
+        raise InputError(f"{cluster.size} machines: coding needs a master and at least 3 workers")
     rates = [node.rate * mean_of(node.speed) for node in cluster.nodes]
     cluster = cluster.select(sorted(range(cluster.size), key=lambda i: -rates[i]))
     splits = []

@@ -76,7 +76,7 @@ class Scene:
         if load.numel != workload.num_params:
             raise InputError(
                 f"the model's table has {load.numel} parameters, the workload "
-                f"{workload.num_params}: they must be one model's"
+                f"{workload.num_params}: both must describe the same model"
             )
         times, paces = compute_times(workload, cluster), []
         for seconds, node in zip(times, cluster.nodes, strict=True):

@@ -93,7 +93,10 @@ def use_slack(
         InputError: an unknown name, or a method whose machines don't wait for each other.
     """
     if not _waits(method, {}):
-        raise InputError(f"method {method!r}: its machines don't wait for each other: no slack")
+        raise InputError(
+            f"method {method!r}: its machines don't wait for each other, so there is no slack to "
+            "use"
+        )
     load, workload = load_of_table(published_table(model)), make_workload(model, batch=batch)
     return slack_of_scene(Scene.of(workload, cluster, load), method, {}, curve, idle, max_slowdown)
 

@@ -134,8 +134,8 @@ def measured_paces(load: Load, times: LayerTimes, nodes: Sequence[str], batch: i
     """
     if [t.numel for t in times.tensors] != [layer.numel for layer in load.layers]:
         raise InputError(
-            f"layer times are of {times.model!r} with {len(times.tensors)} tensors; the model has "
-            f"{len(load.layers)} of {load.numel} elements: measure this model"
+            f"the layer times were measured for {times.model!r} with {len(times.tensors)} tensors; "
+            f"the model has {len(load.layers)} of {load.numel} elements: measure this model"
         )
     scale = batch / times.batch
     return [_measured(load, times.of(name), scale) for name in nodes]

@@ -141,8 +141,8 @@ def read_record(folder: str | os.PathLike[str]) -> Record:
                 _add(running[line.run], line)
     if not headers:
         raise InputError(
-            f"{path / 'record.jsonl'} holds no header line, so nothing can be read from it; "
-            "the run was stopped before it began: run it again"
+            f"{path / 'record.jsonl'} holds no header line, so it can't be read. The run was "
+            "stopped before it began: run it again"
         )
     kept = _best_tries(tries)
     for run in kept:

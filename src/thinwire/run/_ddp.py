@@ -248,7 +248,10 @@ def _gradient_of(param: nn.Parameter) -> torch.Tensor:
     if param.grad is None:
         return torch.zeros_like(param)
     if param.grad.is_sparse:
-        raise InputError("sparse gradients on the virtual cluster: build the layer sparse=False")
+        raise InputError(
+            "sparse gradients are not supported on the virtual cluster: build the layer with "
+            "sparse=False"
+        )
     return param.grad
 
 

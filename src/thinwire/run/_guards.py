@@ -91,7 +91,7 @@ class _Engine:
                 tensor.div_(comm.size)
         else:
             if op not in _REDUCED:
-                raise ThinwireError(f"all_reduce by {op} is not to be had on the virtual cluster")
+                raise ThinwireError(f"all_reduce by {op} is not supported on the virtual cluster")
             tensor.copy_(_REDUCED[op](torch.stack(collectives.all_gather(comm, tensor))))
         return _Done([tensor]) if async_op else None
 
@@ -180,7 +180,7 @@ _REDUCED: dict[Any, Callable[[torch.Tensor], torch.Tensor]] = {
 }
 
 _C10D = "distributed.distributed_c10d"
-_SOME = "on the virtual cluster torch.distributed has the group of all ranks only"
+_SOME = "on the virtual cluster torch.distributed supports only the group of all ranks"
 
 _REFUSED = (
     "all_gather_coalesced", "all_reduce_coalesced", "all_to_all", "all_to_all_single",
@@ -190,8 +190,8 @@ _REFUSED = (
 )  # fmt: skip
 
 _WHY_TRAFFIC = (
-    "its traffic would go past the virtual network. Let tw.distribute() or "
-    "DistributedDataParallel do the exchange, or run the script under torchrun"
+    "its traffic would bypass the virtual network. Let tw.distribute() or DistributedDataParallel "
+    "do the exchange, or run the script under torchrun"
 )
 _WHY_SPAWN = (
     "thinwire starts the processes, as torchrun does. Call the function itself, with the rank and "
@@ -233,7 +233,7 @@ def _replace_in_distributed(name: str, function: Callable[..., Any]) -> None:
 def _refuser(session: Session, what: str, why: str) -> Callable[..., NoReturn]:
     def refuse(*args: Any, **kwargs: Any) -> NoReturn:
         raise ThinwireError(
-            f"rank {session.rank}: {what} is not to be had on the virtual cluster: {why}"
+            f"rank {session.rank}: {what} is not supported on the virtual cluster: {why}"
         )
 
     return refuse

@@ -125,7 +125,9 @@ def _hosts(top: Table) -> Hosts:
             value = getattr(machine, key)
             if value in [getattr(other, key) for other in machines]:
                 table.fail(
-                    key, f"{key} = {value!r} is there twice; several processes: processes = 2"
+                    key,
+                    f"{key} = {value!r} is listed twice; for several processes on a host write "
+                    "processes = 2",
                 )
         machines.append(machine)
     machines = _master_first(top, machines)
@@ -155,7 +157,7 @@ def _master_first(top: Table, machines: list[Machine]) -> list[Machine]:
     master = top.get("master", text_of, machines[0].name)
     names = [machine.name for machine in machines]
     if master not in names:
-        top.fail("master", f"master = {master!r} is none of the hosts: {nearest(master, names)}")
+        top.fail("master", f"master = {master!r} is not one of the hosts: {nearest(master, names)}")
     first = names.index(master)
     return [machines[first], *machines[:first], *machines[first + 1 :]]
 
@@ -186,7 +188,7 @@ def _undialable(host: str) -> str:
     if re.fullmatch(r"([^:]*|\[.*\]):\d+", host):
         return "it has a port in it; the run's is port = 29500, and ssh's belongs in ~/.ssh/config"
     is_name = re.fullmatch(r"\w[\w.-]*", host) and not re.fullmatch(r"[\d.]+", host)
-    return "" if is_name else "it is no host name or IP address"
+    return "" if is_name else "it is not a host name or IP address"
 
 
 # Readers of single values.
@@ -221,7 +223,7 @@ def _env(value: Any) -> dict[str, str]:
         raise InputError(f'{value!r} must be a table: env = {{ NAME = "value" }}')
     for name, text in value.items():
         if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
-            raise InputError(f"{name!r} is no name of a variable")
+            raise InputError(f"{name!r} is not a valid variable name")
         if name in _SET_BY_TORCHRUN:
             raise InputError(f"{name} has no effect: torchrun sets it")
         if not isinstance(text, str):

@@ -153,7 +153,7 @@ class Processes:
         try:
             code = self._children[rank].wait(_GRACE)
         except subprocess.TimeoutExpired:
-            return "has closed its line to the clock server, but runs on"
+            return "has closed its connection to the clock server, but is still running"
         if code == 0:
             return ""
         if code < 0:

@@ -76,7 +76,7 @@ class TaskCheckpoints:
         # With other ranks a step has more or fewer samples.
         self.first = self._last = found.own["samples"] // plan.global_batch
         runner.restart(replace(runner.method_state(), steps=self.first))
-        self._note(f"the run goes on after step {self.first}, from {found.path}")
+        self._note(f"the run resumes after step {self.first}, from {found.path}")
         if found.steps and (batch := found.own["samples"] // found.steps) != plan.global_batch:
             again = found.own["samples"] % plan.global_batch
             self._note(
@@ -90,7 +90,7 @@ class TaskCheckpoints:
         for key, value in self._about.items():
             if (theirs := found.own["about"].get(key, value)) != value:
                 raise InputError(
-                    f"{found.path} is of another run: {changed_setting(key, theirs, value)}. "
+                    f"{found.path} belongs to another run: {changed_setting(key, theirs, value)}. "
                     "Resume with the same data and settings, or give --resume an empty folder"
                 )
 

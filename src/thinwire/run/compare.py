@@ -190,7 +190,9 @@ def _prepare(request: Comparing) -> _Ready:
     task.train_data()  # a missing data set is known now, not in the middle
     if request.prompt:
         if not isinstance(task, AbstractText):
-            raise InputError(f"--prompt has no effect on task {request.task}: it learns no text")
+            raise InputError(
+                f"--prompt has no effect on task {request.task}: it is not a text task"
+            )
         task.encode(request.prompt)
     jobs = [
         Job(
@@ -334,7 +336,7 @@ def method_specs(methods: Sequence[str]) -> list[MethodSpec]:
 
 def _seeds(seeds: Sequence[int]) -> tuple[int, ...]:
     if not seeds or min(seeds) < 0 or len(set(seeds)) != len(seeds):
-        raise InputError(f"seeds = {list(seeds)}: different whole numbers from 0 on are needed")
+        raise InputError(f"seeds = {list(seeds)}: give distinct whole numbers, 0 or more")
     return tuple(seeds)
 
 

@@ -435,7 +435,9 @@ class _Launch:
             return self._failed
         late = [r.machine.name for r in self._needed if r.code != 0]
         if late:
-            self._printer.say(f"{', '.join(late)}: still running long after the others, so ended")
+            self._printer.say(
+                f"{', '.join(late)}: stopped, because it was still running long after the others"
+            )
         return int(bool(late))
 
 

@@ -119,7 +119,7 @@ def check_given(given: Mapping[str, Any]) -> None:
     """
     for key in given:
         if "train." in key and key.rpartition(".")[2] in _SET_BY_PILOT:
-            raise InputError(f"{key} has no effect on a pilot: the plan says it")
+            raise InputError(f"{key} has no effect on a pilot, which takes it from the plan")
     common = {key: value for key, value in given.items() if key.startswith(("train.", "wire."))}
     assign([MethodSpec(name=BASELINE)], common, {})
 

@@ -176,7 +176,7 @@ def run_here(request: Running) -> int:
     """
     if "RANK" not in os.environ:
         raise InputError(
-            "this is not a worker of a run yet: add --processes 4 to start four here (1 for the "
+            "no launcher started this process: add --processes 4 to start four here (1 for the "
             "method alone), or start it with torchrun --nproc-per-node 4 -m thinwire run ..."
         )
     job, task = _job(request, _world_size())

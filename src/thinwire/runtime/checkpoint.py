@@ -43,8 +43,8 @@ def refuse_unresumable(method: Method, what: str) -> None:
     """Raise an InputError for a method that keeps state outside `Worker.remember`."""
     if not method.traits.resumable:
         raise InputError(
-            f"{what}: {type(method).__name__} does not support resuming from a checkpoint (its "
-            "traits don't say resumable)"
+            f"{what}: {type(method).__name__} does not support resuming from a checkpoint "
+            "(traits.resumable is False)"
         )
 
 
@@ -245,7 +245,7 @@ def changed_setting(name: str, then: str, now: str) -> str:
 
 
 def _foreign(found: Found, reason: str) -> InputError:
-    return InputError(f"{found.path} is of another training: {reason}")
+    return InputError(f"{found.path} belongs to another training: {reason}")
 
 
 def _prefix(index: int, count: int) -> str:

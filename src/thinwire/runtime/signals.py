@@ -79,8 +79,8 @@ class Stopping:
     def _end_in_time(self) -> None:
         time.sleep(self._within)
         tell(
-            f"rank {self._rank} was told to stop (SIGTERM) {self._within:g} s ago and ends now, "
-            "whether that is saved or not; earlier checkpoints stay"
+            f"rank {self._rank} received SIGTERM {self._within:g} s ago and exits now, saved or "
+            "not; earlier checkpoints stay"
         )
         os._exit(EXIT_CODE)
 

@@ -315,7 +315,9 @@ def _spans(groups: Groups, length: int) -> Iterator[tuple[int, int]]:
     """First position of each group, and the one after its last."""
     borders = [0, *accumulate(len(group) for group in groups)]
     if borders[-1] != length:
-        raise InputError(f"groups hold {borders[-1]} tensors; the times and sizes are of {length}")
+        raise InputError(
+            f"groups hold {borders[-1]} tensors; there are times and sizes for {length}"
+        )
     return pairwise(borders)
 
 

@@ -203,7 +203,7 @@ class _Run:
         landing = min((at for at, _, _ in self.flying), default=math.inf)
         coming = self.coming[0].ready if self.coming else math.inf
         then = min(self.device.until, landing, coming, *ends)
-        assert then < math.inf, "messages are missing and none is under way"
+        assert then < math.inf, "messages are missing and none is in transit"
         for stage, speed in zip(self.stages, speeds, strict=True):
             stage.left = max(0.0, stage.left - (then - self.now) * speed)
         self.now = then

@@ -196,8 +196,8 @@ class Text(AbstractText):
         unknown = set(text).difference(self._alphabet)
         if unknown:
             raise InputError(
-                f"{min(unknown)!r} does not occur in the text that is learned; leave it out, or "
-                "take the task text-bytes"
+                f"{min(unknown)!r} does not occur in the training text; leave it out, or use the "
+                "task text-bytes"
             )
         known, wanted = (
             np.frombuffer(s.encode("utf-32-le"), "<u4") for s in (self._alphabet, text)

@@ -140,7 +140,8 @@ def _own_address(wanted: str) -> str:
         return ""
     if reason and not is_loopback(wanted):  # on one host loopback is fine
         raise RendezvousError(
-            f"interface = {wanted!r}: {reason}, and others can't dial it; here are {_listed()}"
+            f"interface = {wanted!r}: {reason}, so other hosts can't connect to it; here are "
+            f"{_listed()}"
         )
     if wanted.startswith("fe80:") and "%" not in wanted:
         wanted = next((a for a in _all_addresses() if a.partition("%")[0] == wanted), wanted)
@@ -263,10 +264,10 @@ def listen(address: str, backlog: int) -> socket.socket:
         else:
             return listener
     if not ports[0]:
-        raise RendezvousError(f"no port can be listened at on {address} ({failed})")
+        raise RendezvousError(f"cannot listen on any port of {address} ({failed})")
     raise RendezvousError(
         f"{PORTS} = {os.environ.get(PORTS)}: none of these {len(ports)} ports is free at {address} "
-        f"({failed}); each process of a host needs one of its own: name more of them"
+        f"({failed}); each process on a host needs its own: widen the range"
     )
 
 

@@ -133,7 +133,7 @@ class Notes:
         except RuntimeError as error:
             place = self._place
             raise RendezvousError(
-                f"rank {place.rank} lost the meeting point at {place.master}:{place.port}: did "
+                f"rank {place.rank} lost the rendezvous store at {place.master}:{place.port}: did "
                 f"{'the launcher' if place.agent_store else 'rank 0'} end?"
             ) from error
 
@@ -257,9 +257,8 @@ class Generation:
         if self._fixed:
             place = self._place
             raise RendezvousError(
-                f"rank {place.rank}: another process has come as rank 0 since this one did: the "
-                "run has been started anew without this process, or another run uses "
-                f"MASTER_PORT = {place.port}"
+                f"rank {place.rank}: a newer process has joined as rank 0. Either the run was "
+                f"restarted without this process, or another run uses MASTER_PORT = {place.port}"
             )
         self.number = newest
         return True

@@ -86,7 +86,7 @@ class LateJoin:
                     yield found
                 elif time.monotonic() > until:
                     raise RendezvousError(
-                        f"rank {self._own.rank}: rank {min(missing)} hasn't called; {FIREWALL}"
+                        f"rank {self._own.rank}: rank {min(missing)} hasn't connected; {FIREWALL}"
                     )
 
     # Those inside.

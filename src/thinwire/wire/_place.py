@@ -74,8 +74,8 @@ def _whole(env: Mapping[str, str], name: str, default: str | None = None) -> int
     value = env.get(name, default)
     if value is None:
         raise RendezvousError(
-            f"the variable {name} is not set although others of a group are; start the run by "
-            "torchrun, or unset RANK and WORLD_SIZE to run alone"
+            f"the variable {name} is not set, although other launcher variables are; start the run "
+            "by torchrun, or unset RANK and WORLD_SIZE to run alone"
         )
     try:
         return int(value)
@@ -163,9 +163,9 @@ def _place_of_task(env: Mapping[str, str]) -> Place | None:
     master = env.get("MASTER_ADDR") or known
     if not master:
         raise RendezvousError(
-            f"{found.name} started this process as task {rank} of {size}, but nothing says where "
-            f"they can meet. Say it, for example by\n    {found.line}\nor start torchrun on each "
-            "host. With RANK=0 WORLD_SIZE=1 set, each task trains alone"
+            f"{found.name} started this process as task {rank} of {size}, but MASTER_ADDR is not "
+            f"set. Set it, for example by\n    {found.line}\nor start torchrun on each host. With "
+            "RANK=0 WORLD_SIZE=1 set, each task trains alone"
         )
     # Below the ports that systems give away; two runs on one host are to get different ones.
     mark = "/".join(env.get(name, "") for name in found.marks)

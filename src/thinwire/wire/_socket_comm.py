@@ -144,7 +144,10 @@ class SocketComm(Comm):
         if self._run.closed:
             raise InputError(f"rank {self.rank}: this comm has been closed")
         if self._transport.forgotten:
-            raise InputError(f"rank {self.rank}: this comm belongs to the process that forked this")
+            raise InputError(
+                f"rank {self.rank}: this comm belongs to the parent process and can't be used "
+                "after a fork"
+            )
 
     def wait(self, src: int = ANY, tag: Tag = 0, deadline: float | None = None) -> Arrival:
         """See `Comm`."""

@@ -240,8 +240,8 @@ class Transport:
     def _refuse_flood(self, src: Endpoint, dst: int, channel: Channel) -> None:
         raise ThinwireError(
             f"{self.name(src.rank)} has posted {channel.queued / 2**30:.1f} GiB to "
-            f"{self.full_name(dst)} that the link has not taken yet (step {src.step}); a "
-            "program that posts without ever waiting outruns its link"
+            f"{self.full_name(dst)} that the link has not taken yet (step {src.step}); the program "
+            "sends faster than the link carries, so it must wait now and then"
         )
 
     def finish(self, endpoint: int) -> None:

@@ -86,7 +86,7 @@ class Keys:
             context.load_verify_locations(cadata=self.pem)
         except (ssl.SSLError, TypeError):  # TypeError: not ASCII
             raise InputError(
-                "--keys: what follows the token is no certificate; copy the file again"
+                "--keys: the text after the token is not a certificate; copy the file again"
             ) from None
         return context
 

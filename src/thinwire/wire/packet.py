@@ -129,7 +129,7 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
         parts = [_HEAD.pack(MAGIC, VERSION, kind, self.step, self.layer, len(buffers))]
         for buffer in buffers:
             if buffer.dtype not in DTYPES:
-                raise InputError(f"packet buffer of dtype {buffer.dtype} cannot travel")
+                raise InputError(f"packet buffer of dtype {buffer.dtype} cannot be sent")
             count = buffer.numel()
             parts.append(_BUFFER.pack(DTYPES[buffer.dtype], count & 0xFFFFFFFF, count >> 32))
         return b"".join(parts)

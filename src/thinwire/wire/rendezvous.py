@@ -212,7 +212,7 @@ class _Rendezvous:
 
     def _doubled(self, other: str) -> str:
         return (
-            f"another process has already come as rank {self._place.rank}: {other}; does another "
+            f"another process has already joined as rank {self._place.rank}: {other}; does another "
             f"run use MASTER_PORT = {self._place.port}?"
         )
 
@@ -293,8 +293,8 @@ class _Rendezvous:
             return self._doubled(f"process {mine.pid} at {mine.address}")
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if not absent:
-            return f"rank {rank} of {size}: all ranks came, but one has fallen silent since"
-        return f"rank {rank} of {size}: these ranks never came: {absent}{self._hints()}"
+            return f"rank {rank} of {size}: all ranks joined, but one has stopped responding"
+        return f"rank {rank} of {size}: these ranks never joined: {absent}{self._hints()}"
 
     def _hints(self) -> str:
         place, text = self._place, self._notes.refusals()
@@ -308,7 +308,7 @@ class _Rendezvous:
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if absent and not self._late and self._watch is None and min(cards) == self._place.rank:
             logger.warning(
-                "rank %d has waited %.0f s for rank %s to come; %s started %d processes%s",
+                "rank %d has waited %.0f s for rank %s to join; %s started %d processes%s",
                 *(self._place.rank, elapsed, absent, self._place.launcher, size, self._hints()),
             )
 

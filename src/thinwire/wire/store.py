@@ -77,7 +77,8 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
                 f"--master-port or --rdzv-endpoint ({reason})"
             ) from error
         raise RendezvousError(
-            f"rank {place.rank}: what answers at {where} is not this run's meeting point ({reason})"
+            f"rank {place.rank}: what answers at {where} is not this run's rendezvous store "
+            f"({reason})"
         ) from error
 
 
@@ -123,8 +124,8 @@ def _await_listener(place: Place, master: str, where: str, until: float) -> None
         except OSError as error:
             now = time.monotonic()
             text = (
-                f"rank {place.rank} finds no meeting point at {where}: is rank 0 running, and is "
-                f"the port open? ({error}){_loopback_hint(place, master)}"
+                f"rank {place.rank} finds no rendezvous store at {where}: is rank 0 running, and "
+                f"is the port open? ({error}){_loopback_hint(place, master)}"
             )
             if now > until:
                 raise RendezvousError(text) from error

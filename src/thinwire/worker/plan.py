@@ -88,7 +88,7 @@ class Optimizer:
             layers: where each tensor lies in it; None: it is one tensor.
         """
         if self.name not in _OPTIMIZERS:
-            raise InputError(f"{self.name} is the loop's own optimizer: it can't be made anew")
+            raise InputError(f"{self.name} is the loop's own optimizer: it can't be rebuilt")
         return _OPTIMIZERS[self.name](self, params_P, layers)
 
     @staticmethod

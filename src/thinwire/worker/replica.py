@@ -457,7 +457,9 @@ class Replica:
         """
         check_direction(direction, self.flat.params_P)
         if self._by_layer:
-            raise InputError("apply() after wait_and_apply(): a program takes one of the two")
+            raise InputError(
+                "apply() after wait_and_apply(): a method must use only one of the two"
+            )
         with self.comm.phase("apply"):
             self._apply(direction)
 
@@ -497,7 +499,9 @@ class Replica:
         self.wait_applied()
         if not self._by_layer:
             if self.updates:
-                raise InputError("wait_and_apply() after apply(): a program takes one of the two")
+                raise InputError(
+                    "wait_and_apply() after apply(): a method must use only one of the two"
+                )
             self._by_layer = [self._optimizer_of(layer) for layer in self.flat.layers]
         self._set_rate([optimizer for _, optimizer in self._by_layer])
         self._late = _Late(direction, wait, dict.fromkeys(range(len(self.flat.layers))))

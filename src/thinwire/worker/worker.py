@@ -306,8 +306,8 @@ class Worker(Training):
         """
         if not isinstance(self.replica, _HasAllData) or isinstance(self._stream, OwnSamples):
             raise InputError(
-                "this method computes other workers' batches, which a loop of your own and "
-                "train.parts don't give it: use thinwire run without train.parts, or another method"
+                "this method computes other workers' batches, which it can't get in your own loop "
+                "or with train.parts: use thinwire run without train.parts, or another method"
             )
         return self.replica.batch_of(rank, step, self._stream)
 

@@ -213,7 +213,7 @@ class ClockServer:
             if len(absent) == self.size:
                 raise InputError(
                     "the script has ended without tw.distribute(): there is nothing to simulate. "
-                    "Put the three lines into its loop: docs/guides/own_loop.md"
+                    "Add thinwire to its loop: docs/guides/own_loop.md"
                 )
             if absent:
                 raise InputError(
@@ -607,8 +607,8 @@ class Proxy:
         )
         if num_servers > server.world.num_servers:
             raise InputError(
-                f"this tw.distribute() needs {num_servers} servers, the first of the script "
-                f"{server.world.num_servers}: call the one with most servers first"
+                f"this tw.distribute() needs {num_servers} servers, but the script's first call "
+                f"set up {server.world.num_servers}: call the one with most servers first"
             )
         server.about = about or server.about
         self._share(key, "meeting", None)

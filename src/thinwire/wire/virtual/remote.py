@@ -102,8 +102,8 @@ class Session:
         """
         if (os.getpid(), threading.get_ident()) != self._owner:
             raise InputError(
-                f"rank {self.rank}: only the script's main thread can talk to other ranks on the "
-                "virtual cluster, no other thread and no process that it has forked"
+                f"rank {self.rank}: only the script's main thread can communicate on the virtual "
+                "cluster; other threads and forked processes can't"
             )
         self.tell(comm, operation, *arguments, frames=frames)
         self.flush()
@@ -195,7 +195,7 @@ class Session:
             self._current = _MAIN
             self._put(None, "failed", [text], ())
             self.flush()
-            self._end(ThinwireError(f"this rank has failed before: {text}"))
+            self._end(ThinwireError(f"this rank has already failed: {text}"))
 
 
 class RemoteComm(Comm):
