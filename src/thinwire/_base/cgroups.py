@@ -6,8 +6,6 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["ROOT", "limiting_folders", "numbers_in"]
-
 ROOT = Path("/")
 
 

@@ -11,8 +11,6 @@ from pathlib import Path
 
 from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
 
-__all__ = ["has_own_cores", "num_cores", "num_processors", "threads_per_process"]
-
 
 def num_processors(root: Path = ROOT) -> int:
     """Logical processors that this process may run on at a time: by affinity and cgroup quota."""

@@ -22,8 +22,6 @@ from greenlet import GreenletExit, getcurrent, greenlet
 from thinwire._base.torch_internals import any_autocast, graph_task_id, set_grad_enabled
 from thinwire.errors import WaitInBackwardError
 
-__all__ = ["Fiber", "FiberExit", "inside_backward", "pause", "refuse_in_backward"]
-
 FiberExit = GreenletExit
 
 

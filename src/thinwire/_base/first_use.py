@@ -12,8 +12,6 @@ from torch.overrides import TorchFunctionMode
 
 from thinwire._base.torch_internals import may_be_compiled
 
-__all__ = ["before_first_use"]
-
 
 @contextlib.contextmanager
 def before_first_use(

@@ -23,8 +23,6 @@ from thinwire._base.first_use import before_first_use
 from thinwire._base.torch_internals import version
 from thinwire.errors import InputError
 
-__all__ = ["PIECE", "FiniteLayers", "Flat", "Layer", "digest", "is_finite", "pieces"]
-
 PIECE = 1 << 20
 """Elements of a large vector that are worked on at a time. Smaller pieces cost more in calls."""
 

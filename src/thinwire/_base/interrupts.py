@@ -9,8 +9,6 @@ from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-__all__ = ["handling", "interrupted_once"]
-
 
 def interrupted_once() -> contextlib.AbstractContextManager[None]:
     """Within, the first SIGINT or SIGTERM raises KeyboardInterrupt, and the next ones do nothing.

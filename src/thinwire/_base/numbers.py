@@ -13,8 +13,6 @@ from decimal import Decimal
 
 from thinwire.errors import InputError
 
-__all__ = ["decimal_mark", "read_number"]
-
 _POINT = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 _COMMA = re.compile(r"[+-]?(\d*),(\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 _GROUPED = re.compile(

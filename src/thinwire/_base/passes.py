@@ -11,28 +11,6 @@ from __future__ import annotations
 import functools
 import math
 
-__all__ = [
-    "CODED_FROM",
-    "CODE_PASSES",
-    "KERNELS",
-    "MERGE_PASSES",
-    "OPERATIONS",
-    "PRODUCTS",
-    "SCATTER_PASSES",
-    "SELECT_PASSES",
-    "SELECT_SAMPLE",
-    "SELECT_SMALL_PASSES",
-    "STEP_PASSES",
-    "code_bytes",
-    "coded_size",
-    "merge_bytes",
-    "packed_code_bytes",
-    "packed_size",
-    "scatter_bytes",
-    "selection_bytes",
-    "step_bytes",
-]
-
 KERNELS = {
     "select": "error feedback and top-k selection",
     "scan": "error feedback and selection by a known threshold",

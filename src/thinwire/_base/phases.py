@@ -11,8 +11,6 @@ from time import perf_counter_ns
 
 from thinwire.errors import InputError, nearest
 
-__all__ = ["PHASES", "Phases", "Stopwatch", "within"]
-
 PHASES = {
     "compute": "forward and backward passes",
     "select": "choosing what is sent: error feedback, selection, momentum before it",

@@ -8,8 +8,6 @@ from rich.console import Console
 
 from thinwire._base.observing import LastingStream
 
-__all__ = ["NARROW", "page", "progress"]
-
 NARROW = 40
 """The least width of output whose tables wrap their columns, or name those they leave out."""
 

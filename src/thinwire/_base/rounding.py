@@ -14,8 +14,6 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-__all__ = ["REMEDY", "round_alike", "rounding", "rounding_warning"]
-
 REMEDY = "ATEN_CPU_CAPABILITY=default"
 """The variable by which torch uses the kernels that every processor of an architecture has."""
 

@@ -18,8 +18,6 @@ from thinwire._base.files import read_text
 from thinwire._base.numbers import decimal_mark, read_number
 from thinwire.errors import InputError
 
-__all__ = ["Row", "Sheet", "is_number", "read_sheet"]
-
 _SEPARATORS = ("\t", ";", "|", ",", " ")
 """Where two do equally well, the first is taken."""
 

@@ -24,7 +24,6 @@ from thinwire.report.summary import curves_csv, summary_csv
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-__all__ = ["AbstractResult", "Figure", "PlanResult", "RunResult"]
 
 _TEXT_COLUMNS = ("label", "method", "run")
 

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from thinwire.methods import Method
     from thinwire.tasks import Task
 
-__all__ = ["compare", "simulate"]
-
 
 def compare(
     cluster: File | Cluster = "",

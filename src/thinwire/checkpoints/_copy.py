@@ -11,8 +11,6 @@ import torch
 
 from thinwire.errors import InputError
 
-__all__ = ["Copies", "copied", "refuse_unsavable"]
-
 Copies: TypeAlias = dict[Any, torch.Tensor]
 """What has been copied already, by where it lies: tied weights stay one."""
 

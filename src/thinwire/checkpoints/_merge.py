@@ -21,8 +21,6 @@ import torch
 
 from thinwire.errors import InputError
 
-__all__ = ["merged"]
-
 
 def merged(
     base: Mapping[str, torch.Tensor],

@@ -13,8 +13,6 @@ from thinwire.collectives.gathers import all_gather_buffers
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 
-__all__ = ["ALONE", "Ranks", "ranks_of"]
-
 _PART = 4 << 20
 """Bytes of a file that are on their way at a time."""
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from thinwire.checkpoints._files import announce, partial, sync_folder, write_file
 
-__all__ = ["Writing", "wait_for_writers"]
-
 _NICENESS = 10
 """Of the thread: training goes first."""
 

@@ -6,8 +6,6 @@ import hashlib
 
 import torch
 
-__all__ = ["fingerprint"]
-
 _PIECE = 1 << 24
 """Bytes that are copied from a device at a time."""
 

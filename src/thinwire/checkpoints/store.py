@@ -34,8 +34,6 @@ from thinwire.checkpoints._ranks import ALONE, Ranks
 from thinwire.checkpoints._writing import Writing, wait_for_writers
 from thinwire.errors import DeadlineError, InputError
 
-__all__ = ["Store"]
-
 _PATIENCE = 10.0
 """Seconds that a file system may take to make a folder, before the training goes on without."""
 

@@ -21,8 +21,6 @@ from thinwire.units import parse_count
 if TYPE_CHECKING:
     from thinwire.api.plan import Question
 
-__all__ = ["plan"]
-
 
 def _panel(title: str) -> Any:
     return lambda text, *names, **more: typer.Option(

@@ -21,8 +21,6 @@ from thinwire.cli.everyday import (
 from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
 
-__all__ = ["RunCommand", "launch", "run"]
-
 
 def run(
     context: typer.Context,

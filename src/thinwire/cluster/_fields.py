@@ -11,8 +11,6 @@ from typing import Any, TypeAlias
 
 from thinwire.errors import InputError
 
-__all__ = ["FieldError", "Path", "check_intervals", "check_name", "check_number", "check_whole"]
-
 Path: TypeAlias = tuple[str | int, ...]
 
 

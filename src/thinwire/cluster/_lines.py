@@ -13,8 +13,6 @@ from collections.abc import Mapping
 
 from thinwire.cluster._fields import Path
 
-__all__ = ["line_of", "toml_lines"]
-
 _SPACE = re.compile(r"[ \t]*")
 _BLANK = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")

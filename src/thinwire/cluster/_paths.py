@@ -7,8 +7,6 @@ import difflib
 from thinwire.cluster.spec import Link, Node
 from thinwire.errors import InputError, nearest
 
-__all__ = ["Paths"]
-
 _Pair = tuple[int, int]
 
 

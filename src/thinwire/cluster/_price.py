@@ -9,8 +9,6 @@ from typing import Any
 
 from thinwire.errors import InputError
 
-__all__ = ["parse_price", "parse_traffic_price", "price_text"]
-
 _PRICE = re.compile(r"\s*([+-]?[\d.]+(?:[eE][+-]?\d+)?)\s*(/\s*\w+)\s*")
 _HOURS = {"/h": 1.0, "/hour": 1.0, "/day": 24.0}
 _GIGABYTES = {"/GB": 1.0, "/TB": 1000.0}

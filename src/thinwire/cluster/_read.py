@@ -26,8 +26,6 @@ from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.units import parse_compute, parse_power, parse_rate, parse_size, parse_time
 
-__all__ = ["SCHEMA", "ClusterFile", "cluster_from_toml", "read_cluster_file"]
-
 SCHEMA = 1
 _MAX_COUNT = 100_000
 _EXAMPLE = """\

@@ -12,8 +12,6 @@ from thinwire.cluster._fields import FieldError, Path
 from thinwire.cluster._lines import line_of
 from thinwire.errors import InputError, nearest
 
-__all__ = ["Source", "Table", "number_of", "text_of", "whole_of"]
-
 T = TypeVar("T")
 
 

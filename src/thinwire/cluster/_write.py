@@ -14,8 +14,6 @@ from thinwire.cluster.spec import Cluster, Link, Node
 from thinwire.cluster.trace import Trace
 from thinwire.units import Quantity, exact_text, parse_rate, parse_time
 
-__all__ = ["cluster_to_toml"]
-
 _QUANTITIES: dict[str, Quantity] = {
     "flops": "compute",
     "memory_rate": "byte_rate",

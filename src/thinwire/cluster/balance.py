@@ -6,8 +6,6 @@ from collections.abc import Sequence
 
 from thinwire.cluster.spec import Cluster
 
-__all__ = ["dominant", "imbalance_warnings"]
-
 _NEARLY_ALL = 0.9
 
 

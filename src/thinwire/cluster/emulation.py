@@ -14,8 +14,6 @@ from thinwire.cluster.spec import Cluster
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError
 
-__all__ = ["SleepingStopwatch", "check_emulation"]
-
 _WORK = ("compute", "select", "encode", "merge", "apply")
 _SHORTEST_SLEEP = 2e-4
 

@@ -8,8 +8,6 @@ from itertools import accumulate
 from thinwire.cluster._fields import FieldError, check_number
 from thinwire.cluster.trace import Trace
 
-__all__ = ["slow_episodes"]
-
 _EPISODES = 32
 _SHORTEST = 1e-6
 

@@ -12,8 +12,6 @@ from thinwire.cluster._read import cluster_from_toml
 from thinwire.cluster.spec import Cluster
 from thinwire.errors import InputError, nearest
 
-__all__ = ["PRESETS", "load_cluster"]
-
 PRESETS = MappingProxyType(
     {
         "busy-lab": "4 desktops on 1 Gbit/s Ethernet, each five times slower in random episodes",

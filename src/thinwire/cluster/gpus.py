@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from thinwire.errors import InputError, nearest
 from thinwire.units import format_compute
 
-__all__ = ["GPU", "GPUS", "UTILISATION", "find_gpu"]
-
 UTILISATION = 0.4
 """Share of the peak; small batches and small models get less."""
 

@@ -14,8 +14,6 @@ import numpy as np
 from thinwire.cluster.spec import Cluster
 from thinwire.seeds import seed_for
 
-__all__ = ["Jitter"]
-
 
 class Jitter:
     """Factors of mean 1, log-normal, by step and node.

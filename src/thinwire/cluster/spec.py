@@ -22,8 +22,6 @@ from thinwire.cluster._fields import (
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError, nearest
 
-__all__ = ["Cluster", "Link", "Node", "Site"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Link:

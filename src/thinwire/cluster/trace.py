@@ -14,8 +14,6 @@ from thinwire.cluster._fields import FieldError, check_number
 from thinwire.errors import InputError
 from thinwire.units import parse_time
 
-__all__ = ["Trace"]
-
 _NS = 10**9
 # A billion billion rounds of a nanosecond are 30 years: whoever needs more never finishes.
 _MAX_ROUNDS = 1e18

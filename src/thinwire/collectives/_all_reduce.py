@@ -24,8 +24,6 @@ from thinwire.collectives._vector import (
 )
 from thinwire.wire.base import Comm, Tag
 
-__all__ = ["ALL_REDUCES", "broadcast_down", "reduce_up", "ring_reduce"]
-
 # The ring. Its chunks are `tensor_split`'s: the first `numel % P` have one element more.
 
 

@@ -9,8 +9,6 @@ from thinwire.errors import InputError, PeerFinishedError
 from thinwire.wire.base import Comm, Posted, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["broadcast_packet", "check_root", "opened", "take"]
-
 
 def take(comm: Comm, src: int, tag: Tag) -> Packet:
     """Wait for the next packet of `src`.

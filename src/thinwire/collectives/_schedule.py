@@ -13,30 +13,6 @@ from typing import TypeAlias
 
 from thinwire.errors import InputError
 
-__all__ = [
-    "MAX_BUFFERS",
-    "SEGMENTS",
-    "Op",
-    "Schedule",
-    "blocks_by_round",
-    "broadcast",
-    "check_size",
-    "core_rank",
-    "dealt",
-    "elapsed_ns",
-    "halves",
-    "halving_doubling",
-    "oktopk",
-    "packets_of",
-    "power_below",
-    "reduce",
-    "rounds",
-    "segmented_chunks",
-    "segmented_ring",
-    "sent_bytes",
-    "tree_children",
-]
-
 Op: TypeAlias = tuple[str, int, int]
 """("send", destination, bytes), ("then", destination, bytes): the same, but to leave only when all
 before it has left, or ("recv", source, 0)."""

@@ -31,8 +31,6 @@ from thinwire.errors import InputError
 from thinwire.wire.base import Arrival, Comm, Move, Posted, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["SUMS", "all_reduce_together"]
-
 
 class _Meeting:
     """One call of the collective, by all workers."""

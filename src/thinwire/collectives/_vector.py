@@ -18,20 +18,6 @@ from thinwire.collectives._schedule import dealt
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet, header_nbytes
 
-__all__ = [
-    "Ghost",
-    "Vector",
-    "add",
-    "add_to",
-    "copy",
-    "fill",
-    "packet",
-    "receive",
-    "split",
-    "unpacked",
-    "vector",
-]
-
 
 class Ghost:
     """A vector of a size and nothing else."""

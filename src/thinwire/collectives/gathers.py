@@ -13,8 +13,6 @@ from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["all_gather_buffers"]
-
 
 def all_gather_buffers(
     comm: Comm,

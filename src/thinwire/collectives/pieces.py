@@ -17,8 +17,6 @@ from thinwire.collectives._schedule import SEGMENTS, dealt
 from thinwire.collectives._vector import packet, receive
 from thinwire.wire.base import Comm, Tag
 
-__all__ = ["PIECES_ABOVE", "all_reduce_in_pieces"]
-
 PIECES_ABOVE = SEGMENTS * PIECE
 """Elements per worker above which the segments of `all_reduce` are larger than pieces."""
 

@@ -10,8 +10,6 @@ from thinwire.collectives.dense import all_reduce, broadcast, reduce
 from thinwire.wire.among import Among
 from thinwire.wire.base import Comm
 
-__all__ = ["all_reduce_by_sites", "all_reduce_in_site"]
-
 
 def all_reduce_in_site(comm: Comm, x: torch.Tensor, sites: Sequence[int]) -> torch.Tensor:
     """Sum over the workers of this one's site.

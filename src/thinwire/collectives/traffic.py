@@ -14,27 +14,6 @@ from thinwire.collectives._schedule import blocks_by_round, check_size, packets_
 from thinwire.collectives.dense import choose_all_reduce
 from thinwire.wire.packet import header_nbytes
 
-__all__ = [
-    "added",
-    "all_gather_buffers",
-    "all_gather_doubling",
-    "all_gather_ring",
-    "all_gather_sparse",
-    "all_reduce",
-    "all_reduce_halving_doubling",
-    "all_reduce_ring",
-    "all_reduce_segmented_ring",
-    "all_reduce_tree",
-    "barrier",
-    "broadcast",
-    "gather",
-    "gtopk_tree",
-    "oktopk",
-    "parameter_server",
-    "reduce",
-    "reduce_scatter_ring",
-]
-
 
 def _size(payload: int, num_buffers: int, header: bool) -> int:
     return payload + (header_nbytes(num_buffers) if header else 0)

@@ -15,8 +15,6 @@ import torch
 from thinwire.collectives.sparse import Sparse, index_dtype
 from thinwire.wire.staging import to_host
 
-__all__ = ["entries_at", "largest_of_each", "take_largest"]
-
 
 def largest_of_each(
     vectors: Sequence[torch.Tensor], kept: Sequence[int]

@@ -13,8 +13,6 @@ from llvmlite import ir
 from numba.core import cgutils, types
 from numba.extending import intrinsic
 
-__all__ = ["LANES", "add_lanes", "fma", "load_word", "lowest_bit", "prefetch", "store_word"]
-
 LANES = 64
 """Elements at a time: as many as an integer has bits."""
 

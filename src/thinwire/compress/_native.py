@@ -8,8 +8,6 @@ from types import ModuleType
 
 import torch
 
-__all__ = ["kernels", "loaded", "round_kernels"]
-
 
 @functools.cache
 def kernels() -> ModuleType | None:

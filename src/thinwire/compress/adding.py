@@ -11,8 +11,6 @@ from thinwire.compress._native import kernels
 from thinwire.errors import InputError
 from thinwire.wire.staging import on_accelerator
 
-__all__ = ["add_sets"]
-
 
 def add_sets(sets: Sequence[Sparse], dense: torch.Tensor) -> torch.Tensor:
     """Add them one after the other, in the order given: the same bits on every rank.

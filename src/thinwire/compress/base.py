@@ -11,8 +11,6 @@ import torch
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import on_accelerator
 
-__all__ = ["Codec", "Traits", "decoded"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Traits:

@@ -13,8 +13,6 @@ from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 
-__all__ = ["Cast", "StochasticCast", "cast", "stochastic_cast"]
-
 _NARROW = ("fp16", "bf16", "int8")
 
 

@@ -24,8 +24,6 @@ from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.wire.staging import to_host
 
-__all__ = ["SIDE", "Chunks", "sum_entries"]
-
 SIDE = 64
 
 _COMPILED_FROM = 1 << 21

@@ -10,10 +10,6 @@ from __future__ import annotations
 from thinwire._base.passes import code_bytes, merge_bytes, scatter_bytes, selection_bytes
 from thinwire.wire.base import Work
 
-__all__ = ["DEQUANTISE_PASSES", "FACTOR_PASSES", "QUANTISE_PASSES", "SCAN_PASSES",
-           "code_work", "dequantise_work", "factor_work", "merge_work", "momentum_work",
-           "quantise_work", "scan_work", "scatter_work", "selection_work"]  # fmt: skip
-
 QUANTISE_PASSES = 65
 """Over the 4-byte vector that is rounded at random; most goes into the random numbers."""
 

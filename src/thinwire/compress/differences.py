@@ -16,8 +16,6 @@ from thinwire._base.flat import pieces
 from thinwire.compress._native import round_kernels
 from thinwire.wire.staging import to_host
 
-__all__ = ["accumulate_difference", "difference", "outer_kernels"]
-
 _COMPILED_FROM = 1 << 22
 
 

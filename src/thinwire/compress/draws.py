@@ -15,8 +15,6 @@ import torch
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for, seed_for
 
-__all__ = ["Calls", "generator_on", "stratified"]
-
 
 def generator_on(device: torch.device, seed: int, *labels: str | int) -> torch.Generator:
     """A generator of a device, seeded by `seed_for`: its numbers are others than the CPU's. That of

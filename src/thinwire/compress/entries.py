@@ -11,8 +11,6 @@ from thinwire.collectives.sparse import Sparse
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 
-__all__ = ["entries_of", "entries_packet"]
-
 
 def entries_packet(s: Sparse) -> Packet:
     """The packet of some entries; the size is a real number even where the entries are meta."""

@@ -13,8 +13,6 @@ from thinwire.errors import InputError, NonFiniteError
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import on_accelerator
 
-__all__ = ["Feedback", "FeedbackState", "feedback", "memory_for"]
-
 
 def memory_for(vector: torch.Tensor) -> torch.Tensor:
     """Zeros for what of a vector waits to be sent: 1-D, on its device, and in float32 for one of

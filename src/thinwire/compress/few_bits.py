@@ -14,8 +14,6 @@ import torch.nn.functional as F
 from thinwire.compress._native import round_kernels
 from thinwire.compress.qsgd import pack_bits, unpack_bits
 
-__all__ = ["BLOCK", "from_e3m0", "from_two_bits", "to_e3m0", "to_two_bits"]
-
 BLOCK = 256
 """Values of four bits that share a scale."""
 

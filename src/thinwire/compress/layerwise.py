@@ -22,8 +22,6 @@ from thinwire.compress.fused import (
 )
 from thinwire.wire.staging import on_accelerator
 
-__all__ = ["LayerwiseTop"]
-
 
 class LayerwiseTop:
     """The k largest of each of some layers of a flat vector, each layer with its own k.

@@ -16,8 +16,6 @@ from thinwire.compress.values import check_form, narrow, widen
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 
-__all__ = ["Packed", "packed"]
-
 _INDICES = ("coded", "plain")
 
 

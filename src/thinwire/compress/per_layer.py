@@ -16,8 +16,6 @@ from thinwire.compress.values import refuse_bad
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 
-__all__ = ["PerLayer", "per_layer"]
-
 
 class _HasNumel(Protocol):
     @property

@@ -13,8 +13,6 @@ from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 
-__all__ = ["QSGD", "pack_bits", "qsgd", "unpack_bits"]
-
 
 def pack_bits(code: torch.Tensor, bits: int) -> torch.Tensor:
     """Small numbers, several to a byte, the first in the lowest bits.

@@ -16,8 +16,6 @@ from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 
-__all__ = ["RandK", "randk"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RandK(Codec):

@@ -18,8 +18,6 @@ from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
 
-__all__ = ["MIN_SAMPLE", "SampledThreshold", "sampled_threshold", "select_sampled"]
-
 MIN_SAMPLE = 1024
 """Elements that are looked at at least, where there are as many."""
 

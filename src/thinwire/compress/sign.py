@@ -14,8 +14,6 @@ from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 
-__all__ = ["Sign", "sign"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Sign(Codec):

@@ -9,9 +9,6 @@ import torch
 
 from thinwire.errors import InputError, NonFiniteError
 
-__all__ = ["BUCKET", "FORMS", "check_form", "finite_flat", "narrow", "narrow_by_chance",
-           "refuse_bad", "widen"]  # fmt: skip
-
 FORMS = ("fp32", "fp16", "bf16", "int8")
 """Names of the forms: 4, 2, 2 and 1 byte a value."""
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from thinwire.compress.topk import check_density, num_kept
 from thinwire.errors import InputError
 
-__all__ = ["STAGES", "check_warmup", "num_warmed", "warmed"]
-
 STAGES = 4
 """Densities on the way, each for an equal part of the warm-up."""
 

@@ -10,8 +10,6 @@ from thinwire.errors import InputError
 from thinwire.wire.base import Comm
 from thinwire.wire.faults import InjectedCrash
 
-__all__ = ["check_away", "pause_while_away"]
-
 
 def check_away(nodes: Sequence[Node], staying: Sequence[Node], *, may_leave: bool) -> None:
     """Raise an InputError for a run that could never end.

@@ -12,8 +12,6 @@ from thinwire.errors import ThinwireError
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["receive_tree", "send_tree"]
-
 
 def send_tree(comm: Comm, dst: int, tree: Any, tag: Tag) -> None:
     """Post a copy: the structure, then the bytes of each tensor."""

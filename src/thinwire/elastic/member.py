@@ -23,8 +23,6 @@ from thinwire.worker.batches import split_batch
 from thinwire.worker.parts import OwnSamples, Samples
 from thinwire.worker.plan import Plan
 
-__all__ = ["Member"]
-
 
 class _Regrouped(Exception):
     """Ends a program at a roll call."""

@@ -13,8 +13,6 @@ from thinwire.errors import PeerDiedError, ThinwireError
 from thinwire.wire.base import Comm
 from thinwire.wire.entrance import Contact, Entrance
 
-__all__ = ["Decision", "RollCall"]
-
 
 class Decision(msgspec.Struct, array_like=True, kw_only=True):
     """Rank 0's answer.

@@ -20,8 +20,6 @@ from thinwire.federated.weights import Weights, checksum, diverged
 from thinwire.methods.averaging import Mean, ServerOptimizer, Tensors, choose
 from thinwire.seeds import seed_for
 
-__all__ = ["Round", "Server"]
-
 _PATIENCE = 4
 """Deadlines after which a silent client's job counts as lost, so that it can be chosen again."""
 

@@ -21,8 +21,6 @@ from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._wrappers import replaced
 from thinwire.loop.pacing import Pacer
 
-__all__ = ["PacedTrainer", "deal", "pacing_hint"]
-
 
 def deal(counts: Sequence[int]) -> list[int]:
     """The rank for each batch of a round, evenly spread. Every rank's last batch is in the round's

@@ -20,8 +20,6 @@ from thinwire.units import format_size, format_time
 from thinwire.wire.among import Among
 from thinwire.wire.base import Comm
 
-__all__ = ["Drift", "Missing", "compare_models", "equalize", "rounds_alike", "send_missing"]
-
 _PIECE = 8 << 20
 """Bytes that are under way at a time. A transfer of more than one piece shows its progress."""
 

@@ -29,8 +29,6 @@ from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
 from thinwire.worker.trainee import check_direction
 
-__all__ = ["APPLY", "BATCH", "GRADIENT", "LoopBody", "ServedBody"]
-
 logger = logging.getLogger("thinwire.loop")
 
 BATCH = "batch"

@@ -19,8 +19,6 @@ from thinwire.loop._talk import LoopComm, talk_over
 from thinwire.methods import Method
 from thinwire.methods.harm import Cautions
 
-__all__ = ["AbstractHook", "Part", "close_hooks", "open_hooks"]
-
 _FORMAT = 1
 
 Part: TypeAlias = dict[str, Any]

@@ -36,8 +36,6 @@ from thinwire.wire.sockets import SocketComm, connect
 from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.wire.virtual.remote import RemoteComm, session
 
-__all__ = ["DDPHook", "bucket_hook", "by_buckets", "open_hook", "refuse_other_hook"]
-
 _hook_of: weakref.WeakKeyDictionary[nn.Module, DDPHook] = weakref.WeakKeyDictionary()
 """The last hook of each model: DDP takes one function, once."""
 

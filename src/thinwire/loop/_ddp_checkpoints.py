@@ -24,8 +24,6 @@ from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop._ddp_base import AbstractHook, Part
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced
 
-__all__ = ["KEY", "ScriptCheckpoints", "gather_parts", "part_file", "read_parts", "write_part"]
-
 KEY = "thinwire"
 
 

@@ -27,8 +27,6 @@ from thinwire.loop.public import begin_loops, end_loops
 from thinwire.methods import Alone, DiLoCo, LocalSGD, Method, SlowMo, SparseLoCo
 from thinwire.units import format_size
 
-__all__ = ["LoopHook"]
-
 _EQUAL_AFTER_ROUNDS = (DiLoCo, LocalSGD, SlowMo, SparseLoCo)
 
 

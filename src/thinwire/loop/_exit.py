@@ -9,8 +9,6 @@ import traceback
 from collections.abc import Callable
 from types import TracebackType
 
-__all__ = ["at_exit"]
-
 _registered: set[tuple[int, object]] = set()
 
 

@@ -17,8 +17,6 @@ from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES, NOT_COMPILED
 
-__all__ = ["add_forward_hook", "add_forward_pre_hook", "add_state_dict_hook"]
-
 _REDUCE = "__reduce_ex__"
 
 

@@ -38,8 +38,6 @@ from thinwire.wire.meter import Meter
 from thinwire.wire.virtual.remote import RemoteComm, RemoteTask
 from thinwire.worker import Optimizer, Plan, Worker
 
-__all__ = ["Loop"]
-
 _MAX_ROUNDS = 100
 """Times that a program may ask for batches after their end before it is taken for endless."""
 

@@ -15,17 +15,6 @@ from thinwire.loop._wrappers import advice
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 
-__all__ = [
-    "check",
-    "check_free",
-    "check_method",
-    "refuse_outside_rounds",
-    "refuse_prepared",
-    "sparse_parameters",
-    "warn_of_lora",
-    "why_not_in_loops",
-]
-
 _WRAPPERS = ("DistributedDataParallel", "DataParallel", "FullyShardedDataParallel", "FSDPModule")
 
 

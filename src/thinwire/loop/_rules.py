@@ -8,8 +8,6 @@ from typing import Literal
 from thinwire.errors import InputError, nearest
 from thinwire.methods import Method
 
-__all__ = ["Rules", "rules_for"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:

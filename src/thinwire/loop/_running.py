@@ -12,8 +12,6 @@ from thinwire.loop._journal import Journal
 from thinwire.loop._loop import Loop
 from thinwire.loop._stats import Stats
 
-__all__ = ["Ended", "ended", "running", "running_loop", "running_loops"]
-
 
 class Ended(NamedTuple):
     """What is left of a loop after `finish`."""

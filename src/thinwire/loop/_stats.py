@@ -13,8 +13,6 @@ from thinwire._base.flat import Flat
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
 
-__all__ = ["Counts", "Stats", "own_grads", "together"]
-
 
 class Stats(NamedTuple):
     """What this rank has done since `distribute`.

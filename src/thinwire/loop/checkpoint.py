@@ -24,8 +24,6 @@ from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, sav
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm
 
-__all__ = ["Start", "load", "save"]
-
 _PATIENCE = 60.0
 """Seconds for which a checkpoint that was asked for waits for the one before it."""
 

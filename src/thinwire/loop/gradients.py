@@ -7,8 +7,6 @@ import torch
 from thinwire.loop._running import ended, running, running_loops
 from thinwire.loop._stats import Stats, together
 
-__all__ = ["exchange", "stats", "weigh"]
-
 
 def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:
     """Exchange the gradients now, and leave only the update to `optimizer.step()`. Blocks.

@@ -17,8 +17,6 @@ from thinwire.loop._settings import settings_of
 from thinwire.loop._wrappers import alive, replaced, unwrapped
 from thinwire.worker.batches import split_batch
 
-__all__ = ["Pacer", "rounds"]
-
 _TRIES = 100
 """Passes of the loop's body without a step, as a GradScaler skips them, before that is an error."""
 

@@ -15,8 +15,6 @@ from thinwire.methods.ranges import check_at_least
 from thinwire.methods.rounds import LOCAL
 from thinwire.worker import Worker
 
-__all__ = ["AdaComm"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class AdaComm(Method):

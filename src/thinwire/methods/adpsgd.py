@@ -18,8 +18,6 @@ from thinwire.wire.base import ANY
 from thinwire.worker import Batch, Received, Worker
 from thinwire.worker.batches import split_batch
 
-__all__ = ["ADPSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Method):

@@ -9,8 +9,6 @@ from typing import Any, ClassVar
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["Alone"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Alone(Method):

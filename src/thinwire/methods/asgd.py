@@ -20,8 +20,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["ASGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ASGD(Served):

@@ -33,8 +33,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["ASHL", "Assignment", "Profile", "plan_cycle"]
-
 _WINDOW = 5  # cycles in a profile, cycles that make a drift, and loss means that make a plateau
 _DRIFT = 0.25
 _PLATEAU = 0.98

@@ -17,8 +17,6 @@ from thinwire.methods.fedavg import FedAvg, data_sizes, run_rounds
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker import Worker
 
-__all__ = ["ASTW"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ASTW(Method):

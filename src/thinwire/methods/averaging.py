@@ -24,18 +24,6 @@ from thinwire.seeds import seed_for
 from thinwire.wire.base import Work
 from thinwire.wire.packet import Packet
 
-__all__ = [
-    "SERVER_RATES",
-    "Mean",
-    "ServerOptimizer",
-    "Tensors",
-    "UpdateCodec",
-    "choose",
-    "norm_statistics",
-    "pack",
-    "unpack",
-]
-
 Tensors: TypeAlias = tuple[torch.Tensor, ...]
 _T = TypeVar("_T")
 

@@ -16,8 +16,6 @@ from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["Reader", "start_sum_in_pieces"]
-
 Reader: TypeAlias = Callable[[slice], torch.Tensor]
 """Returns a piece of a vector."""
 

@@ -25,8 +25,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["BackupWorkers"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class BackupWorkers(Served):

@@ -9,8 +9,6 @@ from typing import Any, ClassVar, Literal
 
 from thinwire.worker import Server, Worker
 
-__all__ = ["LONGER", "Look", "Method", "Paper", "Traits", "Wishes"]
-
 LONGER = 4
 """Plans try periods this many times as long as asked for, too."""
 

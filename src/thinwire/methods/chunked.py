@@ -16,8 +16,6 @@ from thinwire.compress.cost import code_work, merge_work, scan_work, selection_w
 from thinwire.compress.few_bits import from_two_bits, to_two_bits
 from thinwire.worker import Worker
 
-__all__ = ["Gathered", "exchange_largest", "gather_largest"]
-
 
 class Gathered(NamedTuple):
     """The entries of all workers, alike on each.

@@ -10,8 +10,6 @@ import torch
 
 from thinwire.worker import Worker
 
-__all__ = ["Cycle", "cycles"]
-
 _LEAST_CYCLES = 8
 
 

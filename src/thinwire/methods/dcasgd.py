@@ -26,8 +26,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["DCASGD", "compensated"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DCASGD(Served):

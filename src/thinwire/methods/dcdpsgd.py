@@ -18,8 +18,6 @@ from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["DCDPSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DCDPSGD(Method):

@@ -12,8 +12,6 @@ from thinwire.methods.wfbp import WFBP
 from thinwire.schedule import DDP_FIRST, DDP_LIMIT, Groups, buckets
 from thinwire.worker import Worker
 
-__all__ = ["DDP"]
-
 _AT_ONCE = 2
 """Buckets under way, as with gloo. All at once would share the link, and so all end late."""
 

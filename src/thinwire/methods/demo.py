@@ -15,8 +15,6 @@ from thinwire.methods.chunked import exchange_largest
 from thinwire.wire.base import Work
 from thinwire.worker import Worker
 
-__all__ = ["DeMo"]
-
 _FLOPS = 3 * 2 * 2 * SIDE
 """For each parameter: three transforms, two matrix products each."""
 

@@ -27,8 +27,6 @@ from thinwire.seeds import seed_for
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["DGC"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DGC(Method):

@@ -24,8 +24,6 @@ from thinwire.methods.rounds import (
 from thinwire.wire.staging import on_accelerator
 from thinwire.worker import Worker, step_work
 
-__all__ = ["DiLoCo"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(Method):

@@ -15,8 +15,6 @@ from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["DPSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DPSGD(Method):

@@ -24,8 +24,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["EASGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class EASGD(Served):

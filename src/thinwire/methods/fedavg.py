@@ -25,8 +25,6 @@ from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 from thinwire.worker.parts import OwnSamples
 
-__all__ = ["FedAvg", "chosen_for", "data_sizes", "download", "run_rounds"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(Method):

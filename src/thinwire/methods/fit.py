@@ -5,8 +5,6 @@ from __future__ import annotations
 from thinwire.errors import InputError
 from thinwire.methods.base import Method
 
-__all__ = ["check_collectives", "check_optimizer"]
-
 
 def check_optimizer(method: Method, optimizer: str, momentum: float) -> None:
     """Reject an optimizer that would apply momentum to what holds the method's own already.

@@ -16,8 +16,6 @@ from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 from thinwire.worker.server import Taken
 
-__all__ = ["GradientCoding"]
-
 _CODES = {"repeated": repeated_gradients, "cyclic": cyclic_gradients, "ignore": ignored_gradients}
 
 

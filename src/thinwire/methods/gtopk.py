@@ -23,8 +23,6 @@ from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.wire.base import Comm
 from thinwire.worker import Worker
 
-__all__ = ["GTopK"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class GTopK(Method):

@@ -14,8 +14,6 @@ from thinwire.methods.powersgd import PowerSGD
 from thinwire.methods.qsgd import QSGD
 from thinwire.methods.saps import SAPS
 
-__all__ = ["Cautions", "SettingsWarning"]
-
 _MOMENTUM_SPANS = 2
 """Outer momentum μ remembers 1 / (1 − μ) rounds. It overshoots in fewer than so many such spans."""
 

@@ -36,8 +36,6 @@ from thinwire.wire.base import Comm, Work
 from thinwire.wire.staging import HostCopy
 from thinwire.worker import Batch, Worker
 
-__all__ = ["LAGS"]
-
 _LOOKS = 3
 """Steps that are measured before the densities are chosen."""
 

@@ -17,8 +17,6 @@ from thinwire.methods.rounds import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["LocalSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSGD(Method):

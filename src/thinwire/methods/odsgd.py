@@ -21,8 +21,6 @@ from thinwire.wire.base import Task
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-__all__ = ["ODSGD"]
-
 _STRENGTH = {"dcasgd": 0.04, "adcasgd": 1.5, "cadcasgd": 2.0}
 
 

@@ -30,8 +30,6 @@ from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["OkTopk"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class OkTopk(Method):

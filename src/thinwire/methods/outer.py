@@ -11,8 +11,6 @@ from thinwire.compress.differences import difference
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 
-__all__ = ["GlobalModel", "outside", "within"]
-
 
 class GlobalModel:
     """θ beside a worker's parameters x, for one exchange. An accelerator holds no copy of either.

@@ -11,8 +11,6 @@ from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.rounds import LOCAL, average_models, check_rounds, local_rounds
 from thinwire.worker import Worker
 
-__all__ = ["PostLocalSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PostLocalSGD(Method):

@@ -21,8 +21,6 @@ from thinwire.compress.powersgd import (
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["PowerSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PowerSGD(Method):

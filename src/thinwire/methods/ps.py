@@ -14,8 +14,6 @@ from thinwire.wire.base import Comm, Work
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-__all__ = ["ParameterServer", "sum_on_servers"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterServer(Method):

@@ -6,8 +6,6 @@ import math
 
 from thinwire.errors import InputError
 
-__all__ = ["check_at_least"]
-
 
 def check_at_least(least: float, **settings: float) -> None:
     """Raise an InputError that names the first setting that is too small or not finite."""

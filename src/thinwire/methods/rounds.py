@@ -16,9 +16,6 @@ from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 from thinwire.worker.batches import split_batch
 
-__all__ = ["ELASTIC", "LOCAL", "Pace", "Round", "average_models", "check_outer",
-           "check_rounds", "local_rounds", "long_look"]  # fmt: skip
-
 Pace: TypeAlias = Literal["equal", "speed"]
 
 LOCAL = Traits(

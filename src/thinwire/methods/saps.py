@@ -25,8 +25,6 @@ from thinwire.units import parse_rate
 from thinwire.wire.packet import Packet
 from thinwire.worker import Batch, Worker
 
-__all__ = ["SAPS"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SAPS(Method):

@@ -21,9 +21,6 @@ from thinwire.wire.base import Comm, Task
 from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.worker import Batch, Worker
 
-__all__ = ["Program", "Rest", "Sending", "agree", "all_reduce_layers", "assumed_order", "finish",
-           "seen_order", "written"]  # fmt: skip
-
 Rest: TypeAlias = Callable[[], object] | None
 
 Program: TypeAlias = Callable[[Comm], Rest]

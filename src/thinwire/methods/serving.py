@@ -22,19 +22,6 @@ from thinwire.methods.base import Look, Method, Traits, Wishes
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 
-__all__ = [
-    "STALE",
-    "Center",
-    "Commit",
-    "Message",
-    "Replies",
-    "Rule",
-    "Served",
-    "pull",
-    "push_gradients",
-    "served_traits",
-]
-
 STALE = {"digits": {"": {"lr": 0.02}}, "*": {"": {"momentum": 0.0}}}
 """`Method.tuned` where each stale gradient is applied by itself: staleness acts as momentum."""
 

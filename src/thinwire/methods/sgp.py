@@ -17,8 +17,6 @@ from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["SGP"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SGP(Method):

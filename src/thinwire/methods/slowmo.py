@@ -14,8 +14,6 @@ from thinwire.methods.outer import GlobalModel
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds, local_rounds
 from thinwire.worker import Worker, step_work
 
-__all__ = ["SlowMo"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SlowMo(Method):

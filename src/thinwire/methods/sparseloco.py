@@ -23,8 +23,6 @@ from thinwire.methods.rounds import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["SparseLoCo"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SparseLoCo(Method):

@@ -14,8 +14,6 @@ from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["SSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SSGD(Method):

@@ -21,8 +21,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["SSP", "extra_steps"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SSP(Served):

@@ -18,8 +18,6 @@ from thinwire.methods.outer import outside, within
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
 from thinwire.worker import Worker, step_work
 
-__all__ = ["StreamingDiLoCo"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class StreamingDiLoCo(Method):

@@ -14,8 +14,6 @@ from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.worker import Worker
 
-__all__ = ["TopK"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class TopK(Method):

@@ -25,8 +25,6 @@ from thinwire.schedule import DDP_LIMIT, Groups, buckets, merged, optimal, per_t
 from thinwire.schedule.costs import Cost, fit_cost
 from thinwire.worker import Batch, Worker
 
-__all__ = ["WFBP"]
-
 _LOOKS = 3
 """Steps that are measured before messages are chosen by time."""
 

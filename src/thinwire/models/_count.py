@@ -33,8 +33,6 @@ from thinwire._base.torch_internals import (
 from thinwire.errors import InputError
 from thinwire.models.table import LOSS_COPIES, LayerRow, Storage, TensorRow, make_layers
 
-__all__ = ["Counted", "count"]
-
 
 @dataclass(frozen=True)
 class Counted:

@@ -30,9 +30,6 @@ from thinwire.models.vgg_cifar import vgg16_cifar
 from thinwire.tasks.decoder import Decoder, Shape
 from thinwire.tasks.models import ResNet20
 
-__all__ = ["Make", "Sizes", "Subject", "runnable", "subject_of"]
-
-
 Make: TypeAlias = Callable[[Callable[[], Any]], Any]
 """How a model is built: on the meta device, or with data."""
 

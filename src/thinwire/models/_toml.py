@@ -9,8 +9,6 @@ import msgspec
 
 from thinwire.errors import InputError
 
-__all__ = ["parsed"]
-
 T = TypeVar("T")
 
 

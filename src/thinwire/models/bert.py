@@ -15,8 +15,6 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-__all__ = ["Bert", "bert_base", "bert_large"]
-
 
 def bert_base() -> Bert:
     """12 layers of 768 units and 12 heads."""

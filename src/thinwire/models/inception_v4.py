@@ -12,8 +12,6 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-__all__ = ["inception_v4"]
-
 
 def inception_v4(num_classes: int = 1000) -> nn.Module:
     """The network for images (samples, 3, 299, 299); gives scores (samples, num_classes)."""

@@ -11,8 +11,6 @@ from typing import Any
 from thinwire.errors import InputError
 from thinwire.models.table import LOSS_COPIES, ModelTable, Storage, TensorRow, make_layers
 
-__all__ = ["SEQUENCE", "SHAPES", "language_table", "split_lora"]
-
 SEQUENCE = 1024
 """Tokens of a sample, unless another length is asked for."""
 

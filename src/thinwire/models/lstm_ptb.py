@@ -9,8 +9,6 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-__all__ = ["LSTMPTB"]
-
 
 class LSTMPTB(nn.Module):
     """Embedding, two LSTM layers, a classifier over the vocabulary that shares nothing.

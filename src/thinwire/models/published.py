@@ -10,8 +10,6 @@ from types import MappingProxyType
 from thinwire.errors import InputError, nearest
 from thinwire.models.table import ModelTable
 
-__all__ = ["PUBLISHED", "Totals", "published_table"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Totals:

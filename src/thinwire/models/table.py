@@ -19,16 +19,6 @@ from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError
 from thinwire.models._toml import parsed
 
-__all__ = [
-    "LOSS_COPIES",
-    "LayerRow",
-    "ModelTable",
-    "Storage",
-    "TensorRow",
-    "load_table",
-    "make_layers",
-]
-
 _SCHEMA = 1
 
 LOSS_COPIES = 4

@@ -16,8 +16,6 @@ from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError, nearest
 from thinwire.models._toml import parsed
 
-__all__ = ["LayerTimes", "NodeTimes", "TimedTensor", "layers_beside", "load_layer_times"]
-
 _SCHEMA = 1
 _NONE = -1.0
 _OWN = ("forward", "backward", "step", "needed", "ready")

@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from torch import nn
 
-__all__ = ["vgg16_cifar"]
-
 _STAGES = ((64, 2), (128, 2), (256, 3), (512, 3), (512, 3))  # channels, convolutions
 
 

@@ -16,8 +16,6 @@ from thinwire.models import ModelTable
 from thinwire.planner.workload import mean_of
 from thinwire.units import format_time
 
-__all__ = ["CodingPlan", "Split", "large_layers", "plan_coding"]
-
 _BLOCKS = (2, 3, 4, 6, 8, 12, 16, 24, 32)
 _MOST_LOST = 3
 _MARGIN = 1.05

@@ -15,8 +15,6 @@ from thinwire.report.reader import Record
 from thinwire.report.words import energy_words, join_words, sooner_words, time_words
 from thinwire.report.workers import lone_workers, unfelt_speeds
 
-__all__ = ["cautions", "remarks", "verdict"]
-
 _ACCURACY_LOSS = 0.01
 _HIGHER_LOSS = 0.03
 _MOST_NOTES = 4

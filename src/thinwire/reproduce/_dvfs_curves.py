@@ -13,16 +13,6 @@ from thinwire.energy.curve import Curve, Point
 from thinwire.energy.fit import Array
 from thinwire.errors import InputError
 
-__all__ = [
-    "GRIDS",
-    "KERNELS",
-    "WORKLOADS",
-    "mean_curve",
-    "read_grids",
-    "read_kernels",
-    "read_workloads",
-]
-
 WORKLOADS = "gpu_dvfs_v100_workloads.csv"
 """Columns workload, core_mhz, relative_speed, power_w."""
 

@@ -15,8 +15,6 @@ from numpy.typing import ArrayLike
 from thinwire.energy.fit import Array
 from thinwire.extras import needs
 
-__all__ = ["TwoClockModel"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class TwoClockModel:

@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 
 from thinwire.reproduce.line import Line
 
-__all__ = ["error_lines", "percent_off"]
-
 
 def percent_off(ours: float, published: float) -> float:
     """Distance from the published figure, in percent of it.

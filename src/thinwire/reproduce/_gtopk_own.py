@@ -17,8 +17,6 @@ from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import TrainSettings, WireSettings
 from thinwire.tasks.timing import Timing
 
-__all__ = ["DEVICE", "HOST", "Steps", "own_share", "own_steps"]
-
 DEVICE, HOST = 300e9, 20e9
 """Bytes per second at which selecting, merging and updating read and write: in the memory of a
 graphics card (as in the preset `gigabit`; theirs has 400 on its data sheet), and of its host."""

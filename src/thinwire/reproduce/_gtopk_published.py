@@ -10,9 +10,6 @@ from dataclasses import dataclass
 
 from thinwire.reproduce.bench import Network
 
-__all__ = ["ALPHA_BETA", "DENSITY", "METHODS", "MODELS", "NETWORK", "OVER_DENSE", "OVER_TOPK",
-           "WORKERS", "Model"]  # fmt: skip
-
 DENSITY = 0.001
 WORKERS = (4, 8, 16, 32)
 METHODS = ("dense", "top-k", "gTop-k")

@@ -24,8 +24,6 @@ from thinwire.reproduce._gtopk_published import MODELS, NETWORK, WORKERS, Model
 from thinwire.reproduce.bench import Network, dense_of_size, sparse_of_size
 from thinwire.wire.base import Comm, Work
 
-__all__ = ["Constants", "exchange_time", "fit", "iteration"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Constants:

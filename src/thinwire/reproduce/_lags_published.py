@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["GATHER_TEN", "MODELS", "REDUCE_TEN", "RING", "SELECT", "WORKERS", "Model"]
-
 WORKERS = 16
 
 SELECT = 2.18896957e-10

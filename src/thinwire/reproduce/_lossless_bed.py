@@ -55,8 +55,6 @@ from thinwire.schedule import (
     whole,
 )
 
-__all__ = ["FITTED_MODEL", "FITTED_ROWS", "Constants", "fit", "throughput"]
-
 FITTED_MODEL = MODELS[-1]
 FITTED_ROWS = (
     (RDMA, "BSP-A2A"),

@@ -9,9 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["ALL_REDUCE", "METHODS", "MODELS", "NETWORKS", "PER_NODE", "RDMA", "SERVERS", "SPREAD",
-           "STARTUPS", "STARTUPS_TEN", "TCP", "TEN", "THROUGHPUT", "WORKERS", "Model"]  # fmt: skip
-
 WORKERS = (4, 8, 16, 32)
 PER_NODE = 4
 """GPUs of a machine."""

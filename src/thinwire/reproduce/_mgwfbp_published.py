@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["CASES", "NETWORKS", "SCHEDULES", "WORKERS", "Case"]
-
 WORKERS = 16
 """Not said beside the figures; the other published start-ups are for 2 to 8 workers."""
 

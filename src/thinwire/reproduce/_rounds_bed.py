@@ -15,8 +15,6 @@ from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Text
 
-__all__ = ["BATCH", "STEPS", "TASK", "WORKERS", "Trained", "scene_of", "train"]
-
 WORKERS, BATCH, STEPS = 4, 4, 3000
 
 TASK = Text(depth=1)

@@ -19,8 +19,6 @@ from thinwire.wire.base import Comm, Tag
 from thinwire.wire.faults import Fault
 from thinwire.wire.virtual import World
 
-__all__ = ["LateAnswers", "accuracy", "decode_error", "iteration"]
-
 _ANY: dict[str, Any] = {"max_overhead": math.inf, "max_error": math.inf}
 _BATCH = 64
 

@@ -23,8 +23,6 @@ from thinwire.tasks.base import Split
 from thinwire.tasks.classification import AbstractClassification
 from thinwire.tasks.images import FashionMnist
 
-__all__ = ["BATCH", "Small", "Trained", "cluster_of", "fashion", "train"]
-
 BATCH = 32
 _SERVER = "server"
 

@@ -19,8 +19,6 @@ from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 
-__all__ = ["AcceleratorsPaper"]
-
 _GFLOP = {
     "matmul 2048": 17.2,
     "matmul 4096": 137.0,

@@ -26,8 +26,6 @@ from thinwire.reproduce.line import Line, Result
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
-__all__ = ["CONTENDERS", "LOSS", "SAMPLES", "ADSPPaper", "compare", "trial"]
-
 SAMPLES, LOSS = 2048, 0.3
 
 _STEPS, _TRANSFER = (0.16, 0.13, 0.49), 0.25

@@ -11,8 +11,6 @@ from thinwire.errors import InputError
 from thinwire.methods import Paper
 from thinwire.reproduce.line import Line, Result
 
-__all__ = ["Reproduction", "result_of", "with_data"]
-
 
 class Reproduction(Protocol):
     """One published result, in a file of its own; `REPRODUCTIONS` lists the built-in ones.

@@ -24,8 +24,6 @@ from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 from thinwire.seeds import seed_for
 
-__all__ = ["DDTOPaper", "binary_scenario", "decisions_after_change", "random_scenario"]
-
 _SHOWN = {
     "local": "all on their devices",
     "edge": "all at the edge",

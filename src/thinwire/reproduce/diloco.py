@@ -17,8 +17,6 @@ from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 from thinwire.tasks import Text
 
-__all__ = ["DiLoCoPaper"]
-
 
 @dataclass(frozen=True)
 class DiLoCoPaper:

@@ -16,8 +16,6 @@ from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 
-__all__ = ["FedCVPaper"]
-
 _SEEDS = (0, 1)
 _SKEWED = "dirichlet:0.1"
 _MAX_TEST = 1000

@@ -25,8 +25,6 @@ from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Kind, Line, Result
 from thinwire.units import format_rate, format_time
 
-__all__ = ["GTopKPaper"]
-
 _MOST = WORKERS[-1]
 _FITTED = MODELS[0]
 _WANTED_ERROR = 15.0  # percent, median over the cells that are predicted

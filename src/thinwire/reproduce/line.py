@@ -8,8 +8,6 @@ from typing import Any, Literal, TypeAlias
 
 from thinwire.errors import InputError
 
-__all__ = ["KINDS", "Kind", "Line", "Result"]
-
 Kind: TypeAlias = Literal["fitted", "predicted", "claim", "beside"]
 
 KINDS: dict[Kind, str] = {

@@ -18,8 +18,6 @@ from thinwire.reproduce.line import Line, Result
 from thinwire.seeds import generator_for
 from thinwire.wire.virtual import World
 
-__all__ = ["OkTopkVolume"]
-
 _WORKERS = (2, 4, 8, 16, 32)
 _NUMEL, _KEPT = 320_000, 3_200
 _WORD = 4

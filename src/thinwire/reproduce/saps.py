@@ -23,8 +23,6 @@ from thinwire.seeds import generator_for, seed_for
 from thinwire.wire.packet import header_nbytes
 from thinwire.wire.virtual import World
 
-__all__ = ["SAPSPaper"]
-
 _MBIT = 125_000
 _WITHIN = 0.05
 _WINDOWS = (1, 2, 5, 10, 15)

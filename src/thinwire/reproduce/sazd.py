@@ -11,8 +11,6 @@ from thinwire.reproduce._sazd_bed import accuracy, decode_error, iteration
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 
-__all__ = ["SAZDPaper"]
-
 _K, _S = 8, 2
 _WIDTHS = (256, 512, 1024)
 _CLIFF_EPOCHS = 5

@@ -15,8 +15,6 @@ from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 from thinwire.skin.settings import ENSEMBLES, NOTICE, check_packages, members_of
 
-__all__ = ["SkinPaper"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SkinPaper:

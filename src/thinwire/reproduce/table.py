@@ -26,8 +26,6 @@ from thinwire.reproduce.sazd import SAZDPaper
 from thinwire.reproduce.skin import SkinPaper
 from thinwire.reproduce.wan_grid import WanGrid
 
-__all__ = ["REPRODUCTIONS", "load_reproduction"]
-
 REPRODUCTIONS: dict[str, Callable[[], Reproduction]] = {
     "accelerators": AcceleratorsPaper,
     "adsp": ADSPPaper,

@@ -18,8 +18,6 @@ from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 
-__all__ = ["WanGrid"]
-
 _PARAMETERS = 30_846_720
 _RING_BYTES = 2 * 3 / 4 * 4 * _PARAMETERS
 _FEWEST_EXCHANGES = 3

@@ -7,8 +7,6 @@ import sys
 
 from thinwire._base.forks import die_with_starter, load_compiler
 
-__all__ = []
-
 IN_SERVER = any("multiprocessing.forkserver" in argument for argument in sys.orig_argv)
 
 if IN_SERVER:

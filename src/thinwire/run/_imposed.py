@@ -32,8 +32,6 @@ from thinwire.methods import Method, load_method
 from thinwire.run._frameworks import LIGHTNINGS, redirect_outputs, when_imported
 from thinwire.run.settings import MethodSpec
 
-__all__ = ["NEEDS_DISTRIBUTE", "counts_passes", "impose", "imposing", "settings_for"]
-
 NEEDS_DISTRIBUTE = (
     "compare needs a script that calls tw.distribute(model, optimizer), or that trains with "
     "DistributedDataParallel, Transformers' Trainer, Lightning, Accelerate or Fabric. For a plain "

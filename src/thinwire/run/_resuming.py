@@ -20,8 +20,6 @@ from thinwire.runtime.control import share
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.base import Comm
 
-__all__ = ["TaskCheckpoints", "refuse_unresumable_run"]
-
 _PARTS = 20
 """Checkpoints in a run: what an interruption costs is at most one of so many parts of it."""
 

@@ -26,8 +26,6 @@ from thinwire.run.script import Scripting, cluster_for, recorded_run, script_set
 from thinwire.run.settings import MethodSpec
 from thinwire.units import format_time
 
-__all__ = ["compare_script", "resume_script"]
-
 _METHODS = ("alone", "ddp", "gtopk", "localsgd")
 _START = "first-weights.digest"
 _OTHER_START = (

@@ -12,8 +12,6 @@ from thinwire.planner.workload import table_of_task, times_are_of
 from thinwire.run.experiment import Job
 from thinwire.tasks import Task
 
-__all__ = ["PATIENCE", "foresee"]
-
 PATIENCE = 30.0
 """Seconds for a prediction: the other ranks are waiting meanwhile."""
 

@@ -13,8 +13,6 @@ from typing import Any
 from thinwire.methods import load_method
 from thinwire.run import example
 
-__all__ = ["DEFAULT_METHODS", "RECIPES", "TARGETS", "recipes_for"]
-
 DEFAULT_METHODS = (
     "alone",
     "ddp",

@@ -27,14 +27,6 @@ from thinwire.runtime.frozen import parameters_of, unwrapped
 from thinwire.runtime.runner import Runner
 from thinwire.runtime.snapshot import MethodState, Snapshot
 
-__all__ = [
-    "IMPLEMENTATION",
-    "changed_setting",
-    "load_checkpoint",
-    "refuse_unresumable",
-    "save_checkpoint",
-]
-
 IMPLEMENTATION = ("fused", "foreach", "capturable")
 """Optimizer settings that depend on the device: each rank keeps its own."""
 

@@ -11,8 +11,6 @@ import torch
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["gather", "packed", "share", "unpacked"]
-
 
 def share(comm: Comm, value: Any, tag: Tag) -> list[Any]:
     """Every rank's value, by rank; all ranks call. Blocks.

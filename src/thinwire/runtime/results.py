@@ -10,8 +10,6 @@ from thinwire.report.writer import RunWriter, Totals
 from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
 
-__all__ = ["RankResult", "gather_results"]
-
 
 class RankResult(msgspec.Struct, kw_only=True):
     """One rank's report; that of a rank that has died is empty.

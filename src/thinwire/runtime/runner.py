@@ -19,8 +19,6 @@ from thinwire.wire.base import Comm
 from thinwire.worker import Body, Group, Worker
 from thinwire.worker.parts import Samples
 
-__all__ = ["Runner", "StatefulBody"]
-
 
 class StatefulBody(Body, Protocol):
     """A `Body` that can be saved and restored: a task's replica, or a user's loop."""

@@ -22,8 +22,6 @@ from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._stop import defer_sigterm
 from thinwire.wire.base import ANY, Comm
 
-__all__ = ["EXIT_CODE", "WITHIN", "Stopped", "Stopping"]
-
 EXIT_CODE = 128 + signal.SIGTERM
 """As of a program that SIGTERM has ended: a scheduler starts it again."""
 

@@ -10,8 +10,6 @@ import torch
 
 from thinwire.worker.trainee import OverRanks
 
-__all__ = ["MethodState", "Snapshot"]
-
 
 @dataclass(kw_only=True)
 class MethodState:

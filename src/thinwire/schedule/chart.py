@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from thinwire.errors import InputError
 from thinwire.schedule.step import Interval, Timeline
 
-__all__ = ["chart"]
-
 _LETTERS = {"backward": "B", "forward": "F", "wait": "."}
 _MESSAGES = "▒█"
 

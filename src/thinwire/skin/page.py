@@ -14,8 +14,6 @@ from thinwire.skin.encoders import open_image
 from thinwire.skin.model import SkinModel
 from thinwire.skin.report import data_url, render
 
-__all__ = ["MAX_BYTES", "page_server"]
-
 MAX_BYTES = 100_000_000
 _TOO_LARGE = f"larger than the limit of {MAX_BYTES // 10**6} MB"
 

@@ -13,8 +13,6 @@ from typing import ClassVar, TypeAlias
 import torch
 from torch import nn
 
-__all__ = ["Split", "Task"]
-
 Split: TypeAlias = tuple[torch.Tensor, torch.Tensor]
 """Inputs and targets; the first dimension of both counts the samples."""
 

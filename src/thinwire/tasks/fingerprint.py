@@ -23,8 +23,6 @@ from torch.utils.data import Dataset, IterableDataset
 from thinwire.tasks.base import Task
 from thinwire.tasks.text import AbstractText
 
-__all__ = ["VOCABULARY", "data_difference", "data_fingerprint", "sample_digest"]
-
 VOCABULARY = "data vocabulary"
 """What token and class numbers mean: must be equal even where hosts have their own samples."""
 

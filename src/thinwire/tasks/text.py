@@ -27,8 +27,6 @@ from thinwire.tasks.classification import evaluating
 from thinwire.tasks.data import check_limit, first
 from thinwire.tasks.decoder import Decoder, Shape
 
-__all__ = ["AbstractText", "Shakespeare", "Text", "TextBytes"]
-
 _HEAD_WIDTH = 16
 _MIN_SAMPLES = 40
 _TESTED_AT_ONCE = 64

@@ -9,8 +9,6 @@ from thinwire.errors import PeerDiedError
 from thinwire.wire.base import ANY, Arrival, Comm, Posted, Tag, Task, Work
 from thinwire.wire.packet import Packet
 
-__all__ = ["Among"]
-
 
 class Among(Comm):
     """Workers ranked anew from 0, with strict losses.

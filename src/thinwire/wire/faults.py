@@ -17,8 +17,6 @@ from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.wire.base import ANY, Tag
 
-__all__ = ["Crash", "Delay", "Drop", "Fault", "FaultPlan", "InjectedCrash", "Partition"]
-
 
 class InjectedCrash(BaseException):
     """Ends a program without a goodbye. Not an `Exception`, so that no program catches it."""

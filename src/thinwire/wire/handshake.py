@@ -16,8 +16,6 @@ from collections.abc import Callable
 
 from thinwire.wire.keys import NO_SECRET, Keys, keys_from_environment
 
-__all__ = ["admit", "answer_proof", "exchange_proofs", "new_nonce", "prove"]
-
 _NUMBER, _NONCE, _PROOF = 8, 32, 64
 """Lengths in hexadecimal digits."""
 

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 
 from thinwire._base.phases import Phases
 
-__all__ = ["Meter", "PeerMeter"]
-
 
 @dataclass(slots=True)
 class PeerMeter:

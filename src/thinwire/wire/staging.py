@@ -14,8 +14,6 @@ from typing import Protocol
 
 import torch
 
-__all__ = ["HostCopy", "host_buffer", "on_accelerator", "to_host"]
-
 _SMALL, _LARGE, _TOTAL = 1 << 20, 64 << 20, 512 << 20
 """Bytes. torch rounds pinned blocks up to a power of two and never frees them, so none is larger
 than `_LARGE`, and those above `_SMALL` stay within `_TOTAL`. Other copies block, and the driver

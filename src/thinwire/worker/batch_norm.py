@@ -10,8 +10,6 @@ from torch import nn
 from thinwire._base.torch_internals import NormBase
 from thinwire.seeds import generator_for
 
-__all__ = ["estimate_statistics"]
-
 _SAMPLES = 512
 
 

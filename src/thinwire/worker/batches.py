@@ -20,8 +20,6 @@ import torch
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
 
-__all__ = ["SampleStream", "batch_slice", "split_batch"]
-
 # Workers that share a stream may be in this many different epochs before one is shuffled again.
 _KEPT_EPOCHS = 8
 

@@ -14,8 +14,6 @@ from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.worker.replica import Replica
 
-__all__ = ["Means"]
-
 
 class Means:
     """Collects the replicas' parameters, outside of time and traffic, and has rank 0 test their

@@ -12,8 +12,6 @@ from thinwire.errors import DeadlineError
 from thinwire.wire.base import ANY, Comm, Tag
 from thinwire.wire.packet import Packet
 
-__all__ = ["Received", "Talking"]
-
 
 class Talking:
     """What workers and servers have in common.

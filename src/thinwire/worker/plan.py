@@ -18,8 +18,6 @@ from thinwire.optim import LAMB, LARS, FlatMuon, FlatSGD
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster
 
-__all__ = ["Batch", "Optimizer", "Plan", "sites_of"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Optimizer:

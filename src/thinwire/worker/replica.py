@@ -29,8 +29,6 @@ from thinwire.worker.plan import Batch, Plan
 from thinwire.worker.stepping import step_work
 from thinwire.worker.trainee import check_direction
 
-__all__ = ["DeviceGenerator", "Learner", "Replica"]
-
 
 class Learner(Protocol):
     """What a replica needs of a task; `thinwire.tasks.Task` is one."""

@@ -10,8 +10,6 @@ from thinwire.wire.base import Comm, Tag, Work
 from thinwire.worker.messages import Received
 from thinwire.worker.trainee import Trainee, Training
 
-__all__ = ["Server", "Taken"]
-
 
 class Taken:
     """Counts by worker. A tensor that a worker sends to a server is a commit. Its staleness is how

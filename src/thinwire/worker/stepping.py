@@ -13,8 +13,6 @@ from thinwire._base.passes import step_bytes
 from thinwire.compress.differences import outer_kernels
 from thinwire.wire.base import Comm, Work
 
-__all__ = ["OwnOptimizer", "step_work"]
-
 
 def step_work(params_P: torch.Tensor) -> Work:
     """An optimizer's step."""

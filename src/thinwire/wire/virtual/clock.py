@@ -6,8 +6,6 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any
 
-__all__ = ["NS", "Clock", "to_ns"]
-
 NS = 1_000_000_000
 
 

@@ -11,8 +11,6 @@ from thinwire.cluster.jitter import Jitter
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.clock import NS, Clock
 
-__all__ = ["Job", "Processor", "seconds_of"]
-
 
 def seconds_of(work: Work, node: Node) -> float:
     """Seconds that `work` takes on `node` alone, before its speed trace."""

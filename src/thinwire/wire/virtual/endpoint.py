@@ -10,8 +10,6 @@ from thinwire.errors import PeerDiedError
 from thinwire.wire.base import ANY, Arrival, Posted
 from thinwire.wire.meter import Meter
 
-__all__ = ["Endpoint", "Waiter", "died_error"]
-
 
 class Waiter:
     """A suspended wait."""

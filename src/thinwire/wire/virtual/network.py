@@ -24,8 +24,6 @@ from thinwire.wire.packet import Packet
 from thinwire.wire.virtual.clock import NS, Clock, to_ns
 from thinwire.wire.virtual.endpoint import Endpoint
 
-__all__ = ["LOCAL_RATE", "Deliver", "FairNetwork", "Message", "Network", "QueueNetwork"]
-
 LOCAL_RATE = 10e9
 """Bytes per second between two endpoints of one machine: a copy in memory."""
 

@@ -26,8 +26,6 @@ from thinwire.wire.virtual._coordinator import Shared, error_of
 from thinwire.wire.virtual._line import Frames, Line
 from thinwire.wire.virtual.clock import NS
 
-__all__ = ["RemoteComm", "RemoteTask", "Session", "attach", "session"]
-
 _MAIN = 0
 
 
