@@ -14,8 +14,8 @@ from fractions import Fraction
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_map_only
 
+from thinwire._base.torch_internals import tree_map_only
 from thinwire.errors import InputError
 from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._wrappers import replaced
