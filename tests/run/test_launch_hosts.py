@@ -414,7 +414,7 @@ def test_a_host_that_stays_long_after_the_others_is_ended(fake, tmp_path):
     hosts = fake(alice=after("bob"), bob=SLEEP)
     done = launch(hosts, Limits(connect=60.0, settle=0.2, patience=0.2, grace=2.0))
     assert done.code == 1
-    assert "launch: bob: still running long after the others" in done.err
+    assert "launch: bob: stopped, because it was still running long after the others" in done.err
     assert gone(tmp_path, "bob")
 
 

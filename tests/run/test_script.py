@@ -317,7 +317,7 @@ def test_output_is_labelled_and_kept_by_rank_and_the_report_can_be_made(tmp_path
     assert run.end.steps == 6
     report = start(tmp_path, *THINWIRE, "report", "out")
     assert report.returncode == 0, report.stderr
-    assert "no accuracy" in report.stdout
+    assert "no loss or accuracy was logged" in report.stdout
     assert (tmp_path / "out/report.html").stat().st_size > 10_000
 
 
