@@ -25,13 +25,12 @@ for module, names in {
     for name in names.split():
         delattr(module, name)
 
-def no_proc(event, args):
-    if event in ("open", "os.listdir", "os.scandir") and str(args[0]).startswith(("/proc", "/sys")):
-        raise FileNotFoundError(2, "No such file or directory", str(args[0]))
+def absent(path):
+    if str(path).startswith(("/proc", "/sys")):
+        raise FileNotFoundError(2, "No such file or directory", str(path))
 
-sys.addaudithook(no_proc)
-exists = os.path.exists
-os.path.exists = lambda path: not str(path).startswith(("/proc", "/sys")) and exists(path)
+sys.addaudithook(lambda event, args: event in ("open", "os.listdir") and absent(args[0]))
+os.stat = lambda path, *, stat=os.stat, **more: absent(path) or stat(path, **more)
 """
 LOOP = """
 import torch, thinwire as tw
