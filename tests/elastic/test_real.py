@@ -53,11 +53,11 @@ def run(rank, size, folder, method, given, resume):
     os.chdir(folder)
     if name := os.environ.get("LATE"):
         wait_for(name)
-        request = LateJoin.request
+        ask = LateJoin.request
 
         def request_and_tell(late_join):
             try:
-                return request(late_join)
+                return ask(late_join)
             finally:
                 Path(f"{name}-knocks").touch()
 

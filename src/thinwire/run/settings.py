@@ -15,6 +15,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
 from thinwire.methods.table import convert_settings
+from collections.abc import Sequence
 
 _REAL_ONLY = ("collectives", "deadline", "warn_after", "emulate")
 _VIRTUAL_ONLY = ("link_model",)
@@ -204,7 +205,7 @@ class Assigned:
 
 
 def assign(
-    specs: list[MethodSpec],
+    specs: Sequence[MethodSpec],
     given: Mapping[str, Any],
     recipes: Mapping[str, Mapping[str, Any]],
     *,
