@@ -432,3 +432,13 @@ class Cluster:
                 if src in place and dst in place
             },
         )
+
+
+def node_joules(
+    node: Node, elapsed: float, busy: float, sent: float, received: float
+) -> tuple[float, float]:
+    """Joules of a node that states its power: of idling and computing, and of its network."""
+    assert node.power_idle is not None
+    assert node.power_busy is not None
+    network = (node.power_network or 0.0) * max(sent / node.egress, received / node.ingress)
+    return node.power_idle * (elapsed - busy) + node.power_busy * busy, network

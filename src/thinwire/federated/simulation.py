@@ -233,7 +233,7 @@ class _Simulation:
             self.sent, self.computed, self.flops = saved["sent"], saved["computed"], saved["flops"]
             if len(server.rounds) > server.settings.rounds:
                 raise InputError(
-                    f"rounds = {server.settings.rounds}, but the checkpoint is of round "
+                    f"rounds = {server.settings.rounds}, but the checkpoint is from round "
                     f"{len(server.rounds)}: ask for at least as many, or use another folder"
                 )
             if server.done and not server.rounds[-1].scores:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from thinwire.cluster import Trace
+from thinwire.cluster.spec import node_joules
 from thinwire.errors import InputError
 from thinwire.methods import Method, build_method
 from thinwire.planner.predict import Prediction, make_row, split
@@ -379,6 +380,6 @@ def _joules(cluster: Cluster, step: _Totals) -> float | None:
         if node.power_idle is None or node.power_busy is None:
             return None
         sent, got = (sum(n for pair, n in step.pairs.items() if pair[end] == i) for end in (0, 1))
-        total += node.power_idle * (step.elapsed - busy) + node.power_busy * busy
-        total += (node.power_network or 0.0) * max(sent / node.egress, got / node.ingress)
+        own, network = node_joules(node, step.elapsed, busy, sent, got)
+        total = total + own + network
     return total

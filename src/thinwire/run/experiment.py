@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from thinwire.cluster import Cluster, Node
+from thinwire.cluster.spec import node_joules
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.methods import Auto, Method, build_method, load_method
@@ -422,13 +423,8 @@ def joules_of(world: World, placement: list[int]) -> list[float]:
 
 
 def _node_joules(world: World, index: int, node: Node) -> float:
-    assert node.power_idle is not None
-    assert node.power_busy is not None
+    meters = [e.meter for e in world.endpoints if e.node == index]
+    sent, received = sum(m.sent for m in meters), sum(m.received for m in meters)
     busy = world.processors[index].busy_ns / 1e9
-    joules = node.power_idle * (world.elapsed - busy) + node.power_busy * busy
-    if node.power_network is not None:
-        meters = [e.meter for e in world.endpoints if e.node == index]
-        sent = sum(m.sent for m in meters) / node.egress
-        received = sum(m.received for m in meters) / node.ingress
-        joules += node.power_network * max(sent, received)
-    return joules
+    own, network = node_joules(node, world.elapsed, busy, sent, received)
+    return own + network

@@ -88,7 +88,7 @@ class Running:
         interface: network interface or address; None is the one that leads to the master.
         predict: whether rank 0 predicts the step first, and puts that into the record.
         device: see `choose_device`; None is the one that the task makes its model on, the CPU.
-        resume: a folder of checkpoints to go on from and to save in; None for none.
+        resume: a folder of checkpoints to resume from and to save in; None for none.
     """
 
     cluster: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -15,7 +15,6 @@ from thinwire.errors import InputError, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
 from thinwire.methods.table import convert_settings
-from collections.abc import Sequence
 
 _REAL_ONLY = ("collectives", "deadline", "warn_after", "emulate")
 _VIRTUAL_ONLY = ("link_model",)
