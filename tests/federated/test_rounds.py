@@ -204,7 +204,7 @@ def test_the_folder_of_another_run_is_refused(tmp_path):
     simulate(NORMED, PARTS, settings, folder=tmp_path)
     for why, *given in [
         ("lr = 0.05, not 0.1", NORMED, PARTS, replace(settings, lr=0.1)),
-        ("of round 2", NORMED, PARTS, replace(settings, rounds=1)),
+        ("from round 2", NORMED, PARTS, replace(settings, rounds=1)),
         ("split", NORMED, PARTS | {"c": [1, 2]}, settings),
         ("another model: 1.bias", PLAIN, PARTS, settings),
     ]:
