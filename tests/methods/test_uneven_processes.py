@@ -81,7 +81,7 @@ def test_a_loop_is_told_what_a_method_needs(tmp_path: Path):
 
 @pytest.mark.parametrize("name", ["ashl", "backup"])
 def test_methods_that_could_hang_a_loop_are_refused_there(name: str):
-    with pytest.raises(InputError, match="take adsp or ssp"):
+    with pytest.raises(InputError, match="Use adsp or ssp"):
         check_method(method=build_method(name, {}), model=nn.Linear(1, 1), size=2)
 
 
