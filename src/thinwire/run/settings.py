@@ -322,7 +322,7 @@ def _fields(spec: MethodSpec) -> list[str]:
     return [f.name for f in dataclasses.fields(type(spec.build()))]
 
 
-def _valid_keys(specs: list[MethodSpec], key: str) -> str:
+def _valid_keys(specs: Sequence[MethodSpec], key: str) -> str:
     valid = [f"train.{f.name}" for f in dataclasses.fields(TrainSettings)]
     valid += [f"wire.{f.name}" for f in dataclasses.fields(WireSettings)]
     for spec in specs:
