@@ -36,9 +36,10 @@ class LinkRates:
         shape = w.size, w.size
         self._described_NN = np.array(w.plan.rates) if w.plan.rates else np.full(shape, np.inf)
         self.rates_NN = self._described_NN
-        totals = torch.zeros(2, w.size, dtype=torch.float64)
+        totals = torch.zeros(2, w.size, dtype=torch.float64, device="cpu")
         if measured:
-            self.rates_NN = w.remember("rates", torch.tensor(self.rates_NN), ranks="own").numpy()
+            rates_NN = torch.from_numpy(self.rates_NN.copy())
+            self.rates_NN = w.remember("rates", rates_NN, ranks="own").numpy()
             w.remember("exchanges", totals, ranks="own")
         self._seconds_N, self._bytes_N = totals.numpy()
 
