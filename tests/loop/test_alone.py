@@ -332,6 +332,28 @@ def test_an_unfrozen_part_trains_on_as_in_a_plain_loop(name: str):
     assert torch.equal(run(True), run(False))
 
 
+@pytest.mark.filterwarnings("ignore::thinwire.methods.harm.SettingsWarning")
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"method": "dgc", "density": 0.1, "dense_below": 20, "warmup": 0},
+        {"method": "powersgd", "rank": 1, "dense_below": 0},
+    ],
+)
+def test_unfreezing_a_layer_without_gradients_leaves_the_others_state(settings: dict[str, Any]):
+    def run(thaws: bool) -> torch.Tensor:
+        model = network()
+        model[0].requires_grad_(False).register_forward_hook(lambda _, __, y: y.detach())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with tw.distribute(model, optimizer, **settings):
+            for step in range(6):
+                model[0].requires_grad_(thaws and step >= 3)
+                plain_step(model, optimizer, step)
+        return flat(model)
+
+    assert torch.equal(run(True), run(False))
+
+
 def test_a_method_that_cannot_follow_an_unfrozen_part_says_so():
     model = network()
     model[0].requires_grad_(False)

@@ -466,10 +466,15 @@ class Loop:
                 f"{type(self.method).__name__} doesn't support; call tw.finish() and distribute() "
                 "again on every rank"
             )
-        worker = self.worker
-        state = self.flat.take_in(
-            self.model, optimized(self.optimizer), vars(worker.state), worker.models
+        worker, before = self.worker, vars(self.worker.state)
+        state: dict[str, Any] = self.flat.take_in(
+            self.model, optimized(self.optimizer), before, worker.models
         )
+        for name, sizes in worker.by_layer.items():
+            if sizes and name in before:
+                state[name] = dict(zip(sizes, before[name].split([*sizes.values()]), strict=True))
+            else:
+                state.pop(name, None)
         self._changes = Changes(self.model, self.optimizer)
         self.go_on(self.steps, state, worker.rng.get_state(), worker.shared_rng.get_state())
 

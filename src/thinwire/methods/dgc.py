@@ -119,8 +119,10 @@ class DGC(Method):
         check_optimizer(self, w.plan.optimizer.name, w.plan.optimizer.momentum)
         places = _Places.of(w.layers, self.dense_below)
         numel = places.num_sparse
-        velocity = w.remember("velocity", memory_for(w.params), ranks="sum")
-        memory = w.remember("memory", memory_for(w.params[:numel]), ranks="sum")
+        sizes = {layer.name: layer.numel for layer in places.order}
+        sparse = {layer.name: layer.numel for layer in places.order[: len(places.sizes)]}
+        velocity = w.remember_by_layer("velocity", memory_for(w.params), sizes, "sum")
+        memory = w.remember_by_layer("memory", memory_for(w.params[:numel]), sparse, "sum")
         if numel:
             prepare(memory)
             prepare_coding(self.packing, num_warmed(self.density, 0, self.warmup, numel), memory)

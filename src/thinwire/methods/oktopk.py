@@ -117,6 +117,8 @@ class OkTopk(Method):
         prepare_coding(self.packing, first // w.size, memory)
         even = torch.tensor(even_regions(numel, w.size), device="cpu")
         regions = w.remember("borders", even, ranks="own")  # as many as there are ranks
+        if regions[-1] != numel:  # layers were unfrozen
+            regions.copy_(even)
         thresholds = w.remember(
             "thresholds", torch.zeros(3, dtype=torch.float64, device="cpu"), ranks="own"
         )

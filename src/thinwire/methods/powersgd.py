@@ -86,7 +86,9 @@ class PowerSGD(Method):
         whole = [part for part in parts if not part.rank]
         memory = w.remember("memory", memory_for(w.params), ranks="sum")
         first = [first_right(part, w.plan.seed).to(memory) for part in low]
-        kept = w.remember("rights", _joined(first, memory), ranks="alike")
+        named = zip(w.layers, parts, strict=True)
+        sizes = {layer.name: part.cols * part.rank for layer, part in named if part.rank}
+        kept = w.remember_by_layer("rights", _joined(first, memory), sizes, "alike")
         rights = _split(kept, first)
         work = factor_work(sum(part.numel for part in low), self.rank)
         for batch in w.batches():

@@ -143,6 +143,7 @@ class Worker(Training):
         self.state = SimpleNamespace()
         self.over_ranks: dict[str, OverRanks | None] = {}
         self.models: list[str] = []
+        self.by_layer: dict[str, Mapping[str, int]] = {}
         self._stream = stream
         self._reusable: Mapping[str, torch.Tensor] = {}
         self.begun = self._steps = 0
@@ -211,6 +212,25 @@ class Worker(Training):
             tensor.copy_(before)
         setattr(self.state, name, tensor)
         return tensor
+
+    def remember_by_layer(
+        self, name: str, tensor: torch.Tensor, sizes: Mapping[str, int], ranks: OverRanks | None
+    ) -> torch.Tensor:
+        """As `remember`, for a vector that isn't laid out like the parameters.
+
+        Args:
+            name: of the attribute.
+            tensor: one piece for each of some layers. The piece of a layer that is unfrozen later
+                starts with its values here.
+            sizes: of the pieces in their order, by the layer's name.
+            ranks: see `remember`.
+        """
+        self.by_layer[name] = sizes
+        if isinstance(before := getattr(self.state, name, None), Mapping):
+            for layer, piece in zip(sizes, tensor.split(list(sizes.values())), strict=True):
+                piece.copy_(before.get(layer, piece))
+            delattr(self.state, name)
+        return self.remember(name, tensor, ranks)
 
     def remember_zeros(
         self, name: str, like: torch.Tensor, ranks: OverRanks | None = None
