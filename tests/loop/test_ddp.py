@@ -104,6 +104,35 @@ def test_a_sparse_method_learns_and_all_ranks_end_equal(settings: dict[str, Any]
     assert ours[0][3] < 0.8 * ours[0][2]
 
 
+def scaled(rank: int, size: int, method: str) -> list[Any]:
+    """Parameters without a scaler and with one that grows; then one rank overflows in one layer."""
+    torch.set_num_threads(1)
+    join()
+    found = []
+    for enabled in (False, True):
+        ddp = DistributedDataParallel(model(), bucket_cap_mb=0.1)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.2)
+        scaler = torch.GradScaler("cpu", 4.0, growth_interval=2, enabled=enabled)
+        with ddp_hook(ddp, method=method, density=0.02):
+            for step in range(4 + enabled):
+                if step == 4 and rank:
+                    ddp.module[0].weight.register_hook(lambda grad: grad * torch.inf)
+                optimizer.zero_grad()
+                x, y = batch(rank, step)
+                scaler.scale(nn.functional.cross_entropy(ddp(x), y)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+        found.append(digest(nn.utils.parameters_to_vector(ddp.parameters()).detach()))
+    dist.destroy_process_group()
+    return [*found, scaler.get_scale()]
+
+
+@pytest.mark.parametrize("method", ["topk", "gtopk"])
+def test_a_scaler_changes_no_sparse_update_and_all_ranks_skip_an_overflow(method: str) -> None:
+    for plain, with_scaler, scale in run_processes(scaled, 2, method):
+        assert (with_scaler, scale) == (plain, 8.0)
+
+
 def sends_more_at_first(rank: int, size: int) -> list[int]:
     """Bytes sent in each of four steps, the first two of them warm-up."""
     torch.set_num_threads(1)

@@ -3,11 +3,15 @@
 DDP goes on deciding when a bucket is ready; each then travels in a task beside the rest of the
 backward pass, over thinwire's own wire. Its thread never touches a GPU's memory: Lightning
 runs DDP's hooks on a side stream, which isn't ordered with another thread's.
+
+Under a GradScaler the error memories hold unscaled gradients. A bucket that overflows on one rank
+is NaN on all, so all scalers skip the step, and what that step has sent returns to the memories.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -19,12 +23,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
 from thinwire._base.fibers import inside_backward
-from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
-from thinwire.collectives import all_gather_sparse
+from thinwire._base.torch_internals import DDP_HOOKS, patch, queue_callback
+from thinwire.collectives import Sparse, all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.cost import selection_work
 from thinwire.compress.warmup import num_warmed
-from thinwire.errors import InputError, ThinwireError
+from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
 from thinwire.loop._ddp_base import AbstractHook, open_hooks
 from thinwire.loop._journal import Journal, Values, VirtualSink
@@ -159,6 +163,21 @@ class DDPHook(AbstractHook):
         self._pending: list[Future] = []
         self._writes: list[Callable[[], object]] = []
         self._error: BaseException | None = None
+        self._scale = 0.0  # of a GradScaler; 0 without one
+        self._sent: list[tuple[torch.Tensor, Sequence[Sparse]]] = []
+        self._overflowed = False
+        if not method.exact:
+            self.undo.callback(patch("GradScaler.scale", self._note_scale))
+
+    def _note_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+        self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0
+        return plain(scaler, outputs)
+
+    def _settle_step(self) -> None:
+        """Give the memories back what a step that was skipped has sent."""
+        for memory, sets in self._sent if self._overflowed and self.comm.rank == 0 else ():
+            add_sets(sets, memory)
+        self._sent, self._overflowed = [], False
 
     def send(self, bucket: Any) -> Future:
         """Begin to exchange a bucket; called by DDP inside the backward pass.
@@ -171,6 +190,7 @@ class DDPHook(AbstractHook):
         # A rank without data left, inside DDP's join(), exchanges and waits outside such a pass.
         passing = inside_backward() and not self.comm.simulated
         if bucket.index() == 0:
+            self._settle_step()
             self._step += 1
             self.comm.step = self._step
             if self.journal is not None:
@@ -215,15 +235,33 @@ class DDPHook(AbstractHook):
             )
         k = num_warmed(method.density, self._step - 1, method.warmup, buffer.numel())
         memory = self._memories.of(bucket.parameters(), buffer)
-        own = accumulate_and_select(memory, buffer, 1 / size, k)
+        own, scale = None, self._scale
+        with contextlib.suppress(*([NonFiniteError] if scale else [])):
+            own = accumulate_and_select(memory, buffer, 1 / size / (scale or 1), k)
         self.comm.spend(selection_work(buffer.numel()))
 
+        def write(sets: Sequence[Sparse], left: Sparse | None = None) -> None:
+            if left is not None:
+                left.add_into(memory)
+            add_sets(sets, buffer.zero_())
+            if scale:
+                buffer.mul_(scale)
+                self._sent.append((memory, sets))
+
+        def overflow() -> None:
+            if own is not None:
+                own.add_into(memory)
+            buffer.fill_(math.nan)
+            self._overflowed = True
+
         def exchange(comm: Comm) -> Callable[[], object]:
+            failed = torch.tensor([float(own is None)], device="cpu")
+            if (scale and collectives.all_reduce(comm, failed, tag="overflow")) or own is None:
+                return overflow
             if isinstance(method, TopK):
-                sets = all_gather_sparse(comm, own)
-                return lambda: add_sets(sets, buffer.zero_())
+                return partial(write, all_gather_sparse(comm, own))
             chosen, left = method.merge(comm, own, k)
-            return lambda: (left.add_into(memory), add_sets([chosen], buffer.zero_()))
+            return partial(write, [chosen], left)
 
         return exchange
 
@@ -255,11 +293,13 @@ class DDPHook(AbstractHook):
             self.journal.log(self._step, values)
 
     def _state(self, copy: bool) -> Any:
+        self._settle_step()
         kept = self._memories.of_param
         memory = {name: kept[id(p)] for name, p in self.model.named_parameters() if id(p) in kept}
         return [{"steps": self._step, "own": memory}]
 
     def _restore(self, own: Any, first: Any, steps: int) -> None:
+        self._settle_step()
         self._step, self._memories = first[0]["steps"] if first else steps, _Memories()
         for name, param in self.model.named_parameters():
             if own and name in own[0]["own"]:
