@@ -66,6 +66,19 @@ def test_changes_count_by_their_samples_and_the_faster_worker_gets_more_steps(la
     assert first["seconds"] == pytest.approx(8000, abs=120)
 
 
+def test_a_worker_that_starts_late_gets_the_progress_of_its_rounds_model(lab):
+    server = lab.server("diloco:pace=equal")
+    early, late = lab.link(), lab.link()
+    early.fetch()
+    reply = push(lab, early, 1, 1.0, samples=3)
+    with server.shard.lock:
+        assert server.shard.lock.wait_for(lambda: server.shard.commits, 120)
+    assert late.fetch()[0].samples == 0
+    push(lab, late, 1, 1.0, samples=3).result(120)
+    reply.result(120)
+    assert late.fetch()[0].samples == 6
+
+
 def test_a_silent_worker_is_not_waited_for_and_its_late_change_counts_once(lab):
     server = lab.server("localsgd:deadline=0.01")
     quick, silent = lab.link(), lab.link()

@@ -119,6 +119,10 @@ class Rule(ABC):
         """A worker of `thinwire serve` takes the model; it finds these in `w.state.fetched`."""
         return {}
 
+    def pending(self) -> int:
+        """Samples of commits that are taken, but not yet in the model that workers get."""
+        return 0
+
     def due(self) -> float:
         """When `thinwire serve` is to call `tick`, on the center's clock."""
         return math.inf
@@ -205,7 +209,7 @@ class Served(Method):
         self.work(w, client.commit)
         # A user's loop has ended first: wait for the model that all end with.
         if not client.over:
-            pull(w, client.commit(Message((torch.empty(0),))))
+            pull(w, client.commit(Message((torch.empty(0, device="cpu"),))))
 
     def server(self, s: Server) -> None:
         """See `Method`."""
@@ -299,6 +303,6 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
         while over and waiting:
             rank = waiting.popitem()[0]
             del working[rank]
-            s.send(rank, torch.empty(0), "reply")
+            s.send(rank, torch.empty(0, device="cpu"), "reply")
     for rank in ended:
         s.send(rank, s.params, "reply")

@@ -185,8 +185,8 @@ class State(_Message, frozen=True):
     """The answer to every request; it has tensors if the model or the rule's reply is ready.
 
     `applied` and `saved` are the worker's last commits in the model and on the disk, `position` the
-    place of the former among all workers' commits, `samples` the whole run's, and `drawn` the end
-    of the reserved batches. With `over`, a script gets the final model.
+    place of the former among all workers' commits, `samples` all workers' in the model, and `drawn`
+    the end of the reserved batches. With `over`, a script gets the final model.
     """
 
     applied: _Count = 0

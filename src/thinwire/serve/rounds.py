@@ -181,6 +181,9 @@ class _Rule(Rule):
         left = self._opened + self._planned - now
         return {"round": self.round, "seconds": left, "stride": stride}
 
+    def pending(self) -> int:
+        return self.samples
+
     def forget(self, worker: int) -> Replies:
         self._held.pop(worker, None)
         self._times.pop(worker, None)

@@ -360,7 +360,8 @@ class Shard:
         if self._over and session.join.batch:
             tensors, numbers = (self.center.buffers, self.center.params), {}
         self.sent += Packet(tensors).nbytes if tensors else 0
-        counts = member.applied, member.saved, member.position, self.center.samples
+        samples = max(0, self.center.samples - self._rule.pending())
+        counts = member.applied, member.saved, member.position, samples
         return State(*counts, self._over, pack_numbers(numbers), self._drawn), tensors
 
     def _wait(self, session: Session, ready: Callable[[], bool], limit: float = 1.0) -> None:
