@@ -46,7 +46,7 @@ def test_an_example_learns_alone_and_alike_on_real_and_virtual_ranks(example: st
     assert losses(tmp_path, *VIRTUAL, *both) == real
 
 
-def test_the_fine_tune_resumes_and_leaves_an_adapter_that_peft_loads(tmp_path: Path):
+def test_the_fine_tune_resumes_and_leaves_an_adapter_that_peft_loads(tmp_path: Path, hub):
     import peft
     import transformers
 

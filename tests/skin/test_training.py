@@ -183,7 +183,7 @@ def test_two_ranks_share_the_fine_tuning(images, tmp_path):
     assert done.stdout.count("Mean AUC") == 1
 
 
-def test_a_pretrained_model_predicts_what_its_report_counted(images, tmp_path):
+def test_a_pretrained_model_predicts_what_its_report_counted(images, tmp_path, hub):
     try:
         results = train(images, tmp_path, members_of(None, ["resnet18@32"]), clinic="none")
     except InputError as error:

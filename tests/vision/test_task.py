@@ -72,7 +72,7 @@ def predicted(task, record):
 
 @pytest.mark.parametrize("kind", TASKS)
 def test_each_task_learns_and_predicts_in_the_images_pixels(kind, records):
-    task = train(make(kind, augment="flip"), records[:40], epochs=6)
+    task = train(make(kind, augment="flip"), records[:40], epochs=9 if kind == "detection" else 6)
     classes, record = task.settings.classes, records[41]
     scores = task.evaluate(records[40:]).scores(classes)
     assert scores.overall.get("AP50", scores.value) > 0.85
@@ -219,7 +219,7 @@ def test_timm_loads_a_saved_classifier_and_other_tasks_start_from_it(model, reco
     assert next(segmenter.network.parameters()).equal(next(theirs.parameters()))
 
 
-def test_pretrained_weights_come_by_name(records):
+def test_pretrained_weights_come_by_name(records, hub):
     try:
         task = make("classification", "resnet18")
     except InputError as error:
