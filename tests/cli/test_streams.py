@@ -26,7 +26,7 @@ def said(command: str, **environment: str) -> str:
 def test_a_stream_without_our_characters_gets_others():
     text = said("thinwire plan --cluster office --task digits", PYTHONIOENCODING="ascii")
     assert "Traceback" not in text
-    assert "faster per sample than plain DDP" in text
+    assert "x faster than plain DDP" in " ".join(text.split())
 
 
 def test_a_narrow_terminal_cuts_no_number():

@@ -41,6 +41,13 @@ def test_sparse_gradients_are_shown_and_not_advised():
     assert found.choice not in ("topk", "gtopk")
 
 
+def test_the_verdict_of_a_lossy_method_counts_its_extra_samples():
+    found = plan(make_workload("gpt2", batch=4), quick_cluster(4, 12.5e6)[0])
+    gain = found.chosen.progress / found["alone"].progress
+    assert 1 < gain < found.chosen.speedup_alone
+    assert f"it learns {gain:.1f}× faster than one machine" in found.verdict
+
+
 def test_a_hopeless_link_leaves_one_machine(switch):
     found = plan(make_workload(params=10**9, step_time=0.001), switch(1, 1, rate=1e4))
     assert (found.choice, found.line, found.proposal) == ("alone", "", None)

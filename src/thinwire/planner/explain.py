@@ -55,7 +55,10 @@ def _verdict(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     do = f"Leave {row.without} out and use" if row.without else "Use"
     what = f"one machine ({plan.fastest})" if row.method == "alone" else row.short
     text = f"{do} {what}{aim}" + (f": per sample {' and '.join(versus)}." if versus else ".")
-    if row.lossy:
+    if row.lossy and row.extra:
+        to_loss = faster_text(row.speedup_alone / row.extra, "one machine")
+        text += f" It changes the updates: judged by small trainings, it learns {to_loss}."
+    elif row.lossy:
         text += " It changes the updates, so it may need more samples."
     elif row.method != "alone":
         text += " It is exact: its updates are DDP's."
