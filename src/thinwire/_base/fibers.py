@@ -74,7 +74,8 @@ def _set_torch_state(new: tuple[bool, Any], now: tuple[bool, Any]) -> None:
 
 _PADDING = 22
 """Calls of three C frames each. With every error torch walks up 64 frames for a backtrace. Above a
-fibre that was resumed from another depth the stack is stale, and walking into it crashes."""
+fibre that was resumed from another depth the stack is stale, and walking into it crashes. Even one
+line of Python resumes from several depths, as the interpreter specialises it. Costs 1 µs."""
 
 
 def _below(depth: int, function: Callable[[], Any]) -> Any:
@@ -90,7 +91,7 @@ class Fiber:
     """
 
     def __init__(self, function: Callable[[], Any]):
-        self._greenlet = greenlet(function)
+        self._greenlet = greenlet(partial(_below, _PADDING, function))
         self._state: tuple[bool, Any] | None = None
         self._outer: tuple[bool, Any] = (True, None)
 
@@ -129,8 +130,6 @@ class Fiber:
     def resume_anywhere(self, value: Any = None) -> Any:
         """As `resume`, for a resumer that may be another one, or in another grad mode and autocast:
         the fibre pauses to the one that resumed it last."""
-        if self._state is None and self.alive:
-            self._greenlet = greenlet(partial(_below, _PADDING, self._greenlet.run))
         self._outer = _torch_state()
         self._greenlet.parent = getcurrent()
         return self.resume(value)
