@@ -170,7 +170,7 @@ def _undisturbed(model: nn.Module, data: Any) -> Iterator[None]:
     with (
         torch.no_grad(),
         generators.at(generators.seeded(0)),
-        torch.random.fork_rng([device] if more else [], device_type=device.type if more else None),
+        torch.random.fork_rng([device] if more else [], device_type=device.type if more else "cpu"),
     ):
         model.eval()
         try:
