@@ -14,12 +14,14 @@ import json
 import statistics
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
-from thinwire.reproduce._rounds_bed import Trained, train
+from thinwire.reproduce._rounds_bed import TASK, Trained, train
 from thinwire.run.settings import MethodSpec
+from thinwire.tasks import Text
 
 Trial = tuple[str, float]
 """A method with its settings, after its optimizer unless that is AdamW; the inner rate."""
@@ -48,15 +50,16 @@ ROWS = {
 }
 
 
-def trained(trial: Trial, seed: int, out: Path) -> Trained:
+def trained(trial: Trial, seed: int, out: Path, task: Text) -> Trained:
     """From the file, or else trained and added to it."""
-    key = [*trial, seed]
+    key = [*trial, seed, task.data and task.data.name]
     for line in out.read_text().splitlines():
         known, found = json.loads(line)
         if known == key:
             return Trained(*found)
     optimizer, _, method = trial[0].rpartition(" ")
-    result = train(MethodSpec.parse(method).build(), trial[1], seed, optimizer=optimizer or "adamw")
+    built = MethodSpec.parse(method).build()
+    result = train(built, trial[1], seed, task=task, optimizer=optimizer or "adamw")
     print(*key, f"{result.loss:.4f}", file=sys.stderr)
     with out.open("a") as file:
         print(json.dumps([key, result]), file=file)
@@ -67,11 +70,17 @@ def main() -> None:
     """Train, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n\n")[0])
     parser.add_argument("--out", type=Path, required=True, help="keeps every training's result")
-    out = parser.parse_args().out
+    parser.add_argument("--data", type=Path, help="a text file; by default the shipped plays")
+    options = parser.parse_args()
+    out, task = options.out, replace(TASK, data=options.data)
     out.touch()
     torch.set_num_threads(1)
-    best = {name: min(row, key=lambda t: trained(t, 0, out).loss) for name, row in ROWS.items()}
-    runs = {name: [trained(trial, seed, out) for seed in range(3)] for name, trial in best.items()}
+    best = {
+        name: min(row, key=lambda t: trained(t, 0, out, task).loss) for name, row in ROWS.items()
+    }
+    runs = {
+        name: [trained(trial, seed, out, task) for seed in range(3)] for name, trial in best.items()
+    }
     print("| | loss | gap to DDP | DDP's bytes over its | settings |\n|---|---|---|---|---|")
     for name, own in runs.items():
         gaps = [100 * (a.loss / b.loss - 1) for a, b in zip(own, runs["DDP"], strict=True)]

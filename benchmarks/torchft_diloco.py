@@ -20,6 +20,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -102,10 +103,9 @@ def train(task: Text, arm: str, seed: int, steps: int) -> dict[str, float]:
     return {"loss": task.evaluate(model)[1], "bytes": on_the_wire() - sent, "seconds": seconds}
 
 
-def host(seeds: int, steps: int) -> None:
+def host(seeds: int, steps: int, task: Text) -> None:
     """All trainings by turns; prints what this host has found."""
     dist.init_process_group("gloo")
-    task = Text()
     print(json.dumps([{a: train(task, a, seed, steps) for a in ARMS} for seed in range(seeds)]))
 
 
@@ -140,10 +140,11 @@ def main() -> int:
     parser.add_argument("--rates", default="1gbit,10mbit")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--data", type=Path, help="a text file; by default the shipped plays")
     parser.add_argument("--host", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.host:
-        host(args.seeds, args.rounds * EVERY)
+        host(args.seeds, args.rounds * EVERY, Text(data=args.data))
         return 0
     missing = "" if importlib.util.find_spec("torchft") else "pip install torchft"
     if reason := why_not() or missing:
