@@ -85,11 +85,29 @@ class Clothes(AbstractClassification):
 
 
 class DenseClothes(Clothes):
-    """A perceptron on the same images. The planner's table of losses doesn't have it."""
+    """A perceptron on the same images."""
 
     def model(self) -> nn.Module:
         hidden = nn.Linear(196, 96), nn.GELU(), nn.Linear(96, 64), nn.GELU()
         return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(64, 10))
+
+
+class RowReader(nn.Module):
+    """An LSTM over the rows of an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows, self.classes = nn.LSTM(14, 64, batch_first=True), nn.Linear(64, 10)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.classes(self.rows(x[:, 0])[0][:, -1])
+
+
+class RowClothes(Clothes):
+    """The planner's table of losses doesn't have it."""
+
+    def model(self) -> nn.Module:
+        return RowReader()
 
 
 class Workload(NamedTuple):
@@ -110,4 +128,5 @@ WORKLOADS = {
     "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.01, 0.008),
     "cnn": Workload(Clothes(), 4, 16, 320, "sgd", 0.04, 0.005),
     "mlp": Workload(DenseClothes(), 3, 16, 400, "adam", 0.004, 0.004),
+    "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01, 0.004),
 }

@@ -1,11 +1,12 @@
 """`auto` beside a tuned grid of methods: simulated time to a held-out loss.
 
-    python benchmarks/advice.py            20 minutes on one core; resumes from --out
+    python benchmarks/advice.py            45 minutes on one core; resumes from --out
     python benchmarks/advice.py --losses   the table of planner/losses.py
 
 The target is DDP's loss after a workload's steps, at the best of three constant learning rates.
 `auto` keeps that rate. On seed 0 the whole grid trains with it, and each cluster's fastest setting
-and one machine then tune the rate by factors of two. `--seeds` compares these on other seeds.
+and one machine then tune the rate by factors of two. These and `auto` are compared on seeds that
+neither this tuning nor the planner's table has seen; `--seeds 0` shows the tuning's own.
 
 The loss by step doesn't depend on the link, so each setting trains once, and the simulator times it
 on each cluster. Needs Fashion-MNIST. Exits with 3 if a target is missed.
@@ -18,7 +19,7 @@ import json
 import math
 import statistics
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise, product
 from pathlib import Path
 from types import SimpleNamespace
@@ -159,13 +160,20 @@ class Bench:
         steps = self.steps(spec, lr, seed)
         return steps if math.isinf(steps) else steps * self.step_time(spec, mbit, unequal, split)
 
-    def family(self, family: str) -> dict[str, float]:
+    def mean_steps(self, spec: str, lr: float, seeds: Sequence[int]) -> float:
+        """Infinite if most seeds miss the target; otherwise a miss counts as `PATIENCE`."""
+        found = [self.steps(spec, lr, seed) for seed in seeds]
+        if math.isinf(statistics.median(found)):
+            return math.inf
+        return statistics.geometric_mean(min(n, PATIENCE * self.work.steps) for n in found)
+
+    def family(self, family: str, seeds: Sequence[int] = (0,)) -> dict[str, float]:
         """Steps to the target by setting. Rounds grow until one misses it."""
         found, (name, *settings) = {}, family.split(":")
         for every in (4, 16, 64):
             delay = [f"delay={every // 4}"] if name == "streaming" else []
             spec = ":".join([name, f"every={every}", *delay, *settings])
-            found[spec] = self.steps(spec, self.lr, 0)
+            found[spec] = self.mean_steps(spec, self.lr, seeds)
             if math.isinf(found[spec]):
                 break
         return found
@@ -197,13 +205,14 @@ class Bench:
             found.append((spec, lr))
         return min(found, key=lambda pair: self.seconds(*pair, 0, mbit, unequal))
 
-    def losses(self) -> tuple[Any, ...]:
+    def losses(self, seeds: Sequence[int]) -> tuple[Any, ...]:
         """The numbers of this workload's `Measured`."""
-        ddp = self.steps("ddp", self.lr, 0)
-        alone = self.steps(*self.best_rate(["alone"], 1000, False), 0)
+        ddp = self.mean_steps("ddp", self.lr, seeds)
+        alone = self.mean_steps(*self.best_rate(["alone"], 1000, False), seeds)
+        found = {each: self.family(each, seeds).values() for each in FAMILIES}
         samples = {
-            each: tuple(round(n / ddp, 2) for n in self.family(each).values() if n < math.inf)
-            for each in FAMILIES
+            each: tuple(round(n / ddp, 2) for n in steps if n < math.inf)
+            for each, steps in found.items()
         }
         reached = {family: row for family, row in samples.items() if row}
         return self.work.machines, self.work.steps, round(alone / ddp, 2), reached
@@ -237,15 +246,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("advice.jsonl"), help="keeps the runs")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--seeds", nargs="+", type=int, help="3 4 5, or for the table 0 1 2")
     parser.add_argument("--losses", action="store_true", help="print the table of losses")
     options = parser.parse_args()
     options.out.touch()
+    options.seeds = options.seeds or ([0, 1, 2] if options.losses else [3, 4, 5])
     torch.set_num_threads(1)
     missed = False
     for bench in (Bench(name, options.out) for name in options.workloads):
         if options.losses:
-            print(bench.name, bench.losses())
+            print(bench.name, bench.losses(options.seeds), flush=True)
             continue
         print("| | cluster | auto | the grid's best | over that | over one machine |")
         print("|---" * 6 + "|")

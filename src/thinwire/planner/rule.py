@@ -7,16 +7,17 @@ wins, but a lossy or more intricate method must beat a simpler one by a margin.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import geometric_mean
 from typing import Any
 
 from thinwire._base.passes import code_bytes, coded_size, merge_bytes, selection_bytes
 from thinwire.errors import InputError
-from thinwire.planner.losses import COMMAND, ROUNDS, Measured, nearest_workload
+from thinwire.planner.losses import COMMAND, ROUNDS, Measured, nearest_workloads
 from thinwire.units import format_time
 
-ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.2}
+ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.25}
 """The methods that may be advised, with their margins."""
 
 _HOST_BYTES = {"diloco": 8, "streaming": 9, "sparseloco": 8}
@@ -164,7 +165,7 @@ class Advice:
         at, best = self.situation, self.best
         if not best.family:
             return "It is exact: it learns as DDP does."
-        table = nearest_workload(at.optimizer, at.adapters)
+        table = nearest_workloads(at.optimizer, at.adapters)[0]
         measured = list(zip(ROUNDS, table.samples[best.family], strict=False))
         for outside, what in (
             (at.optimizer not in ("sgd", "adam", "adamw"), f"the optimizer {at.optimizer}"),
@@ -201,12 +202,12 @@ def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: T
     >>> advise(fast).best.arguments
     'method="ssgd"'
     """
-    table = nearest_workload(situation.optimizer, situation.adapters)
+    tables = nearest_workloads(situation.optimizer, situation.adapters)
     size = len(situation.step_times)
-    extra = min(table.alone, 1.0) ** math.log(size, table.machines)
+    extra = geometric_mean(min(each.alone, 1.0) ** math.log(size, each.machines) for each in tables)
     alone = Option(method="alone", machines=1, compute=min(situation.step_times), extra=extra)
     best: dict[str, Option] = {}
-    for option in sorted(_options(situation, table) if size > 1 else (), key=_with_margin):
+    for option in sorted(_options(situation, tables) if size > 1 else (), key=_with_margin):
         if option.method not in best and allowed(option):
             best[option.method] = option
     if not (best or allowed(alone)):
@@ -220,12 +221,12 @@ def _with_margin(option: Option) -> float:
     return option.cost * ADVISED[option.method] * (1.1 if "pace" in option.settings else 1.0)
 
 
-def _options(at: Situation, table: Measured) -> Iterator[Option]:
+def _options(at: Situation, tables: Sequence[Measured]) -> Iterator[Option]:
     size, steps = len(at.step_times), at.steps or _ASSUMED_STEPS
     yield _priced(at, "ssgd", {})
     for every in _LENGTHS:
         paced = _paced_step(at.step_times, every)
-        for family in table.samples:
+        for family in tables[0].samples:
             method, *pairs = family.split(":")
             own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
             # Outer momentum slowed the fine-tune of benchmarks/finetune.py down by a third.
@@ -233,7 +234,8 @@ def _options(at: Situation, table: Measured) -> Iterator[Option]:
                 continue
             delay = {"delay": every // _FRAGMENTS} if method == "streaming" else {}
             option = _priced(at, method, {"every": every, **delay, **own})
-            option = replace(option, family=family, extra=table.extra(family, every, size, steps))
+            extra = geometric_mean(each.extra(family, every, size, steps) for each in tables)
+            option = replace(option, family=family, extra=extra)
             yield option
             if at.by_speed and method != "streaming":
                 yield replace(option, settings={**option.settings, "pace": "speed"}, compute=paced)
