@@ -15,15 +15,19 @@ import sys
 from pathlib import Path
 
 import torch
-from peft import LoraConfig, get_peft_model
-from transformers import (
-    AutoModelForCausalLM,
-    AutoTokenizer,
-    HfArgumentParser,
-    Trainer,
-    TrainingArguments,
-    set_seed,
-)
+
+try:
+    from peft import LoraConfig, get_peft_model
+    from transformers import (
+        AutoModelForCausalLM,
+        AutoTokenizer,
+        HfArgumentParser,
+        Trainer,
+        TrainingArguments,
+        set_seed,
+    )
+except ModuleNotFoundError as error:
+    sys.exit(f"{error}. Install: pip install transformers accelerate peft")
 
 from thinwire.integrations.transformers import ThinwireCallback, last_checkpoint
 
