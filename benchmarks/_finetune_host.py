@@ -67,7 +67,7 @@ def main() -> None:
     if float(target):  # tuning runs aren't timed
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[tw.rank() % len(cores)]})
-    keep_freed_memory()  # as thinwire does when it connects, so for all ways
+    keep_freed_memory()  # for all ways
     example = runpy.run_path(str(EXAMPLE))
     trainer = example["build"](*example["parse"](flags))
     torch.set_num_threads(1)

@@ -7,6 +7,10 @@ Every way tries three learning rates on seed 0, for the same number of samples. 
 best loss of one host there, rounded up. Seeds 1 to 3 are then timed from the call of `train`,
 without their evaluations, and interpolated between two of those. A second table has an easier
 target. PyTorch's DDP is spared its first broadcast.
+
+    python benchmarks/finetune.py TEXT --out finetune.jsonl --also auto --untuned 4.22
+
+times only the example and the methods of --also, with the example's rate, to that loss.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ def train(options: argparse.Namespace, way: Way, lr: float, seed: int, target: f
         output, errors = hosts[0].communicate()
     if hosts[0].returncode:
         sys.exit(errors.decode())
+    print(*(x for x in errors.decode().splitlines() if "auto chose" in x), file=sys.stderr)
     line = {"key": key, **json.loads(output.splitlines()[-1])}
     with options.out.open("a") as file:
         print(json.dumps(line), file=file)
@@ -115,6 +120,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="0: only tune")
     parser.add_argument("--skip", nargs="*", default=[], choices=list(WAYS)[2:], metavar="WAY")
     parser.add_argument("--also", nargs="*", default=[], help="further methods: auto, NAME:K=V")
+    parser.add_argument("--untuned", type=float, metavar="LOSS", help="see above")
     options = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
@@ -123,12 +129,17 @@ def main() -> None:
     for kind in (AutoTokenizer, AutoModelForCausalLM):
         kind.from_pretrained("distilbert/distilgpt2")
     ways = {name: way for name, way in WAYS.items() if name not in options.skip}
-    ways |= {method: Way(method) for method in options.also}
-    tuned = {
-        name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in way.rates)
-        for name, way in ways.items()
-    }
-    target = math.ceil(100 * tuned["one host"][0]) / 100
+    also = {method: Way(method) for method in options.also}
+    if target := options.untuned:
+        ways = {"thinwire": WAYS["thinwire"], **also}
+        tuned = dict.fromkeys(ways, (target, RATES[1]))
+    else:
+        ways |= also
+        tuned = {
+            name: min((train(options, way, lr, 0, 0)["curve"][-1][3], lr) for lr in way.rates)
+            for name, way in ways.items()
+        }
+        target = math.ceil(100 * tuned["one host"][0]) / 100
     runs = [
         {name: train(options, way, tuned[name][1], seed, target) for name, way in ways.items()}
         for seed in range(1, options.seeds + 1)
