@@ -36,10 +36,9 @@ def main() -> None:
     model = task.model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 
-    # The paper's outer momentum of 0.9 overshoots in so short a training.
-    outer = (
-        {"outer_lr": 1.0, "outer_momentum": 0.5} if args.method in ("diloco", "streaming") else {}
-    )
+    # The paper's outer momentum of 0.9 overshoots in so short a training. One rank needs none.
+    mild = {"outer_lr": 1.0, "outer_momentum": 0.5 if tw.size() > 1 else 0.0}
+    outer = mild if args.method in ("diloco", "streaming") else {}
     pace = {"pace": "speed"} if args.by_speed else {}
     with tw.distribute(model, optimizer, method=args.method, **outer, **pace):
         own = generator_for(0, "batches", tw.rank())

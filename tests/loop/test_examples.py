@@ -33,6 +33,7 @@ def start(folder: Path, *words: str | Path, **variables: str) -> str:
         timeout=200,
     )
     assert done.returncode == 0, done.stderr
+    assert "--method" in words or "SettingsWarning" not in done.stdout + done.stderr
     return done.stdout
 
 
