@@ -276,6 +276,12 @@ class Flat:
         """From now on `collect_grad` tells which layers no backward pass has reached since."""
         self._marks = [version(view) for _, view in self._pairs]
 
+    def begin_step(self) -> None:
+        """As `clear_grad`, `mark_unused` and `settle`, with one look at each gradient."""
+        self.clear_grad()
+        self.mark_unused()
+        self._known, self._known_version = {}, version(self.grad_P) + sum(self._marks)
+
     def keep_unused(self) -> None:
         """Clipping or unscaling is about to write all gradients; unused layers stay unused."""
         pairs = zip(self._marks, self._pairs, strict=False)
@@ -323,7 +329,7 @@ class Flat:
 
     def _version(self) -> int:
         """Changes with each writing into `grad_P`, through a parameter's `grad` too."""
-        return version(self.grad_P) + sum(version(view) for _, view in self._pairs)
+        return version(self.grad_P) + sum([version(view) for _, view in self._pairs])
 
     def collect_layer(self, index: int) -> torch.Tensor:
         """As `collect_grad`, of one layer; returns its part of `grad_P`, in the tensor's shape."""

@@ -288,10 +288,8 @@ class Loop:
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")
         follow_moves(self.flat)
-        self.flat.clear_grad()
-        self.flat.mark_unused()
+        self.flat.begin_step()
         self.decisions.zeroed(set_to_none)
-        self.flat.settle()
 
     def on_step(self, closure: Any) -> Any:
         """What `optimizer.step()` does now.
