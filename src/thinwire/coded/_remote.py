@@ -130,7 +130,8 @@ class Gradient(Remote):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, (first, *rest) = func.__name__, args or [None]
+        given: list[Any] = list(args) or [None]
+        name, (first, *rest) = func.__name__, given
         options = {k: v for k, v in (kwargs or {}).items() if v is not None and v is not False}
         scalar = len(rest) == 1 and not options and _is_scalar(rest[0])
         if name == "_amp_foreach_non_finite_check_and_unscale_":  # GradScaler

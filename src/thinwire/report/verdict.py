@@ -44,7 +44,7 @@ def _nothing_to_reach(comparison: Comparison) -> str:
     if not any(row.failed or row.final for row in rows):
         if len(rows) > 1 and any(row.final_loss for row in rows):
             return "No verdict: the loss did not fall. Train longer, or change the learning rate."
-        if (loss := rows[0].final_loss) is not None:
+        if rows and (loss := rows[0].final_loss) is not None:
             return (
                 f"No verdict: {rows[0].label} ended at a loss of {loss.mean:.4g}, and no other "
                 "method ran. Compare it with alone or ddp."

@@ -56,7 +56,8 @@ class ServedCallback(TrainerCallback):
             return
         refresh_scaled_steps(optimizer)
         _log_losses(trainer, self)  # pyright: ignore[reportArgumentType]
-        self._pacing.begin(getattr(loader, "base_dataloader", loader), training)
+        plain: Any = getattr(loader, "base_dataloader", loader)
+        self._pacing.begin(plain, training)
         self._jump(state, self._pacing.place)
 
     def log(self, values: Any) -> None:

@@ -196,7 +196,7 @@ class _Digest:
         if isinstance(some, torch.Tensor):
             some = (some.cpu().double() if some.is_floating_point() else some.cpu()).numpy()
         if some.dtype.kind in "fc":
-            self._floats.append(some.real)
+            self._floats.append(np.real(some))
         elif some.dtype.kind in "biu":
             self._hash.update(some.astype("<i8").tobytes())
         else:
