@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import torch
 
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.rounds import LOCAL
 from thinwire.worker import Worker
@@ -49,11 +48,7 @@ class AdaComm(Method):
         url="https://arxiv.org/abs/1810.08313",
     )
     traits: ClassVar[Traits] = replace(LOCAL, traffic="8·m·(P−1)/P / τ, τ falling from `every`")
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # its traffic depends on the loss
+    proposed: ClassVar[bool] = False  # its traffic depends on the loss
 
     @property
     def period(self) -> int:

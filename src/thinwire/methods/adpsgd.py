@@ -5,7 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
@@ -13,7 +13,7 @@ import torch
 
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.wire.base import ANY
 from thinwire.worker import Batch, Received, Worker
 from thinwire.worker.batches import split_batch
@@ -58,12 +58,9 @@ class ADPSGD(Method):
         packets_only=True,
         resumable=True,
     )
+    # It never waits, so samples per second say nothing about the links.
+    proposed: ClassVar[bool] = False
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # it never waits, so samples per second say nothing about the links
 
     @property
     def equal_steps(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -12,7 +12,7 @@ import torch
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
 from thinwire.methods.averaging import Mean
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.fedavg import FedAvg, data_sizes, run_rounds
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker import Worker
@@ -62,15 +62,11 @@ class ASTW(Method):
     traits: ClassVar[Traits] = replace(
         FedAvg.traits, traffic="as fedavg; deep layers go up in `deep` of `loop` rounds"
     )
+    proposed: ClassVar[bool] = FedAvg.proposed
 
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
         "digits": {"": {"method.every": 2}}
     }
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return FedAvg.looks(wishes)
 
     @property
     def period(self) -> int:

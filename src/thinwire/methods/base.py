@@ -130,6 +130,7 @@ class Method(ABC):
         paper: where it was published.
         traits: what a user chooses it by.
         num_servers: servers it needs.
+        proposed: whether `thinwire plan` may propose it, unless `looks` is overridden.
         tuned: training settings with which it learns best, by task and by its own settings, such as
             {"digits": {"": {"lr": 0.2}, "every=8": {"lr": 0.1}}}; "method.KEY" is a setting of
             its own. The task "*" stands for all that aren't named.
@@ -138,13 +139,14 @@ class Method(ABC):
     paper: ClassVar[Paper | None] = None
     traits: ClassVar[Traits] = Traits(traffic="not stated", staleness="not stated")
     num_servers: ClassVar[int] = 0
+    proposed: ClassVar[bool] = True
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
         """The settings that `thinwire plan` simulates, the simplest first; none for a method that
         it is not to propose."""
-        return (Look(),)
+        return (Look(),) if cls.proposed else ()
 
     @property
     def period(self) -> int:

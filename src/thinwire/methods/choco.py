@@ -5,7 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -16,7 +16,7 @@ from thinwire.errors import InputError
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.worker import Worker
 
 
@@ -65,12 +65,8 @@ class ChocoSGD(Method):
         packets_only=True,
         resumable=True,
     )
+    proposed: ClassVar[bool] = False  # its consensus step has to be tuned for each density
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # its consensus step has to be tuned for each density
 
     @property
     def sample_steps(self) -> int:

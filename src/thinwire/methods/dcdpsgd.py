@@ -5,7 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -15,7 +15,7 @@ from thinwire.compress.topk import check_density
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.worker import Worker
 
 
@@ -61,12 +61,8 @@ class DCDPSGD(Method):
         packets_only=True,
         resumable=True,
     )
+    proposed: ClassVar[bool] = False  # a baseline: it saves half of D-PSGD's bytes
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # a baseline: it saves half of D-PSGD's bytes
 
     @property
     def sample_steps(self) -> int:

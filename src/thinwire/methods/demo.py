@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -10,7 +10,7 @@ from thinwire.compress import memory_for
 from thinwire.compress.chunks import SIDE, Chunks
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.chunked import exchange_largest
 from thinwire.wire.base import Work
 from thinwire.worker import Worker
@@ -63,6 +63,8 @@ class DeMo(Method):
         resumable=True,
         lockstep=True,
     )
+    # It needs another optimizer and learning rate than the methods beside it.
+    proposed: ClassVar[bool] = False
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
         "digits": {"": {"lr": 0.003}},
         "text": {"": {"optimizer": "sgd", "lr": 0.003}},
@@ -72,11 +74,6 @@ class DeMo(Method):
         check_density(self.density)
         if not 0 <= self.decay < 1:
             raise InputError(f"decay = {self.decay}: at least 0 and below 1 is needed")
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """None: it needs another optimizer and learning rate than the methods beside it."""
-        return ()
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

@@ -5,14 +5,14 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.worker import Worker
 
 
@@ -57,12 +57,8 @@ class DPSGD(Method):
         packets_only=True,
         resumable=True,
     )
+    proposed: ClassVar[bool] = False  # a ring sends as much as an all-reduce, for an inexact mean
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # a ring sends as much as an all-reduce, for an inexact mean
 
     @property
     def sample_steps(self) -> int:

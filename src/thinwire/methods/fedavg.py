@@ -18,7 +18,7 @@ from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.gossip import steps
 from thinwire.methods.averaging import Mean, choose, norm_statistics, pack, unpack
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.rounds import check_rounds
 from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
@@ -69,11 +69,8 @@ class FedAvg(Method):
         packets_only=True,
         resumable=True,
     )
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # Local SGD computes the same without one link that carries everything
+    # Local SGD computes the same without one link that carries everything.
+    proposed: ClassVar[bool] = False
 
     @property
     def period(self) -> int:

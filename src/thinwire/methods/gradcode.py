@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
@@ -11,7 +11,7 @@ import torch
 
 from thinwire.coded import GradientCode, cyclic_gradients, ignored_gradients, repeated_gradients
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 from thinwire.worker.server import Taken
@@ -57,6 +57,7 @@ class GradientCoding(Method):
     traits: ClassVar[Traits] = Traits(
         traffic="4·m up, 4·m down", staleness="0", agree=True, evaluate_at="call", packets_only=True
     )
+    proposed: ClassVar[bool] = False  # a plan's choice must work in a loop of the user's own
     num_servers: ClassVar[int] = 1
 
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
@@ -66,11 +67,6 @@ class GradientCoding(Method):
             raise InputError(f"stragglers = {self.stragglers}: at least 0 is needed")
         if self.code not in _CODES:
             raise InputError(f"code = {self.code!r}; valid: {', '.join(_CODES)}")
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # a plan's choice must work in a loop of the user's own
 
     def servers(self, size: int) -> int:
         """See `Method`; this is where the number of workers is first known."""

@@ -5,7 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
@@ -13,7 +13,7 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.dcasgd import compensated
 from thinwire.methods.ps import sum_on_servers
 from thinwire.methods.ranges import check_at_least
@@ -72,13 +72,10 @@ class ODSGD(Method):
         packets_only=True,
         resumable=True,
     )
+    # Samples per second say nothing about gradients that come late.
+    proposed: ClassVar[bool] = False
 
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # samples per second say nothing about gradients that come late
 
     @property
     def alike_after(self) -> int:

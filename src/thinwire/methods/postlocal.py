@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.rounds import LOCAL, average_models, check_rounds, local_rounds
 from thinwire.worker import Worker
 
@@ -41,16 +40,12 @@ class PostLocalSGD(Method):
         url="https://arxiv.org/abs/1808.07217",
     )
     traits: ClassVar[Traits] = replace(LOCAL, traffic="8·m·(P−1)/P, later divided by every")
+    proposed: ClassVar[bool] = False  # its later steps take as long as Local SGD's
 
     def __post_init__(self) -> None:
         check_rounds(self.every)
         if self.after < 0:
             raise InputError(f"after = {self.after}: at least 0 is needed")
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """None: its later steps take as long as Local SGD's."""
-        return ()
 
     @property
     def period(self) -> int:

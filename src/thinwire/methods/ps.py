@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
 
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.ranges import check_at_least
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.packet import Packet
@@ -50,13 +50,10 @@ class ParameterServer(Method):
         resumable=True,
         lockstep=True,
     )
+    # An all-reduce computes the same with no more bytes on any link.
+    proposed: ClassVar[bool] = False
 
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # an all-reduce computes the same with no more bytes on any link
 
     @property
     def exact(self) -> bool:

@@ -5,7 +5,7 @@ Shape suffixes: K kept entries.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -19,7 +19,7 @@ from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.peers import Coordinator, Rule
 from thinwire.gossip.rates import LinkRates
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.seeds import seed_for
 from thinwire.units import parse_rate
 from thinwire.wire.packet import Packet
@@ -85,12 +85,9 @@ class SAPS(Method):
         resumable=True,
         elastic=True,
     )
+    # Its steps are nearly always the fastest, but it needs more of them.
+    proposed: ClassVar[bool] = False
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.05}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # its steps are nearly always the fastest, but it needs more of them
 
     @property
     def alike_after(self) -> int:

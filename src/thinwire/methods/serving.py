@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 import torch
 
 from thinwire.errors import InputError, ThinwireError
-from thinwire.methods.base import Look, Method, Traits, Wishes
+from thinwire.methods.base import Method, Traits
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 
@@ -185,6 +185,7 @@ class Served(Method):
     """
 
     num_servers: ClassVar[int] = 1
+    proposed: ClassVar[bool] = False  # samples per second say nothing about updates that come late
     shardable: ClassVar[bool] = False
     local_steps: ClassVar[bool] = False
     waits_for_faster: ClassVar[bool] = False
@@ -197,11 +198,6 @@ class Served(Method):
     def work(self, w: Worker, commit: Commit) -> None:
         """The worker side. It starts from the server's model, and returns when `commit` gives None
         or the batches end. It reads neither `w.rank` nor `w.size`."""
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # samples per second say nothing about updates that come late
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

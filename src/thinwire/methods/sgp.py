@@ -5,7 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -14,7 +14,7 @@ import torch
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of, push_matrix
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.worker import Worker
 
 
@@ -57,12 +57,8 @@ class SGP(Method):
         packets_only=True,
         resumable=True,
     )
+    proposed: ClassVar[bool] = False  # it saves at most half of an all-reduce's bytes
     tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """See `Method`."""
-        return ()  # it saves at most half of an all-reduce's bytes
 
     @property
     def sample_steps(self) -> int:

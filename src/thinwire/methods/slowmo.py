@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
 import torch
 
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.outer import GlobalModel
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds, local_rounds
 from thinwire.worker import Worker, step_work
@@ -50,15 +49,11 @@ class SlowMo(Method):
         url="https://arxiv.org/abs/1910.00643",
     )
     traits: ClassVar[Traits] = LOCAL
+    proposed: ClassVar[bool] = False  # its steps take as long as Local SGD's
 
     def __post_init__(self) -> None:
         check_rounds(self.every)
         check_outer(self.outer_lr, self.outer_momentum)
-
-    @classmethod
-    def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """None: its steps take as long as Local SGD's."""
-        return ()
 
     @property
     def period(self) -> int:
