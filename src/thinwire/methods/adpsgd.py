@@ -5,15 +5,15 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.wire.base import ANY
 from thinwire.worker import Batch, Received, Worker
 from thinwire.worker.batches import split_batch
@@ -60,7 +60,7 @@ class ADPSGD(Method):
     )
     # It never waits, so samples per second say nothing about the links.
     proposed: ClassVar[bool] = False
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}
 
     @property
     def equal_steps(self) -> bool:

@@ -8,15 +8,15 @@ from __future__ import annotations
 import math
 import statistics
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import ClassVar, Literal, TypeAlias
 
 import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import (
@@ -85,9 +85,7 @@ class ADSP(Served):
     traits: ClassVar[Traits] = served_traits("4·m up, 4·m down per commit", "P−1 commits")
     local_steps: ClassVar[bool] = True
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "digits": {"local=accumulate": {"lr": 0.002}}
-    }
+    tuned: ClassVar[Tuned] = {"digits": {"local=accumulate": {"lr": 0.002}}}
 
     def __post_init__(self) -> None:
         check_at_least(0, check=self.check, floor=self.floor, target=self.target)

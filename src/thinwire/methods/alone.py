@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.worker import Worker
 
 
@@ -36,7 +36,7 @@ class Alone(Method):
         lockstep=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.05}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.05}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.serving import (
     STALE,
     Center,
@@ -54,7 +53,7 @@ class ASGD(Served):
     traits: ClassVar[Traits] = served_traits("4·m up, 4·m down", "P−1 updates on average")
     shardable: ClassVar[bool] = True
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = STALE
+    tuned: ClassVar[Tuned] = STALE
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

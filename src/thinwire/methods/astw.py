@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
 from thinwire.methods.averaging import Mean
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.methods.fedavg import FedAvg, data_sizes, run_rounds
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker import Worker
@@ -64,9 +64,7 @@ class ASTW(Method):
     )
     proposed: ClassVar[bool] = FedAvg.proposed
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "digits": {"": {"method.every": 2}}
-    }
+    tuned: ClassVar[Tuned] = {"digits": {"": {"method.every": 2}}}
 
     @property
     def period(self) -> int:

@@ -5,13 +5,12 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import (
     Center,
@@ -57,7 +56,7 @@ class BackupWorkers(Served):
     traits: ClassVar[Traits] = served_traits("4·m up, 4·m down", "none")
     waits_for_faster: ClassVar[bool] = True
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     def __post_init__(self) -> None:
         check_at_least(0, spare=self.spare)

@@ -5,12 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeAlias
 
 from thinwire.worker import Server, Worker
 
 LONGER = 4
 """Plans try periods this many times as long as asked for, too."""
+
+Tuned: TypeAlias = Mapping[str, Mapping[str, Mapping[str, Any]]]
+"""Training settings by task and by the method's own settings, see `Method.tuned`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,7 +143,7 @@ class Method(ABC):
     traits: ClassVar[Traits] = Traits(traffic="not stated", staleness="not stated")
     num_servers: ClassVar[int] = 0
     proposed: ClassVar[bool] = True
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {}
+    tuned: ClassVar[Tuned] = {}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

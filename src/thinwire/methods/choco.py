@@ -5,9 +5,8 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.compress import memory_for, num_kept, select_top
 from thinwire.compress.cost import selection_work
@@ -16,7 +15,7 @@ from thinwire.errors import InputError
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.worker import Worker
 
 
@@ -66,7 +65,7 @@ class ChocoSGD(Method):
         resumable=True,
     )
     proposed: ClassVar[bool] = False  # its consensus step has to be tuned for each density
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}
 
     @property
     def sample_steps(self) -> int:

@@ -5,13 +5,12 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import (
     STALE,
@@ -60,7 +59,7 @@ class DCASGD(Served):
     traits: ClassVar[Traits] = served_traits("4·m up, 4·m down", "P−1 updates, compensated")
     shardable: ClassVar[bool] = True
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = STALE
+    tuned: ClassVar[Tuned] = STALE
 
     def __post_init__(self) -> None:
         check_at_least(0, strength=self.strength)

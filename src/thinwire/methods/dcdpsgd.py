@@ -5,9 +5,8 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.compress import memory_for, num_kept, select_top
 from thinwire.compress.cost import selection_work
@@ -15,7 +14,7 @@ from thinwire.compress.topk import check_density
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.worker import Worker
 
 
@@ -62,7 +61,7 @@ class DCDPSGD(Method):
         resumable=True,
     )
     proposed: ClassVar[bool] = False  # a baseline: it saves half of D-PSGD's bytes
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @property
     def sample_steps(self) -> int:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.methods.wfbp import WFBP
 from thinwire.schedule import DDP_FIRST, DDP_LIMIT, Groups, buckets
 from thinwire.worker import Worker
@@ -47,7 +47,7 @@ class DDP(Method):
     )
     traits: ClassVar[Traits] = WFBP.traits
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     def __post_init__(self) -> None:
         if self.bucket_bytes < 1:

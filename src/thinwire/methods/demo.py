@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.compress import memory_for
 from thinwire.compress.chunks import SIDE, Chunks
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.methods.chunked import exchange_largest
 from thinwire.wire.base import Work
 from thinwire.worker import Worker
@@ -65,7 +64,7 @@ class DeMo(Method):
     )
     # It needs another optimizer and learning rate than the methods beside it.
     proposed: ClassVar[bool] = False
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
+    tuned: ClassVar[Tuned] = {
         "digits": {"": {"lr": 0.003}},
         "text": {"": {"optimizer": "sgd", "lr": 0.003}},
     }

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from thinwire.compress.sampled import select_sampled
 from thinwire.compress.values import finite_flat
 from thinwire.compress.warmup import check_warmup, num_warmed, warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.methods.fit import check_optimizer
 from thinwire.seeds import seed_for
 from thinwire.wire.staging import to_host
@@ -94,7 +94,7 @@ class DGC(Method):
         lockstep=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.05}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.05}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.methods.outer import GlobalModel, outside
 from thinwire.methods.rounds import (
     ELASTIC,
@@ -68,9 +68,7 @@ class DiLoCo(Method):
         url="https://arxiv.org/abs/2311.08105",
     )
     traits: ClassVar[Traits] = ELASTIC
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.5}}
-    }
+    tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.5}}}
 
     def __post_init__(self) -> None:
         check_rounds(self.every, self.pace)

@@ -5,14 +5,13 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.worker import Worker
 
 
@@ -58,7 +57,7 @@ class DPSGD(Method):
         resumable=True,
     )
     proposed: ClassVar[bool] = False  # a ring sends as much as an all-reduce, for an inexact mean
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}
 
     @property
     def sample_steps(self) -> int:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
 from thinwire.coded import GradientCode, cyclic_gradients, ignored_gradients, repeated_gradients
 from thinwire.errors import InputError
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 from thinwire.worker.server import Taken
@@ -60,7 +60,7 @@ class GradientCoding(Method):
     proposed: ClassVar[bool] = False  # a plan's choice must work in a loop of the user's own
     num_servers: ClassVar[int] = 1
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     def __post_init__(self) -> None:
         if self.stragglers < 0:

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
-from thinwire.collectives import (
-    Sparse,
-    gtopk_all_reduce,
-    gtopk_all_reduce_conserving,
-    traffic,
-)
+from thinwire.collectives import Sparse, gtopk_all_reduce, gtopk_all_reduce_conserving, traffic
 from thinwire.compress import accumulate_and_select, add_sets, memory_for, prepare
 from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, prepare_coding
 from thinwire.compress.cost import merge_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.wire.base import Comm
 from thinwire.worker import Worker
 
@@ -79,7 +74,7 @@ class GTopK(Method):
         elastic=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -5,15 +5,14 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.methods.dcasgd import compensated
 from thinwire.methods.ps import sum_on_servers
 from thinwire.methods.ranges import check_at_least
@@ -75,7 +74,7 @@ class ODSGD(Method):
     # Samples per second say nothing about gradients that come late.
     proposed: ClassVar[bool] = False
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @property
     def alike_after(self) -> int:

@@ -2,32 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 import torch
 
 from thinwire.collectives import Sparse, top
-from thinwire.collectives.oktopk import (
-    adjusted,
-    agree_regions,
-    even_regions,
-    oktopk_all_reduce,
-)
-from thinwire.compress import (
-    accumulate_above,
-    accumulate_and_select,
-    add_sets,
-    memory_for,
-    prepare,
-)
+from thinwire.collectives.oktopk import adjusted, agree_regions, even_regions, oktopk_all_reduce
+from thinwire.compress import accumulate_above, accumulate_and_select, add_sets, memory_for, prepare
 from thinwire.compress.coded import Packing, check_packing, form_for, prepare_coding
 from thinwire.compress.cost import merge_work, scan_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.worker import Worker
 
 
@@ -89,7 +78,7 @@ class OkTopk(Method):
         lockstep=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
@@ -18,7 +18,7 @@ from thinwire.compress.powersgd import (
     product,
     right,
 )
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.worker import Worker
 
 
@@ -69,7 +69,7 @@ class PowerSGD(Method):
         lockstep=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.packet import Packet
@@ -53,7 +52,7 @@ class ParameterServer(Method):
     # An all-reduce computes the same with no more bytes on any link.
     proposed: ClassVar[bool] = False
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.2}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
 
     @property
     def exact(self) -> bool:

@@ -5,9 +5,8 @@ Shape suffixes: K kept entries.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
@@ -19,7 +18,7 @@ from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.peers import Coordinator, Rule
 from thinwire.gossip.rates import LinkRates
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.seeds import seed_for
 from thinwire.units import parse_rate
 from thinwire.wire.packet import Packet
@@ -87,7 +86,7 @@ class SAPS(Method):
     )
     # Its steps are nearly always the fastest, but it needs more of them.
     proposed: ClassVar[bool] = False
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.05}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.05}}}
 
     @property
     def alike_after(self) -> int:

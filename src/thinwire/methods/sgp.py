@@ -5,16 +5,15 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of, push_matrix
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.worker import Worker
 
 
@@ -58,7 +57,7 @@ class SGP(Method):
         resumable=True,
     )
     proposed: ClassVar[bool] = False  # it saves at most half of an all-reduce's bytes
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {"digits": {"": {"lr": 0.1}}}
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}
 
     @property
     def sample_steps(self) -> int:

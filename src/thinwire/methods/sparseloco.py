@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.compress.chunks import Chunks
 from thinwire.compress.differences import accumulate_difference
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.methods.chunked import gather_largest
 from thinwire.methods.outer import GlobalModel
 from thinwire.methods.rounds import (
@@ -66,9 +66,7 @@ class SparseLoCo(Method):
         url="https://arxiv.org/abs/2508.15706",
     )
     traits: ClassVar[Traits] = replace(ELASTIC, traffic="1.2·k·(P−1) / every", packets_only=True)
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "text": {"": {"method.outer_lr": 1.8}}
-    }
+    tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.8}}}
 
     def __post_init__(self) -> None:
         check_rounds(self.every, self.pace)

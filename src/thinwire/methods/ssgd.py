@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
 from thinwire.collectives import traffic
 from thinwire.compress import memory_for
 from thinwire.errors import InputError
-from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.worker import Worker
 
 
@@ -53,9 +53,7 @@ class SSGD(Method):
         elastic=True,
     )
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "digits": {"": {"lr": 0.2}, "accumulate=8": {"lr": 0.1}}
-    }
+    tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}, "accumulate=8": {"lr": 0.1}}}
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import (
     STALE,
@@ -53,7 +52,7 @@ class SSP(Served):
     )
     traits: ClassVar[Traits] = served_traits("4·m up, 4·m down", "up to `bound` + `extra` steps")
 
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = STALE
+    tuned: ClassVar[Tuned] = STALE
 
     def __post_init__(self) -> None:
         check_at_least(0, bound=self.bound, extra=self.extra)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 
@@ -13,7 +13,7 @@ from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
 from thinwire.errors import InputError
 from thinwire.methods.background import Reader, start_sum_in_pieces
-from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Tuned, Wishes
 from thinwire.methods.outer import outside, within
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
 from thinwire.worker import Worker, step_work
@@ -69,9 +69,7 @@ class StreamingDiLoCo(Method):
         staleness="up to `every` + `delay` local steps",
         packets_only=True,
     )
-    tuned: ClassVar[Mapping[str, Mapping[str, Mapping[str, Any]]]] = {
-        "text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.55}}
-    }
+    tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.55}}}
 
     def __post_init__(self) -> None:
         check_rounds(self.every)
