@@ -6,18 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from thinwire.methods.base import Paper, Traits, Tuned
-from thinwire.methods.serving import (
-    STALE,
-    Center,
-    Commit,
-    Message,
-    Replies,
-    Rule,
-    Served,
-    push_gradients,
-    served_traits,
-)
-from thinwire.worker import Worker
+from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,10 +47,6 @@ class ASGD(Served):
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
         return _Rule(center, self.rate == "staleness")
-
-    def work(self, w: Worker, commit: Commit) -> None:
-        """See `Served`."""
-        push_gradients(w, commit)
 
 
 class _Rule(Rule):

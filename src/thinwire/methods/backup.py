@@ -12,17 +12,7 @@ import torch
 
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
-from thinwire.methods.serving import (
-    Center,
-    Commit,
-    Message,
-    Replies,
-    Rule,
-    Served,
-    push_gradients,
-    served_traits,
-)
-from thinwire.worker import Worker
+from thinwire.methods.serving import Center, Message, Replies, Rule, Served, served_traits
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,10 +54,6 @@ class BackupWorkers(Served):
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
         return _Rule(center, self.spare)
-
-    def work(self, w: Worker, commit: Commit) -> None:
-        """See `Served`."""
-        push_gradients(w, commit)
 
 
 class _Rule(Rule):

@@ -194,10 +194,15 @@ class Served(Method):
     def rule(self, center: Center) -> Rule:
         """The server side, with no workers yet."""
 
-    @abstractmethod
     def work(self, w: Worker, commit: Commit) -> None:
-        """The worker side. It starts from the server's model, and returns when `commit` gives None
-        or the batches end. It reads neither `w.rank` nor `w.size`."""
+        """The worker side; by default it commits each gradient and continues from the reply.
+
+        It starts from the server's model, and returns when `commit` gives None or the batches end.
+        It reads neither `w.rank` nor `w.size`.
+        """
+        for batch in w.batches(steps=math.inf):
+            if not pull(w, commit(Message((w.gradient(batch),)))):
+                return
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
@@ -230,13 +235,6 @@ def pull(w: Worker, reply: Message | None) -> bool:
         with w.phase("apply"):
             w.params.copy_(reply.tensors[0])
     return reply is not None
-
-
-def push_gradients(w: Worker, commit: Commit) -> None:
-    """The program of a worker that commits each gradient and continues from the reply."""
-    for batch in w.batches(steps=math.inf):
-        if not pull(w, commit(Message((w.gradient(batch),)))):
-            return
 
 
 class _Client:

@@ -7,18 +7,7 @@ from typing import ClassVar
 
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
-from thinwire.methods.serving import (
-    STALE,
-    Center,
-    Commit,
-    Message,
-    Replies,
-    Rule,
-    Served,
-    push_gradients,
-    served_traits,
-)
-from thinwire.worker import Worker
+from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,10 +49,6 @@ class SSP(Served):
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
         return _Rule(center, self)
-
-    def work(self, w: Worker, commit: Commit) -> None:
-        """See `Served`."""
-        push_gradients(w, commit)
 
 
 def extra_steps(own: float, slowest: float, elapsed: float, most: int) -> int:
