@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
 from thinwire.worker import Worker
 
 
@@ -26,15 +26,7 @@ class Alone(Method):
         venue="Annals of Mathematical Statistics 22(3)",
         year=1951,
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="0",
-        staleness="0",
-        synchronous=True,
-        agree=True,
-        workers="fastest",
-        resumable=True,
-        lockstep=True,
-    )
+    traits: ClassVar[Traits] = lockstep_traits(traffic="0", staleness="0", workers="fastest")
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.05}}}
 

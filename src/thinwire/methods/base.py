@@ -84,6 +84,17 @@ class Traits:
     elastic: bool = False
 
 
+def lockstep_traits(**traits: Any) -> Traits:
+    """Of a synchronous, resumable method whose replicas are equal after every step."""
+    return Traits(synchronous=True, agree=True, resumable=True, lockstep=True, **traits)
+
+
+def local_model_traits(**traits: Any) -> Traits:
+    """Of a synchronous, resumable method whose replicas differ on the way and agree at the end.
+    Its program says when the model is tested."""
+    return Traits(synchronous=True, agree=True, resumable=True, evaluate_at="call", **traits)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Wishes:
     """What a plan is asked for, by which methods choose their settings.

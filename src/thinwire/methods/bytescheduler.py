@@ -11,7 +11,7 @@ import torch
 
 from thinwire import collectives
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
 from thinwire.schedule import BYTESCHEDULER_CREDIT, BYTESCHEDULER_PARTITION
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.packet import Packet
@@ -177,15 +177,11 @@ class ByteScheduler(Method):
         year=2019,
         url="https://doi.org/10.1145/3341301.3359642",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="8·m·(P−1)/P, during backward and the next forward pass",
         staleness="0",
         kind="overlapped",
-        synchronous=True,
-        agree=True,
         packets_only=True,
-        resumable=True,
-        lockstep=True,
     )
 
     @classmethod

@@ -15,7 +15,7 @@ from thinwire.errors import InputError
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.worker import Worker
 
 
@@ -55,14 +55,10 @@ class ChocoSGD(Method):
         year=2019,
         url="https://arxiv.org/abs/1902.00340",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = local_model_traits(
         traffic="8·k per neighbour",
         staleness="replicas differ; unsent entries wait",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
         packets_only=True,
-        resumable=True,
     )
     proposed: ClassVar[bool] = False  # its consensus step has to be tuned for each density
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}

@@ -14,7 +14,7 @@ from thinwire.compress.topk import check_density
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.worker import Worker
 
 
@@ -51,14 +51,10 @@ class DCDPSGD(Method):
         year=2018,
         url="https://arxiv.org/abs/1803.06443",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = local_model_traits(
         traffic="8·k per neighbour",
         staleness="replicas differ; unsent entries are lost",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
         packets_only=True,
-        resumable=True,
     )
     proposed: ClassVar[bool] = False  # a baseline: it saves half of D-PSGD's bytes
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}

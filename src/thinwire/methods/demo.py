@@ -9,7 +9,7 @@ from thinwire.compress import memory_for
 from thinwire.compress.chunks import SIDE, Chunks
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, lockstep_traits
 from thinwire.methods.chunked import exchange_largest
 from thinwire.wire.base import Work
 from thinwire.worker import Worker
@@ -52,15 +52,11 @@ class DeMo(Method):
         year=2024,
         url="https://arxiv.org/abs/2411.19870",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="5.1·k·(P−1)",
         staleness="0, but what is not sent waits",
-        synchronous=True,
-        agree=True,
         momentum="method",
         packets_only=True,
-        resumable=True,
-        lockstep=True,
     )
     # It needs another optimizer and learning rate than the methods beside it.
     proposed: ClassVar[bool] = False

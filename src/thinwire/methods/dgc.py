@@ -21,7 +21,7 @@ from thinwire.compress.sampled import select_sampled
 from thinwire.compress.values import finite_flat
 from thinwire.compress.warmup import check_warmup, num_warmed, warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
 from thinwire.methods.fit import check_optimizer
 from thinwire.seeds import seed_for
 from thinwire.wire.staging import to_host
@@ -84,14 +84,10 @@ class DGC(Method):
         year=2018,
         url="https://arxiv.org/abs/1712.01887",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="8·k·(P−1), about 5.4·k·(P−1) coded, + 8·(P−1)/P · what is sent whole",
         staleness="0; unsent entries wait",
-        synchronous=True,
-        agree=True,
         momentum="method",
-        resumable=True,
-        lockstep=True,
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.05}}}

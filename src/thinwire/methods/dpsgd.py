@@ -11,7 +11,7 @@ from typing import ClassVar
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.worker import Worker
 
 
@@ -47,14 +47,8 @@ class DPSGD(Method):
         year=2017,
         url="https://arxiv.org/abs/1705.09056",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="4·m per neighbour",
-        staleness="replicas differ",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
-        packets_only=True,
-        resumable=True,
+    traits: ClassVar[Traits] = local_model_traits(
+        traffic="4·m per neighbour", staleness="replicas differ", packets_only=True
     )
     proposed: ClassVar[bool] = False  # a ring sends as much as an all-reduce, for an inexact mean
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}

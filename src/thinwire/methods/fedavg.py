@@ -18,7 +18,7 @@ from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.gossip import steps
 from thinwire.methods.averaging import Mean, choose, norm_statistics, pack, unpack
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, local_model_traits
 from thinwire.methods.rounds import check_rounds
 from thinwire.seeds import seed_for
 from thinwire.wire.packet import Packet
@@ -60,14 +60,10 @@ class FedAvg(Method):
         year=2017,
         url="https://arxiv.org/abs/1602.05629",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = local_model_traits(
         traffic="(4·k up, 4·m down) · fraction / every",
         staleness="up to `every` local steps",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
         packets_only=True,
-        resumable=True,
     )
     # Local SGD computes the same without one link that carries everything.
     proposed: ClassVar[bool] = False

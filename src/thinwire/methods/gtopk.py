@@ -14,7 +14,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, 
 from thinwire.compress.cost import merge_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
 from thinwire.wire.base import Comm
 from thinwire.worker import Worker
 
@@ -63,14 +63,10 @@ class GTopK(Method):
         year=2019,
         url="https://arxiv.org/abs/1901.04359",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="16·k·log2 P on the critical path, about 11·k·log2 P coded",
         staleness="0; unsent entries wait",
-        synchronous=True,
-        agree=True,
         packets_only=True,
-        resumable=True,
-        lockstep=True,
         elastic=True,
     )
 

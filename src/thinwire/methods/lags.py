@@ -18,7 +18,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, prepare_co
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
 from thinwire.methods.sending import (
     Program,
     Rest,
@@ -118,16 +118,12 @@ class LAGS(Method):
         year=2020,
         url="https://arxiv.org/abs/1911.08727",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="8·k·(P−1), about 5.4·k·(P−1) coded, + 8·(P−1)/P · what is sent whole, during "
         "backward",
         staleness="0; unsent entries wait",
         kind="overlapped",
-        synchronous=True,
-        agree=True,
         packets_only=True,
-        resumable=True,
-        lockstep=True,
     )
 
     @classmethod

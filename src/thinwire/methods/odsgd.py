@@ -12,7 +12,7 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.methods.dcasgd import compensated
 from thinwire.methods.ps import sum_on_servers
 from thinwire.methods.ranges import check_at_least
@@ -62,14 +62,8 @@ class ODSGD(Method):
         year=2020,
         url="https://arxiv.org/abs/2005.06728",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="4·m up, 4·m down",
-        staleness="1 step, compensated",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
-        packets_only=True,
-        resumable=True,
+    traits: ClassVar[Traits] = local_model_traits(
+        traffic="4·m up, 4·m down", staleness="1 step, compensated", packets_only=True
     )
     # Samples per second say nothing about gradients that come late.
     proposed: ClassVar[bool] = False

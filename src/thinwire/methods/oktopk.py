@@ -16,7 +16,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, prepare_co
 from thinwire.compress.cost import merge_work, scan_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
 from thinwire.worker import Worker
 
 
@@ -68,14 +68,10 @@ class OkTopk(Method):
         year=2022,
         url="https://arxiv.org/abs/2201.07598",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="16·k·(P−1)/P, at most 24·k·(P−1)/P; about 11 and 16 coded",
         staleness="0; unsent entries wait",
-        synchronous=True,
-        agree=True,
         packets_only=True,
-        resumable=True,
-        lockstep=True,
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}

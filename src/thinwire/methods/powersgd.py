@@ -18,7 +18,7 @@ from thinwire.compress.powersgd import (
     product,
     right,
 )
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
 from thinwire.worker import Worker
 
 
@@ -60,13 +60,9 @@ class PowerSGD(Method):
         year=2019,
         url="https://arxiv.org/abs/1905.13727",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="8·(P−1)/P · (Σ rank·(rows + columns) + what is sent whole)",
         staleness="0; what the rank lacks waits",
-        synchronous=True,
-        agree=True,
-        resumable=True,
-        lockstep=True,
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}

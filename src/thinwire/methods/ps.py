@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import torch
 
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, lockstep_traits
 from thinwire.methods.ranges import check_at_least
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.packet import Packet
@@ -40,14 +40,8 @@ class ParameterServer(Method):
         venue="OSDI",
         year=2014,
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="4·m up, 4·m down",
-        staleness="0",
-        synchronous=True,
-        agree=True,
-        packets_only=True,
-        resumable=True,
-        lockstep=True,
+    traits: ClassVar[Traits] = lockstep_traits(
+        traffic="4·m up, 4·m down", staleness="0", packets_only=True
     )
     # An all-reduce computes the same with no more bytes on any link.
     proposed: ClassVar[bool] = False

@@ -13,7 +13,7 @@ from thinwire.compress.base import Codec, decoded
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.draws import Calls
 from thinwire.errors import InputError
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, lockstep_traits
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
@@ -57,14 +57,8 @@ class QSGD(Method):
         year=2017,
         url="https://arxiv.org/abs/1610.02132",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="(bits/8 + 4/bucket)·m·(P−1)",
-        staleness="0",
-        synchronous=True,
-        agree=True,
-        packets_only=True,
-        resumable=True,
-        lockstep=True,
+    traits: ClassVar[Traits] = lockstep_traits(
+        traffic="(bits/8 + 4/bucket)·m·(P−1)", staleness="0", packets_only=True
     )
 
     def __post_init__(self) -> None:

@@ -11,21 +11,14 @@ from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
 from thinwire.errors import InputError
-from thinwire.methods.base import LONGER, Look, Traits, Wishes
+from thinwire.methods.base import LONGER, Look, Wishes, local_model_traits
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 from thinwire.worker.batches import split_batch
 
 Pace: TypeAlias = Literal["equal", "speed"]
 
-LOCAL = Traits(
-    traffic="8·m·(P−1)/P / every",
-    staleness="up to `every` local steps",
-    synchronous=True,
-    agree=True,
-    evaluate_at="call",
-    resumable=True,
-)
+LOCAL = local_model_traits(traffic="8·m·(P−1)/P / every", staleness="up to `every` local steps")
 """Of a method that ends each round with one all-reduce."""
 
 ELASTIC = replace(LOCAL, elastic=True)

@@ -18,7 +18,7 @@ from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.peers import Coordinator, Rule
 from thinwire.gossip.rates import LinkRates
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.seeds import seed_for
 from thinwire.units import parse_rate
 from thinwire.wire.packet import Packet
@@ -74,14 +74,10 @@ class SAPS(Method):
         year=2020,
         url="https://arxiv.org/abs/2002.09692",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = local_model_traits(
         traffic="4·k",
         staleness="an entry is averaged every m/k steps",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
         packets_only=True,
-        resumable=True,
         elastic=True,
     )
     # Its steps are nearly always the fastest, but it needs more of them.

@@ -13,7 +13,7 @@ import torch
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of, push_matrix
 from thinwire.gossip.hub import average_all
-from thinwire.methods.base import Method, Paper, Traits, Tuned
+from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.worker import Worker
 
 
@@ -47,14 +47,8 @@ class SGP(Method):
         year=2019,
         url="https://arxiv.org/abs/1811.10792",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="4·m per receiver",
-        staleness="replicas differ",
-        synchronous=True,
-        agree=True,
-        evaluate_at="call",
-        packets_only=True,
-        resumable=True,
+    traits: ClassVar[Traits] = local_model_traits(
+        traffic="4·m per receiver", staleness="replicas differ", packets_only=True
     )
     proposed: ClassVar[bool] = False  # it saves at most half of an all-reduce's bytes
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.1}}}

@@ -11,7 +11,16 @@ import torch
 from thinwire.collectives import traffic
 from thinwire.compress import memory_for
 from thinwire.errors import InputError
-from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import (
+    LONGER,
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Tuned,
+    Wishes,
+    lockstep_traits,
+)
 from thinwire.worker import Worker
 
 
@@ -43,14 +52,8 @@ class SSGD(Method):
         year=2016,
         url="https://arxiv.org/abs/1604.00981",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="8·m·(P−1)/P, every `accumulate` steps",
-        staleness="0",
-        synchronous=True,
-        agree=True,
-        resumable=True,
-        lockstep=True,
-        elastic=True,
+    traits: ClassVar[Traits] = lockstep_traits(
+        traffic="8·m·(P−1)/P, every `accumulate` steps", staleness="0", elastic=True
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}, "accumulate=8": {"lr": 0.1}}}

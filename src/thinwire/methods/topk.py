@@ -11,7 +11,7 @@ from thinwire.compress import accumulate_and_select, add_sets, memory_for, prepa
 from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, prepare_coding
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
 from thinwire.worker import Worker
 
 
@@ -51,14 +51,10 @@ class TopK(Method):
         year=2017,
         url="https://arxiv.org/abs/1704.05021",
     )
-    traits: ClassVar[Traits] = Traits(
+    traits: ClassVar[Traits] = lockstep_traits(
         traffic="8·k·(P−1), about 5.4·k·(P−1) coded",
         staleness="0; unsent entries wait",
-        synchronous=True,
-        agree=True,
         packets_only=True,
-        resumable=True,
-        lockstep=True,
         elastic=True,
     )
 

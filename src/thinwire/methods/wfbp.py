@@ -12,7 +12,7 @@ import torch
 from thinwire import collectives
 from thinwire.collectives import traffic
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
 from thinwire.methods.sending import (
     Program,
     Sending,
@@ -77,15 +77,8 @@ class WFBP(Method):
         year=2017,
         url="https://arxiv.org/abs/1706.03292",
     )
-    traits: ClassVar[Traits] = Traits(
-        traffic="8·m·(P−1)/P, during backward",
-        staleness="0",
-        kind="overlapped",
-        synchronous=True,
-        agree=True,
-        packets_only=True,
-        resumable=True,
-        lockstep=True,
+    traits: ClassVar[Traits] = lockstep_traits(
+        traffic="8·m·(P−1)/P, during backward", staleness="0", kind="overlapped", packets_only=True
     )
 
     @classmethod
