@@ -1,40 +1,18 @@
 """The exchange of methods that send the largest entries of every chunk of a memory.
 
-Shape suffixes: P all parameters, N workers, K kept entries, U those that any worker has kept.
+Shape suffixes: P all parameters, N workers, K kept entries.
 """
 
 from __future__ import annotations
-
-from typing import NamedTuple
 
 import torch
 
 from thinwire.collectives import all_gather_buffers
 from thinwire.compress import decode_indices, encode_indices
-from thinwire.compress.chunks import Chunks, sum_entries
+from thinwire.compress.chunks import Chunks
 from thinwire.compress.cost import code_work, merge_work, scan_work, selection_work
 from thinwire.compress.few_bits import from_two_bits, to_two_bits
 from thinwire.worker import Worker
-
-
-class Gathered(NamedTuple):
-    """The entries of all workers, alike on each.
-
-    Args:
-        index_U: rising, in chunk order.
-        sum_U: of the values that were sent for each.
-        senders_U: how many workers have sent it.
-    """
-
-    index_U: torch.Tensor
-    sum_U: torch.Tensor
-    senders_U: torch.Tensor
-
-
-def exchange_largest(w: Worker, chunks: Chunks, memory_P: torch.Tensor, bits: int) -> Gathered:
-    """As `gather_largest`, with the entries summed over the workers. Blocks."""
-    with w.phase("merge"):
-        return Gathered(*sum_entries(*gather_largest(w, chunks, memory_P, bits)))
 
 
 def gather_largest(

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from thinwire.compress import memory_for
-from thinwire.compress.chunks import SIDE, Chunks
+from thinwire.compress.chunks import SIDE, Chunks, sum_entries
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Paper, Traits, Tuned, lockstep_traits
-from thinwire.methods.chunked import exchange_largest
+from thinwire.methods.chunked import gather_largest
 from thinwire.wire.base import Work
 from thinwire.worker import Worker
 
@@ -77,8 +77,8 @@ class DeMo(Method):
         for batch in w.batches():
             gradient = w.gradient(batch)
             momentum.mul_(self.decay).add_(gradient, alpha=w.lr * batch.weight)
-            index, total, senders = exchange_largest(w, chunks, momentum, bits=32)
             with w.phase("merge"):
+                index, total, senders = sum_entries(*gather_largest(w, chunks, momentum, bits=32))
                 direction = memory_for(momentum)
                 chunks.add_to(direction, index, total / senders)
                 w.comm.spend(Work(flops=_FLOPS * chunks.numel))
