@@ -9,15 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire._base.passes import coded_size
 from thinwire.compress import indices as module
 from thinwire.compress import num_kept, select_top
-from thinwire.compress.indices import (
-    BLOCK,
-    MAX_NUMEL,
-    decode_indices,
-    encode_indices,
-    nominal_nbytes,
-)
+from thinwire.compress.indices import BLOCK, MAX_NUMEL, decode_indices, encode_indices
 from thinwire.errors import InputError
 
 
@@ -167,9 +162,9 @@ def test_elias_fano_never_would_have_been_smaller():
 def test_the_nominal_size_is_near_the_real_one():
     for count, numel in ((1000, 10**6), (25_557, 25_557_032), (500, 1000), (7, 7), (0, 5)):
         real = encode_indices(uniform(count, numel), numel).numel()
-        assert abs(nominal_nbytes(count, numel) - real) <= 0.02 * real + 4
+        assert abs(coded_size(count, numel) - real) <= 0.02 * real + 4
         meta = encode_indices(torch.empty(count, dtype=torch.int32, device="meta"), numel)
-        assert (meta.is_meta, meta.numel()) == (True, nominal_nbytes(count, numel))
+        assert (meta.is_meta, meta.numel()) == (True, coded_size(count, numel))
 
 
 def test_the_layout_is_as_declared():

@@ -18,6 +18,7 @@ from thinwire.collectives.sparse import Form, Plain, Sparse, index_dtype, merge
 from thinwire.compress._native import kernels
 from thinwire.compress.cost import code_work
 from thinwire.compress.indices import decode_indices, encode_indices
+from thinwire.compress.values import check_form
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
@@ -29,8 +30,7 @@ Packing: TypeAlias = Literal["auto", "coded", "plain"]
 
 def check_packing(packing: str) -> None:
     """Reject what is none of `Packing`."""
-    if packing not in get_args(Packing):
-        raise InputError(f"packing = {packing!r}; valid: {', '.join(get_args(Packing))}")
+    check_form(packing, "packing", get_args(Packing))
 
 
 def is_coded(packing: Packing, count: int) -> bool:

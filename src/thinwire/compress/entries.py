@@ -13,7 +13,7 @@ from thinwire.wire.packet import Packet
 
 
 def entries_packet(s: Sparse) -> Packet:
-    """The packet of some entries; the size is a real number even where the entries are meta."""
+    """The packet of some entries; the size is real even where they are meta, for decoding."""
     return Packet((s.index, s.value, torch.tensor([s.numel], device="cpu")), "sparse")
 
 

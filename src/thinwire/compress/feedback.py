@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.compress.base import Codec, Traits, decoded
 from thinwire.compress.entries import entries_of
 from thinwire.errors import InputError, NonFiniteError
@@ -74,7 +75,7 @@ class Feedback(Codec):
         total = memory + flat
         if total.is_meta:
             return self.codec.encode(total, state.inner)
-        if not bool(torch.isfinite(total.sum())) and not bool(torch.isfinite(total).all()):
+        if not is_finite(total):
             raise NonFiniteError(
                 "the vector to compress is NaN or infinite; the error-feedback memory was left as "
                 "it was. Lower the learning rate, clip the gradient, or skip the step"

@@ -27,7 +27,7 @@ from thinwire.collectives.sparse import index_dtype
 from thinwire.compress._native import kernels
 from thinwire.errors import InputError
 
-__all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices", "nominal_nbytes"]
+__all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices"]
 
 BLOCK = 128
 """Gaps that share a parameter in scheme 2."""
@@ -44,7 +44,7 @@ def encode_indices(index: torch.Tensor, numel: int) -> torch.Tensor:
 
     Args:
         index: K integers in main memory, rising strictly, 0..numel-1. Meta gives a meta code of
-            `nominal_nbytes`.
+            the size expected for uniformly drawn indices.
         numel: elements of the vector, 0..MAX_NUMEL.
 
     Returns:
@@ -55,7 +55,7 @@ def encode_indices(index: torch.Tensor, numel: int) -> torch.Tensor:
     """
     _check_numel(numel)
     if index.is_meta:
-        return torch.empty(nominal_nbytes(index.numel(), numel), dtype=torch.uint8, device="meta")
+        return torch.empty(coded_size(index.numel(), numel), dtype=torch.uint8, device="meta")
     whole = index.detach().reshape(-1).to(torch.int64).numpy()
     gaps = np.diff(whole, prepend=-1) - 1
     if whole.size and (gaps.min() < 0 or whole[-1] >= numel):
@@ -113,11 +113,6 @@ def decode_indices(code: torch.Tensor, numel: int) -> torch.Tensor:
     if not unpack(low, unary, block, parameters, numel, index):
         raise _corrupt("its bits are inconsistent")
     return torch.from_numpy(index).to(index_dtype(numel))
-
-
-def nominal_nbytes(count: int, numel: int) -> int:
-    """What the code of so many indices, drawn uniformly, is expected to occupy."""
-    return coded_size(count, numel)
 
 
 class _Plan:

@@ -11,7 +11,7 @@ from thinwire.collectives.sparse import Sparse, index_dtype
 from thinwire.compress._accelerator import entries_at
 from thinwire.compress.base import Codec, Traits
 from thinwire.compress.entries import entries_of, entries_packet
-from thinwire.compress.topk import BLOCK, check_density, num_kept
+from thinwire.compress.topk import BLOCK, check_density, num_kept, select_top
 from thinwire.compress.values import finite_flat
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
@@ -81,11 +81,9 @@ class Threshold(Codec):
             NonFiniteError: an element is NaN or infinite.
         """
         flat = finite_flat(x)
-        if not flat.is_meta:
-            return entries_packet(at_least(flat, self.magnitude))
-        k, dtype = num_kept(self.nominal_density, flat.numel()), index_dtype(flat.numel())
-        index = torch.empty(k, dtype=dtype, device="meta")
-        return entries_packet(Sparse(index, flat.new_empty(k), flat.numel()))
+        if flat.is_meta:
+            return entries_packet(select_top(flat, num_kept(self.nominal_density, flat.numel())))
+        return entries_packet(at_least(flat, self.magnitude))
 
     def decode(self, packet: Packet) -> torch.Tensor:
         """See `Codec`."""

@@ -11,6 +11,7 @@ import torch
 from thinwire.collectives.sparse import Sparse, index_dtype, keep_largest
 from thinwire.compress._accelerator import largest_of_each
 from thinwire.compress.base import Codec, Traits
+from thinwire.compress.entries import entries_packet
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.wire.packet import Packet
 
@@ -159,9 +160,7 @@ class TopK(Codec):
 
     def encode(self, x: torch.Tensor, state: None) -> Packet:
         """See `Codec`."""
-        s = select_top(x, num_kept(self.density, x.numel()))
-        # The size is a real number even in a meta packet, which could not be decoded without it.
-        return Packet((s.index, s.value, torch.tensor([s.numel], device="cpu")), "sparse")
+        return entries_packet(select_top(x, num_kept(self.density, x.numel())))
 
     def decode(self, packet: Packet) -> torch.Tensor:
         """See `Codec`."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import torch
 
+from thinwire._base.flat import is_finite
 from thinwire.errors import InputError, NonFiniteError
 
 FORMS = ("fp32", "fp16", "bf16", "int8")
@@ -33,11 +34,8 @@ def refuse_bad(flat: torch.Tensor) -> None:
     Raises:
         NonFiniteError: naming the first by its place.
     """
-    if flat.is_meta or not flat.numel() or bool(torch.isfinite(flat.sum())):
-        return
-    bad = (~torch.isfinite(flat)).nonzero()  # none where only the sum overflowed
-    if bad.numel():
-        at = int(bad[0])
+    if not (flat.is_meta or is_finite(flat)):
+        at = int((~torch.isfinite(flat)).nonzero()[0])
         raise NonFiniteError(
             f"element {at} of the vector to compress is {float(flat[at])}; nothing was encoded. "
             "Lower the learning rate, clip the gradient, or skip the step"
