@@ -175,11 +175,7 @@ def torus(rows: int, columns: int, latency: float, rate: float) -> Cost:
         latency: α.
         rate: 1/β.
     """
-    along, down = ring(columns, latency, rate), ring(rows, latency, rate)
-    return Cost(
-        startup=along.startup + down.startup,
-        per_byte=along.per_byte + down.per_byte / columns,
-    )
+    return hierarchical(ring(columns, latency, rate), ring(rows, latency, rate), columns)
 
 
 def separate_servers(

@@ -190,7 +190,7 @@ def partitioned(
     """
     return Plan(
         messages=tuple(
-            Message(tensors=m.tensors, nbytes=size, ready=m.ready, priority=m.priority, needed=0)
+            dataclasses.replace(m, nbytes=size)
             for m in fused(load, groups).messages
             for size in _parts(m.nbytes, partition)
         ),

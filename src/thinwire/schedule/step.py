@@ -101,7 +101,7 @@ def simulate(load: Load, plan: Plan, path: Sequence[Cost]) -> Timeline:
     for message in plan.messages:
         if not 0 <= message.needed < max(1, len(load.forward)):
             raise InputError(f"a message is needed at {message.needed}; the load has no such layer")
-    run = _start(load, plan, path)
+    run = _Run(load, plan, path)
     while run.advance():
         pass
     return Timeline(
@@ -176,22 +176,22 @@ class _Device:
         self.since = now
 
 
-@dataclass
 class _Run:
     """The state between two events."""
 
-    credit: float
-    device: _Device
-    stages: list[_Stage]
-    coming: deque[Message]
-    missing: list[int]
-    ready: list[tuple[int, int, Message]] = field(default_factory=list)
-    flying: list[tuple[float, int, Message]] = field(default_factory=list)
-    sent: list[Interval] = field(default_factory=list)
-    now: float = 0.0
-    under_way: int = 0
-    serial: int = 0
-    arrived: float = 0.0
+    def __init__(self, load: Load, plan: Plan, path: Sequence[Cost]):
+        self.credit = math.inf if plan.credit is None else plan.credit
+        self.device = _Device(forward=load.forward, until=load.backward)
+        self.stages = [_Stage(cost) for cost in path]
+        self.coming = deque(sorted(plan.messages, key=lambda m: m.ready))
+        self.missing = [0] * max(1, len(load.forward))
+        for message in plan.messages:
+            self.missing[message.needed] += 1
+        self.ready: list[tuple[int, int, Message]] = []
+        self.flying: list[tuple[float, int, Message]] = []
+        self.sent: list[Interval] = []
+        self.now = self.arrived = 0.0
+        self.under_way = self.serial = 0
 
     def advance(self) -> bool:
         """To the next event; False when the forward pass is over."""
@@ -248,16 +248,3 @@ class _Run:
             heappop(self.ready)
             self.under_way += message.nbytes
             self.stages[0].put(message, self.now)
-
-
-def _start(load: Load, plan: Plan, path: Sequence[Cost]) -> _Run:
-    missing = [0] * max(1, len(load.forward))
-    for message in plan.messages:
-        missing[message.needed] += 1
-    return _Run(
-        credit=math.inf if plan.credit is None else plan.credit,
-        device=_Device(forward=load.forward, until=load.backward),
-        stages=[_Stage(cost) for cost in path],
-        coming=deque(sorted(plan.messages, key=lambda m: m.ready)),
-        missing=missing,
-    )
