@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal, get_args, get_origin, get_type_hints
+
 import pytest
 import torch
 
@@ -215,6 +217,15 @@ def load_exploding():
 def test_bad_methods_and_settings_are_refused_by_name(name, settings, message):
     with pytest.raises(InputError, match=message):
         build_method(name, settings)
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_mistyped_choice_is_refused_by_the_class_itself(name):
+    for key, hint in get_type_hints(METHODS[name]).items():
+        if get_origin(hint) is Literal:
+            with pytest.raises(InputError) as raised:
+                METHODS[name](**{key: "typo"})
+            assert str(raised.value) == f"{key} = 'typo'; valid: {', '.join(get_args(hint))}"
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+from thinwire.gossip.steps import check_choice
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
 
@@ -43,6 +44,9 @@ class ASGD(Served):
     shardable: ClassVar[bool] = True
 
     tuned: ClassVar[Tuned] = STALE
+
+    def __post_init__(self) -> None:
+        check_choice("rate", self.rate, Literal["constant", "staleness"])
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

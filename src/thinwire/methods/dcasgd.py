@@ -10,6 +10,7 @@ from typing import ClassVar, Literal
 
 import torch
 
+from thinwire.gossip.steps import check_choice
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
@@ -52,6 +53,7 @@ class DCASGD(Served):
 
     def __post_init__(self) -> None:
         check_at_least(0, strength=self.strength)
+        check_choice("scale", self.scale, Literal["adaptive", "constant"])
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
