@@ -6,6 +6,7 @@ interrupted, 141 nobody read the output.
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from typing import Annotated, NoReturn
@@ -103,11 +104,23 @@ def main() -> NoReturn:
     sys.exit(_code())
 
 
+def _app_for(arguments: list[str]) -> typer.Typer:
+    """The app with only the verb that is asked for: typer builds all that it has at each start."""
+    narrow, verb = copy.copy(app), arguments[0] if arguments else ""
+    narrow.registered_groups = [group for group in app.registered_groups if group.name == verb]
+    narrow.registered_commands = [
+        command
+        for command in app.registered_commands
+        if verb == (command.name or getattr(command.callback, "__name__", None))
+    ]
+    return narrow if narrow.registered_groups or narrow.registered_commands else app
+
+
 def _code() -> int:
     prepare_streams()
     sys.path.insert(0, os.getcwd())  # for module:Class, as `python -m` would have it
     try:
-        result = app(standalone_mode=False)
+        result = _app_for(sys.argv[1:])(standalone_mode=False)
     except click.ClickException as error:
         if isinstance(error, click.UsageError) and "Did you mean" in error.message:
             error = click.UsageError(error.message, error.ctx)  # or click suggests it again
