@@ -13,6 +13,7 @@ from torch.nn.utils import clip_grad_norm_
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop._running import running_loop
 from thinwire.testing.processes import run_processes
 
 AREA = "The training step"
@@ -130,6 +131,8 @@ def local_overflow(rank: int, method: str, way: str) -> tuple[Any, ...]:
                 scaler.step(optimizer)
             scaler.update()
             if step == 9:
+                # The check of the first batches sends beside the loop, whenever its turn comes.
+                running_loop("the test")._first_batches._task.wait()
                 messages = tw.stats().messages
     return flat(model), messages, tw.stats().steps, len(calls), tw.stats().skipped
 
