@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import gc
 import importlib.util
+import multiprocessing
 import os
 import signal
 import socket
@@ -45,8 +47,16 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if session.config.option.markexpr != "device":
         # Examples and frameworks take any card that they see, and tests expect the CPU's bits.
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    # With torch and all tests in memory, the default of 700 spends a tenth of the time collecting.
+    gc.set_threshold(50_000)
     programs.install()
     programs.active = bool(getattr(session.config.option, "numprocesses", 0))
+
+
+def pytest_sessionfinish() -> None:
+    """pytest collects five times more, for errors in finalizers: let the rest be small."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -61,6 +71,15 @@ def _warm(request: pytest.FixtureRequest) -> Iterator[None]:
     programs.active = any(request.node.get_closest_marker(m) for m in ("distributed", "warm"))
     yield
     programs.active = False
+
+
+@pytest.fixture
+def frameworks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The programs that a test starts, by `run_processes` too, have the frameworks imported."""
+    spawning = multiprocessing.get_context("spawn")
+    monkeypatch.setattr("thinwire.testing.processes.fork_context", lambda: spawning)
+    with programs.with_frameworks():
+        yield
 
 
 @functools.cache

@@ -10,6 +10,9 @@ descriptors, folder, environment, signals and group. What differs: all share the
 words, and imports have no effects or costs that a test could see. A program starts afresh where it
 asks for something that is settled when an interpreter starts (options, variables like
 `OMP_NUM_THREADS`), in the hands of another program (a shell), and elsewhere than on Linux.
+
+Frameworks cost five seconds more. Within `programs.with_frameworks()`, programs come from a second
+server that has imported them, too.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -48,6 +51,9 @@ LIBRARIES = (
     *("thinwire.compress._numba", "thinwire.loop", "thinwire.testing.processes", "pytest"),
     "networkx",
 )
+FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics")
+"""What the trainers spend their import on. They themselves stay out: Lightning reads its rank on
+import, and thinwire patches and recognizes them by their import."""
 SETTLED = ("PYTHON", "OMP_", "MKL_", "GOMP_", "LD_", "MALLOC_", "GLIBC_", "TORCH_", "LC_",
            "LANG", "LOGLEVEL", "HF_", "NUMBA_")  # fmt: skip
 """Variables that are read when an interpreter starts or a library is imported."""
@@ -83,6 +89,8 @@ class Server:
     def __init__(self, line: socket.socket | None = None):
         self.active = True
         self._line = line
+        self._frameworks: socket.socket | None = None
+        self._servers: list[subprocess.Popen[bytes]] = []
         self._owner = os.getpid()
         self._lock = threading.Lock()
         self._fork_exec: Callable[..., int] = _posixsubprocess.fork_exec
@@ -96,15 +104,33 @@ class Server:
     def begin(self) -> None:
         """Have the server begin to import; returns at once."""
         if self._line is None:
-            self._line, theirs = socket.socketpair()
-            active, self.active = self.active, False
-            words = [sys.executable, __file__, str(theirs.fileno())]
-            self._process = subprocess.Popen(words, pass_fds=[theirs.fileno()])
-            self.active = active
-            theirs.close()
+            self._line = self._server(False, LIBRARIES)
+
+    @contextlib.contextmanager
+    def with_frameworks(self) -> Iterator[None]:
+        """Within, programs have FRAMEWORKS imported as well."""
+        self.begin()
+        self._frameworks = self._frameworks or self._server(True, FRAMEWORKS)
+        plain, self._line = self._line, self._frameworks
+        try:
+            yield
+        finally:
+            self._line = plain
+
+    def _server(self, warm: bool, libraries: Sequence[str]) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        active, self.active = self.active, warm
+        words = [sys.executable, __file__, str(theirs.fileno()), *libraries]
+        self._servers.append(subprocess.Popen(words, pass_fds=[theirs.fileno()]))
+        self.active = active
+        theirs.close()
+        return ours
 
     def _start(self, *asked: Any) -> int:
-        order = self._order(*asked) if self.active and os.getpid() == self._owner else None
+        # A process has one fork server, which outlives the test that happens to start it.
+        lasting = "multiprocessing.forkserver" in str(asked[0])
+        wanted = (self.active or lasting) and os.getpid() == self._owner
+        order = self._order(*asked) if wanted else None
         if order is None:
             return self._fork_exec(*asked)
         order, sent = order
@@ -203,10 +229,10 @@ def _receive(line: socket.socket, size: int) -> bytes:
 # In the server.
 
 
-def main(orders: int) -> NoReturn:
+def main(orders: int, libraries: Sequence[str]) -> NoReturn:
     """The server of a whole run of tests."""
     signal.pthread_sigmask(signal.SIG_BLOCK, HELD)
-    for name in LIBRARIES:
+    for name in libraries:
         importlib.import_module(name)
     importlib.import_module("thinwire._base.forks").load_compiler()
     gc.collect()
@@ -423,4 +449,4 @@ programs = Server()
 """Of this process."""
 
 if __name__ == "__main__":
-    importlib.import_module("warm").main(int(sys.argv[1]))
+    importlib.import_module("warm").main(int(sys.argv[1]), sys.argv[2:])

@@ -31,6 +31,7 @@ def taken_anew(**environment: str) -> tuple[bool, int]:
     return kept == "True", int(pages)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only glibc has such a switch")
 def test_freed_memory_is_used_again_unless_the_user_says_otherwise():
     kept, pages = taken_anew()

@@ -113,6 +113,7 @@ def equal_to_the_whole(rank: int, size: int, folder: Path) -> list[str]:
     return wrong
 
 
+@pytest.mark.slow
 @pytest.mark.support(AREA, "a training alone, gone on with by tw.load: bit for bit", "works")
 def test_alone_a_resumed_training_equals_the_whole_one(tmp_path: Path):
     assert equal_to_the_whole(0, 1, tmp_path) == []

@@ -7,7 +7,7 @@ import pytest
 
 from thinwire.report import compare, read_record
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
 
 COMMON = """
 import sys, torch

@@ -22,7 +22,7 @@ import thinwire as tw
 from thinwire._base.flat import digest
 from thinwire.testing.processes import run_processes
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
 
 Told = tuple[str, float]
 """The digest of the parameters and the last loss."""

@@ -25,7 +25,7 @@ from thinwire.loop._refuse import why_not_in_loops
 from thinwire.methods import METHODS, load_method
 from thinwire.testing.processes import run_processes
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
 
 STEPS, SAVED_AT, PASSES, BATCH = 10, 6, 2, 4
 X = torch.randn(STEPS * PASSES * 2 * BATCH, 6, generator=torch.Generator().manual_seed(0))

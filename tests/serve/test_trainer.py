@@ -22,7 +22,7 @@ FLAGS = "book.txt --length 8 --max_steps 40 --eval_steps 20 --logging_steps 10 -
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.skipif(not importlib.util.find_spec("peft"), reason="needs peft")
-def test_the_example_ends_with_one_adapter_everywhere(lab, monkeypatch):
+def test_the_example_ends_with_one_adapter_everywhere(lab, monkeypatch, frameworks):
     monkeypatch.chdir(lab.folder)
     (lab.folder / "hosts.py").write_text(Path(__file__).read_text())
     hosts = lab.process("hosts", str(lab.address), EXAMPLE, THINWIRE_TOKEN=lab.keys.token)
