@@ -15,15 +15,15 @@ from thinwire.energy.fit import fit
 from thinwire.energy.search import search
 from thinwire.errors import InputError
 from thinwire.reproduce import load_reproduction, with_data
-from thinwire.reproduce._dvfs_curves import (
+from thinwire.reproduce.dvfs import (
     GRIDS,
     KERNELS,
+    TwoClockModel,
     mean_curve,
     read_grids,
     read_kernels,
     read_workloads,
 )
-from thinwire.reproduce._dvfs_model import TwoClockModel
 
 FIVE = [757.0, 952.0, 1140.0, 1335.0, 1530.0]
 TEN_PERCENT = {

@@ -9,10 +9,19 @@ import pytest
 
 from thinwire.collectives import costs
 from thinwire.reproduce import load_reproduction
-from thinwire.reproduce._gtopk_own import DEVICE, own_share
-from thinwire.reproduce._gtopk_published import METHODS, MODELS, NETWORK, WORKERS, Model
-from thinwire.reproduce._gtopk_theirs import exchange_time, fit, iteration
-from thinwire.reproduce.gtopk import _alpha_beta
+from thinwire.reproduce.gtopk import (
+    DEVICE,
+    METHODS,
+    MODELS,
+    NETWORK,
+    WORKERS,
+    Model,
+    _alpha_beta,
+    exchange_time,
+    fit,
+    iteration,
+    own_share,
+)
 
 VGG = MODELS[0]
 PAGE = Path(__file__).parents[2] / "docs/results/reproduce.md"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from thinwire.reproduce import lags, load_reproduction
-from thinwire.reproduce._lags_published import MODELS, WORKERS, Model
+from thinwire.reproduce.lags import MODELS, WORKERS, Model
 from thinwire.schedule import sparse_finish, whole
 
 BY_NAME = {model.title: model for model in MODELS}

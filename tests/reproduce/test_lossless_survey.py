@@ -6,9 +6,8 @@ import dataclasses
 
 import pytest
 
-from thinwire.reproduce import _lossless_bed as bed
 from thinwire.reproduce import load_reproduction, lossless_survey
-from thinwire.reproduce._lossless_published import (
+from thinwire.reproduce.lossless_survey import (
     MODELS,
     NETWORKS,
     RDMA,
@@ -48,8 +47,8 @@ def test_the_findings_that_fail_are_known(result):
 
 
 @pytest.fixture
-def constants() -> bed.Constants:
-    return bed.Constants(host=1.3e-10, bus=7.5e9, tcp=2.7e9, beside=0.5)
+def constants() -> lossless_survey.Constants:
+    return lossless_survey.Constants(host=1.3e-10, bus=7.5e9, tcp=2.7e9, beside=0.5)
 
 
 def test_every_published_cell_is_of_a_known_model_network_and_method():
@@ -61,7 +60,7 @@ def test_every_published_cell_is_of_a_known_model_network_and_method():
 
 
 def test_one_message_after_backward_is_computing_and_its_cost(constants):
-    ours = bed.throughput(LARGE, RDMA, "BSP-A2A", 32, constants)
+    ours = lossless_survey.throughput(LARGE, RDMA, "BSP-A2A", 32, constants)
     nbytes = 4 * 336_232_258
     cost = 4.0632e-4 + nbytes * (1.3e-10 + 2 * 31 / 32 / 7.5e9)
     assert 32 * 8 / ours == pytest.approx(LARGE.computing + cost, rel=1e-3)
@@ -69,21 +68,23 @@ def test_one_message_after_backward_is_computing_and_its_cost(constants):
 
 def test_on_one_machine_no_network_matters(constants):
     for method in ("MG-WFBP", "WFBP-PS"):
-        speeds = {n: bed.throughput(RESNET, n, method, 4, constants) for n in NETWORKS}
+        speeds = {n: lossless_survey.throughput(RESNET, n, method, 4, constants) for n in NETWORKS}
         assert len({round(speed, 9) for speed in speeds.values()}) == 1
 
 
 def test_a_slower_network_is_never_faster(constants):
     for method in ("BSP-A2A", "BSP-PS", "ByteScheduler-A2A"):
-        speeds = [bed.throughput(BASE, n, method, 16, constants) for n in (TEN, TCP, RDMA)]
+        speeds = [
+            lossless_survey.throughput(BASE, n, method, 16, constants) for n in (TEN, TCP, RDMA)
+        ]
         assert speeds == sorted(speeds)
 
 
 def test_contention_costs_what_overlaps_and_nothing_else(constants):
     free = dataclasses.replace(constants, beside=1.0)
     overlapped, after = (
-        bed.throughput(BASE, RDMA, method, 8, free)
-        / bed.throughput(BASE, RDMA, method, 8, constants)
+        lossless_survey.throughput(BASE, RDMA, method, 8, free)
+        / lossless_survey.throughput(BASE, RDMA, method, 8, constants)
         for method in ("MG-WFBP", "BSP-A2A")
     )
     assert overlapped > 1.02

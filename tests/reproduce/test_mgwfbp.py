@@ -7,7 +7,7 @@ import statistics
 import pytest
 
 from thinwire.reproduce import load_reproduction, mgwfbp
-from thinwire.reproduce._mgwfbp_published import CASES, SCHEDULES
+from thinwire.reproduce.mgwfbp import CASES, SCHEDULES
 
 
 @pytest.mark.slow

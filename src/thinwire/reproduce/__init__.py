@@ -2,8 +2,7 @@
 
 from thinwire.reproduce.base import Reproduction, result_of, with_data
 from thinwire.reproduce.line import KINDS, Kind, Line, Result
-from thinwire.reproduce.picture import picture_page, picture_svg
-from thinwire.reproduce.render import list_table, report
+from thinwire.reproduce.render import list_table, picture_page, picture_svg, report
 from thinwire.reproduce.table import REPRODUCTIONS, load_reproduction
 
 __all__ = [

@@ -53,9 +53,13 @@ class Network:
         )
         return Cluster(name="published", nodes=nodes, default_latency=self.latency)
 
-    def time(self, size: int, program: Callable[[Comm], Any]) -> float:
-        """Virtual seconds that a program takes on that many machines; packet headers, which
-        published models don't know, take no time."""
+    def run(self, size: int, program: Callable[[Comm], Any]) -> World:
+        """Run a program on that many machines. Packet headers, which published models don't know,
+        take no time."""
         world = World(self.cluster(size), link_model="queue", charge_headers=False)
         world.run(program)
-        return world.elapsed
+        return world
+
+    def time(self, size: int, program: Callable[[Comm], Any]) -> float:
+        """Virtual seconds that `run` takes."""
+        return self.run(size, program).elapsed

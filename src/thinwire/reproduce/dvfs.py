@@ -1,33 +1,42 @@
-"""GPU clocks and deep learning: what the best one saves, and how few measurements find it."""
+"""GPU clocks and deep learning: what the best one saves, and how few measurements find it.
+
+The authors of the curves over clocks state no licence, so those are read from the user's folder.
+"""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
 
+import numpy as np
+from numpy.typing import ArrayLike
+
+from thinwire._base.tables import read_sheet
 from thinwire.energy.curve import Curve, Point, cheapest
-from thinwire.energy.fit import fit
+from thinwire.energy.fit import Array, fit
 from thinwire.energy.search import search
 from thinwire.energy.slack import measured_curves
+from thinwire.errors import InputError
+from thinwire.extras import needs
 from thinwire.methods import Paper
-from thinwire.reproduce._dvfs_curves import (
-    GRIDS,
-    KERNELS,
-    WORKLOADS,
-    mean_curve,
-    read_grids,
-    read_kernels,
-    read_workloads,
-)
-from thinwire.reproduce._dvfs_model import TwoClockModel
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Kind, Line, Result
 
-__all__ = ["DVFSPaper"]
+WORKLOADS = "gpu_dvfs_v100_workloads.csv"
+"""Columns workload, core_mhz, relative_speed, power_w."""
+
+KERNELS = {"V100": "gpu_dvfs_v100_kernels.csv", "RTX 8000": "gpu_dvfs_rtx8000_kernels.csv"}
+"""By GPU; columns app, kernel, core_mhz, time_ms, power_w."""
+
+GRIDS = {
+    "GTX 1080 Ti": ("gpu_dvfs_gtx1080ti.csv", 1800.0, 5000.0),
+    "RTX 2070 Super": ("gpu_dvfs_gtx2070s.csv", 1880.0, 6300.0),
+}
+"""By GPU: a file with a column mem_mhz too, and the core and memory clocks that count as 1."""
 
 _LEAST = 8.7
 """Percent of energy that the best clock saves in training, on the GPU where it saves least."""
@@ -40,7 +49,8 @@ _CONSTANT = 952.0
 _BOUNDS = (0.05, 0.1, 0.2)
 _WANTED_MEAN, _WANTED_WORST = 0.6, 4.4  # percent above the best clock's energy
 
-Choice = Callable[[Curve], Point]
+Choice = Callable[[Curve, float], Point]
+"""Chooses a clock, given the largest slowdown."""
 
 
 @dataclass(frozen=True)
@@ -123,14 +133,10 @@ def _kernels(folder: Path) -> Iterator[Line]:
         if not (folder / file).exists():
             continue
         curve = mean_curve(gpu, read_kernels(folder / file))
-        best = cheapest(curve)
         rejected = ", ".join(f"{point.setting:g}" for point in curve.suspects())
-        yield Line(
-            section=section,
-            name=f"{gpu}: {best.setting:g} MHz, {100 * curve.slowdown(best):.0f} % longer",
+        yield replace(
+            _saved(section, curve, gpu, series=""),
             published=_PUBLISHED.get(gpu),
-            ours=100 * curve.saving(best),
-            unit="%",
             kind="claim",
             at_least=_LEAST,
             note=f"left out, since another clock ran: {rejected} MHz" if rejected else "",
@@ -176,21 +182,14 @@ def _rules(curves: Sequence[Curve]) -> Iterator[Line]:
         yield from _regrets(section, name, curves, rule, math.inf, kind)
     for bound in _BOUNDS:
         section = f"Energy above that of the best clock, at most {100 * bound:g} % longer"
-
-        def shipped(curve: Curve, bound: float = bound) -> Point:
-            return _searched(curve, bound)
-
-        def of_five(curve: Curve, bound: float = bound) -> Point:
-            return cheapest(curve.only(_FIVE), max_slowdown=bound)
-
         name = "a model's proposal, measured (shipped)"
-        yield from _regrets(section, name, curves, shipped, bound, "claim")
+        yield from _regrets(section, name, curves, _searched, bound, "claim")
         name = "the cheapest of five measured clocks"
-        yield from _regrets(section, name, curves, of_five, bound, "beside")
+        yield from _regrets(section, name, curves, _of_five, bound, "beside")
         yield Line(
             section=section,
             name="how much longer the shipped rule takes, at most",
-            ours=100 * max(curve.slowdown(shipped(curve)) for curve in curves),
+            ours=100 * max(curve.slowdown(_searched(curve, bound)) for curve in curves),
             unit="%",
             kind="claim",
             at_most=100 * bound,
@@ -201,7 +200,7 @@ def _regrets(
     section: str, name: str, curves: Sequence[Curve], rule: Choice, bound: float, kind: Kind
 ) -> Iterator[Line]:
     off = [
-        100 * (rule(curve).energy / cheapest(curve, max_slowdown=bound).energy - 1)
+        100 * (rule(curve, bound).energy / cheapest(curve, max_slowdown=bound).energy - 1)
         for curve in curves
     ]
     for what, ours, wanted in (
@@ -222,31 +221,32 @@ def _at(curve: Curve, clock: float) -> Point:
     return next(point for point in curve.points if point.setting == clock)
 
 
-def _of_five(curve: Curve) -> Point:
-    return cheapest(curve.only(_FIVE))
+def _clocks(curve: Curve) -> list[float]:
+    return [point.setting for point in curve.points]
 
 
-def _constant(curve: Curve) -> Point:
+def _of_five(curve: Curve, bound: float) -> Point:
+    return cheapest(curve.only(_FIVE), max_slowdown=bound)
+
+
+def _constant(curve: Curve, _: float) -> Point:
     return _at(curve, _CONSTANT)
 
 
-def _fitted(curve: Curve) -> Point:
-    clocks = [point.setting for point in curve.points]
-    return _at(curve, fit(curve.only(_FIVE)).best(clocks).setting)
+def _fitted(curve: Curve, _: float) -> Point:
+    return _at(curve, fit(curve.only(_FIVE)).best(_clocks(curve)).setting)
 
 
-def _as_sum(curve: Curve) -> Point:
-    clocks = [point.setting for point in curve.points]
-    return _at(curve, fit(curve, powers=(1.0,)).best(clocks).setting)
+def _as_sum(curve: Curve, _: float) -> Point:
+    return _at(curve, fit(curve, powers=(1.0,)).best(_clocks(curve)).setting)
 
 
 def _searched(curve: Curve, bound: float) -> Point:
     """What a sweep would take, measuring being looking it up."""
-    clocks = [point.setting for point in curve.points]
     _, best = search(
         lambda clock: _at(curve, clock),
         _FIVE,
-        clocks,
+        _clocks(curve),
         name=curve.name,
         unit=curve.unit,
         max_slowdown=bound,
@@ -275,3 +275,119 @@ def _notes(data: Path | None) -> tuple[str, ...]:
         "and 1380 MHz for the kernels on the V100; the publication's default was 1380 MHz. The "
         "rules were chosen with these 33 workloads in view.",
     )
+
+
+def read_grids(file: Path, core_mhz: float, memory_mhz: float) -> list[Array]:
+    """For each kernel four rows: both clocks over the given ones, milliseconds and watts."""
+    found: dict[str, list[list[float]]] = {}
+    columns = ("core_mhz", "mem_mhz", "time_ms", "power_w")
+    for name, numbers in _rows(file, ("app", "kernel"), columns):
+        found.setdefault(name, []).append(numbers)
+    return [(np.array(rows) / [core_mhz, memory_mhz, 1, 1]).T for rows in found.values()]
+
+
+def read_workloads(folder: Path) -> list[Curve]:
+    """Each workload over the clocks; seconds and joules are those of one unit of work."""
+    found: dict[str, list[Point]] = {}
+    for name, (clock, speed, power) in _rows(
+        folder / WORKLOADS, ("workload",), ("core_mhz", "relative_speed", "power_w")
+    ):
+        found.setdefault(name, []).append(
+            Point(setting=clock, time=1 / speed, energy=power / speed)
+        )
+    return [_curve(name, points) for name, points in found.items()]
+
+
+def read_kernels(file: Path) -> list[Curve]:
+    """Each kernel over the clocks."""
+    found: dict[str, list[Point]] = {}
+    columns = ("core_mhz", "time_ms", "power_w")
+    for name, (clock, time, power) in _rows(file, ("app", "kernel"), columns):
+        seconds = time / 1000
+        found.setdefault(name, []).append(
+            Point(setting=clock, time=seconds, energy=seconds * power)
+        )
+    return [_curve(name, points) for name, points in found.items()]
+
+
+def mean_curve(name: str, curves: list[Curve]) -> Curve:
+    """Geometric means of time and energy over that at the highest clock."""
+    points = []
+    for clock in _clocks(curves[0]):
+        time = statistics.geometric_mean(_at(c, clock).time / c.top.time for c in curves)
+        energy = statistics.geometric_mean(_at(c, clock).energy / c.top.energy for c in curves)
+        points.append(Point(setting=clock, time=time, energy=energy))
+    return _curve(name, points)
+
+
+def _curve(name: str, points: list[Point]) -> Curve:
+    ordered = sorted(points, key=lambda point: point.setting)
+    return Curve(name=name, unit="MHz", points=tuple(ordered))
+
+
+def _rows(
+    file: Path, words: tuple[str, ...], numbers: tuple[str, ...]
+) -> Iterator[tuple[str, list[float]]]:
+    sheet = read_sheet(file)
+    names = sheet.rows[0].cells if sheet.rows else []
+    if missing := [name for name in (*words, *numbers) if name not in names]:
+        raise InputError(f"{file}: no column {', '.join(missing)}")
+    if len(sheet.rows) < 2:
+        raise InputError(f"{file}: no measurement below the names of the columns")
+    for row in sheet.rows[1:]:
+        values = [sheet.number(row, row.at(names.index(name))) for name in numbers]
+        if min(values) <= 0:
+            raise InputError(f"{file}:{row.line}: {', '.join(numbers)} must be above 0")
+        yield " ".join(row.at(names.index(name)) for name in words), values
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwoClockModel:
+    """Time and power of one kernel over core and memory clock (Wang et al., arXiv:2104.00486).
+
+    With both clocks over their defaults: T = t0 + tc / fc + tm / fm and P = p0 + γ fm + c V² fc,
+    where V = 0.5 + 2 (fc - 0.5)². It holds inside the measured range only.
+
+    Args:
+        time_terms: t0, tc, tm.
+        power_terms: p0, γ, c.
+    """
+
+    time_terms: Array
+    power_terms: Array
+
+    @staticmethod
+    def fit(core: Array, memory: Array, time: Array, power: Array) -> TwoClockModel:
+        """Least squares of the relative errors, every term 0 or more."""
+        with needs("scipy", "fitting the model of GPU clocks"):
+            from scipy.optimize import nnls
+
+        ones = np.ones_like(time)
+        return TwoClockModel(
+            time_terms=nnls(_time_columns(core, memory) / time[:, None], ones)[0],
+            power_terms=nnls(_power_columns(core, memory) / power[:, None], ones)[0],
+        )
+
+    def time(self, core: ArrayLike, memory: ArrayLike) -> Array:
+        """In the unit that it was fitted in."""
+        return _time_columns(core, memory) @ self.time_terms
+
+    def power(self, core: ArrayLike, memory: ArrayLike) -> Array:
+        """Watts."""
+        return _power_columns(core, memory) @ self.power_terms
+
+    def best_memory(self, core: float, low: float, high: float) -> float:
+        """The memory clock of least energy at a core clock, between two bounds, in closed form."""
+        gain = float(self.power(core, 0.0) * self.time_terms[2])
+        cost = float(self.power_terms[1] * self.time(core, math.inf))
+        return min(max(math.sqrt(gain / cost), low), high) if cost else high
+
+
+def _time_columns(core: ArrayLike, memory: ArrayLike) -> Array:
+    fc, fm = np.broadcast_arrays(core, memory)
+    return np.stack([np.ones(fc.shape), 1 / fc, 1 / fm], axis=-1)
+
+
+def _power_columns(core: ArrayLike, memory: ArrayLike) -> Array:
+    fc, fm = np.broadcast_arrays(core, memory)
+    return np.stack([np.ones(fc.shape), fm, (0.5 + 2 * (fc - 0.5) ** 2) ** 2 * fc], axis=-1)

@@ -1,4 +1,8 @@
-"""MG-WFBP: iteration times of three schedules, four models, two precisions, two networks."""
+"""MG-WFBP: iteration times of three schedules, four models, two precisions, two networks.
+
+The figures were measured on two clusters of V100s. They are from the authors' scripts
+(HKBU-HPML/MG-WFBP and the plotting script of its extended version), in seconds of one iteration.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,7 @@ from typing import ClassVar
 
 from thinwire.methods import Paper
 from thinwire.models import published_table
-from thinwire.reproduce._errors import error_lines, percent_off
-from thinwire.reproduce._mgwfbp_published import CASES, NETWORKS, SCHEDULES, WORKERS, Case
+from thinwire.reproduce._fitting import error_lines, percent_off
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result
 from thinwire.schedule import (
@@ -29,7 +32,73 @@ from thinwire.schedule import (
 )
 from thinwire.units import format_rate
 
-__all__ = ["MGWFBPPaper"]
+WORKERS = 16
+"""Not said beside the figures; the other published start-ups are for 2 to 8 workers."""
+
+NETWORKS: dict[str, dict[int, tuple[float, float]]] = {
+    "10 GbE": {8: (5.2303e-4, 8.5707e-10), 16: (9.0810e-4, 7.3957e-10)},
+    "56 Gbit/s InfiniBand": {8: (9.7537e-5, 3.0568e-10), 16: (2.3584e-4, 4.0595e-10)},
+}
+"""Start-up and seconds a byte of an all-reduce by number of workers, as the authors measured them
+with messages of up to 2 MB."""
+
+SCHEDULES = ("WFBP", "one message", "MG-WFBP")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """One model with one precision on one network.
+
+    Args:
+        model: as in `thinwire.models`.
+        title: as published.
+        itemsize: bytes of a gradient's element.
+        network: of `NETWORKS`.
+        compute: seconds of forward and backward.
+        seconds: of an iteration, by `SCHEDULES`.
+    """
+
+    model: str
+    title: str
+    itemsize: int
+    network: str
+    compute: float
+    seconds: tuple[float, float, float]
+
+    @property
+    def precision(self) -> str:
+        """In words."""
+        return "FP32" if self.itemsize == 4 else "FP16"
+
+
+_TEN, _FAST = NETWORKS
+
+_ROWS = (
+    ("resnet152", "ResNet-152", 4, 0.883118, (1.23344, 1.36015, 1.12611),
+     (1.08207, 1.14350, 1.08926)),
+    ("resnet152", "ResNet-152", 2, 0.388588, (0.75714, 0.63633, 0.62970),
+     (0.53105, 0.51822, 0.48627)),
+    ("inception-v4", "Inception-v4", 4, 0.610822, (0.94373, 0.89998, 0.78058),
+     (0.76736, 0.74623, 0.66134)),
+    ("inception-v4", "Inception-v4", 2, 0.279731, (0.59102, 0.47712, 0.42318),
+     (0.43017, 0.37320, 0.36382)),
+    ("densenet161", "DenseNet-161", 4, 0.477655, (0.83239, 0.68258, 0.62801),
+     (0.60190, 0.59681, 0.52739)),
+    ("densenet161", "DenseNet-161", 2, 0.253019, (0.61491, 0.39936, 0.36042),
+     (0.40001, 0.32996, 0.32105)),
+    ("densenet201", "DenseNet-201", 4, 0.360877, (0.76360, 0.51283, 0.45660),
+     (0.51238, 0.43779, 0.40594)),
+    ("densenet201", "DenseNet-201", 2, 0.215182, (0.61420, 0.40646, 0.36181),
+     (0.39771, 0.35440, 0.33132)),
+)  # fmt: skip
+
+CASES = tuple(
+    Case(model=model, title=title, itemsize=itemsize, network=network, compute=compute,
+         seconds=seconds)
+    for model, title, itemsize, compute, slow, fast in _ROWS
+    for network, seconds in ((_TEN, slow), (_FAST, fast))
+)  # fmt: skip
+
 
 _FITTED = "resnet152"
 _WANTED_ERROR = 15.0  # percent, median over the cells that are predicted
@@ -121,12 +190,12 @@ def _cells(host: float) -> Iterator[Line]:
 def _errors(cells: Sequence[Line]) -> Iterator[Line]:
     section = "How far predicted iterations are from the published"
     yield from error_lines(cells, section, _WANTED_ERROR, lambda line: line.series)
-    for title, host, workers in (
-        ("nothing fitted", 0.0, WORKERS),
-        ("start-ups and rates published for 8 workers, nothing fitted", 0.0, 8),
+    for title, workers in (
+        ("nothing fitted", WORKERS),
+        ("start-ups and rates published for 8 workers, nothing fitted", 8),
     ):
         yield Line(section=section, name=f"median of all cells, {title}",
-                   ours=_median(host, workers), unit="%", kind="beside")  # fmt: skip
+                   ours=_median(0.0, workers), unit="%", kind="beside")  # fmt: skip
     for case in CASES[4::4]:
         median = _median(fit_host(case.model), WORKERS, case.model)
         yield Line(section=section, name=f"median of the others, fitted on {case.title} instead",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -16,7 +16,7 @@ from thinwire.reproduce.base import result_of
 from thinwire.reproduce.bench import Network, sparse_of_size
 from thinwire.reproduce.line import Line, Result
 from thinwire.seeds import generator_for
-from thinwire.wire.virtual import World
+from thinwire.wire.base import Comm
 
 _WORKERS = (2, 4, 8, 16, 32)
 _NUMEL, _KEPT = 320_000, 3_200
@@ -71,38 +71,32 @@ def _volumes(how: str, skew: float) -> Iterator[Line]:
 def _busiest(workers: int, skew: float) -> float:
     sets = [_random_set(rank, skew) for rank in range(workers)]
     largest = sum_sparse(sets).value.abs().sort(descending=True).values
-    world = _world(workers)
 
     def program(comm):
         borders = agree_regions(comm, sets[comm.rank])
         oktopk_all_reduce(comm, sets[comm.rank], _KEPT, borders, float(largest[_KEPT - 1]))
 
-    world.run(program)
-    return _most_words(world)
+    return _most_words(workers, program)
 
 
 def _others() -> Iterator[Line]:
     """What the two other sparse exchanges send."""
     section = "The other exchanges, words sent by the busiest worker, over k"
+    meta = sparse_of_size(_KEPT, _NUMEL)
     for workers in _WORKERS:
-        meta = sparse_of_size(_KEPT, _NUMEL)
-        gather, tree = _world(workers), _world(workers)
-        gather.run(lambda comm, meta=meta: all_gather_sparse(comm, meta))
-        tree.run(lambda comm, meta=meta: gtopk_all_reduce(comm, meta, _KEPT))
+        gather = _most_words(workers, lambda comm: all_gather_sparse(comm, meta))
+        tree = _most_words(workers, lambda comm: gtopk_all_reduce(comm, meta, _KEPT))
         yield Line(section=section, name=f"top-k, {workers} workers",
-                   published=2.0 * (workers - 1), ours=_most_words(gather), kind="claim",
+                   published=2.0 * (workers - 1), ours=gather, kind="claim",
                    tolerance=1e-9, series="top-k")  # fmt: skip
         # Half of the published figure, which is that of the longest path, up and down.
         yield Line(section=section, name=f"gTop-k, {workers} workers",
-                   published=4.0 * (workers - 1).bit_length(), ours=_most_words(tree),
+                   published=4.0 * (workers - 1).bit_length(), ours=tree,
                    kind="beside", series="gTop-k")  # fmt: skip
 
 
-def _world(workers: int) -> World:
-    return World(_NETWORK.cluster(workers), link_model="queue", charge_headers=False)
-
-
-def _most_words(world: World) -> float:
+def _most_words(workers: int, program: Callable[[Comm], object]) -> float:
+    world = _NETWORK.run(workers, program)
     return max(e.meter.sent for e in world.endpoints) / (_WORD * _KEPT)
 
 

@@ -1,4 +1,4 @@
-"""How far predicted figures are from published ones, as lines."""
+"""Fitting constants to published figures, and how far the predictions then are from them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,14 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from thinwire.reproduce.line import Line
+
+
+def bisect(too_slow: Callable[[float], bool], slow: float, fast: float, halvings: int) -> float:
+    """The value at which a prediction is right, between a too slow and a too fast one."""
+    for _ in range(halvings):
+        middle = (slow + fast) / 2
+        slow, fast = (middle, fast) if too_slow(middle) else (slow, middle)
+    return (slow + fast) / 2
 
 
 def percent_off(ours: float, published: float) -> float:
@@ -41,11 +49,15 @@ def error_lines(
     for name_of in (kind, lambda line: line.section):
         for value in dict.fromkeys(map(name_of, predicted)):
             chosen = [line for line in predicted if name_of(line) == value]
-            yield Line(section=section, name=f"median, {value}", ours=_median(chosen), unit="%",
-                       kind="beside")  # fmt: skip
+            yield median_line(section, f"median, {value}", chosen)
     worst = max(predicted, key=_off)
     yield Line(section=section, name=f"worst: {worst.section}: {worst.name}", ours=_off(worst),
                unit="%", kind="beside")  # fmt: skip
+
+
+def median_line(section: str, name: str, cells: Sequence[Line]) -> Line:
+    """The median error of these cells, for comparison."""
+    return Line(section=section, name=name, ours=_median(cells), unit="%", kind="beside")
 
 
 def _median(lines: Sequence[Line]) -> float:
