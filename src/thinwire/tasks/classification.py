@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from thinwire.tasks.base import Task
+from thinwire.tasks.base import Split, Task
 
 _EVALUATION_BATCH = 500
 
@@ -26,16 +26,21 @@ class AbstractClassification(Task):
 
     def evaluate(self, model: nn.Module) -> tuple[float, float]:
         """As `Task.evaluate`; on the model's device, in batches of 500."""
-        x, y = self.test_data()
-        device = next(model.parameters()).device
-        correct, total = 0, 0.0
-        with evaluating(model):
-            for begin in range(0, len(y), _EVALUATION_BATCH):
-                part = slice(begin, begin + _EVALUATION_BATCH)
-                scores, target = model(x[part].to(device)), y[part].to(device)
-                correct += int((scores.argmax(dim=1) == target).sum())
-                total += float(F.cross_entropy(scores, target, reduction="sum"))
-        return correct / len(y), total / len(y)
+        return accuracy_and_loss(model, self.test_data(), _EVALUATION_BATCH)
+
+
+def accuracy_and_loss(model: nn.Module, data: Split, batch: int) -> tuple[float, float]:
+    """Accuracy and mean cross-entropy by target; the classes are the scores' last dimension."""
+    x, y = data
+    device = next(model.parameters()).device
+    correct, total = 0, 0.0
+    with evaluating(model):
+        for begin in range(0, len(y), batch):
+            part = slice(begin, begin + batch)
+            scores, target = model(x[part].to(device)).flatten(0, -2), y[part].to(device).flatten()
+            correct += int((scores.argmax(dim=1) == target).sum())
+            total += float(F.cross_entropy(scores, target, reduction="sum"))
+    return correct / y.numel(), total / y.numel()
 
 
 @contextmanager

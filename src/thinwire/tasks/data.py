@@ -13,7 +13,7 @@ import io
 import os
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -84,18 +84,17 @@ def _num_taken(num_samples: int, key: str, limit: int | None) -> int:
     return num_samples if limit is None else limit
 
 
-def _places(data: Path | None) -> list[Path]:
+def _place(data: Path | None) -> Path:
     """Where to search: what the caller says, or else what the environment says, or else Debian."""
     if data is not None:
-        return [data]
+        return data
     variable = os.environ.get(DATA_VARIABLE)  # a user's folder, not a setting of the run
-    return [Path(variable).expanduser()] if variable else [_DEBIAN]
+    return Path(variable).expanduser() if variable else _DEBIAN
 
 
-def _not_found(what: str, places: Iterable[Path], help_text: str) -> InputError:
-    looked = ", ".join(str(place) for place in places)
+def _not_found(what: str, place: Path, help_text: str) -> InputError:
     return InputError(
-        f"no {what} in {looked}. {help_text} Say where it is with --data PATH or the environment "
+        f"no {what} in {place}. {help_text} Say where it is with --data PATH or the environment "
         f"variable {DATA_VARIABLE}"
     )
 
@@ -104,15 +103,14 @@ def _not_found(what: str, places: Iterable[Path], help_text: str) -> InputError:
 
 
 def _find_fashion_mnist(data: Path | None) -> Path:
-    places = _places(data)
-    for place in places:
-        for folder in (".", "fashion-mnist", "FashionMNIST/raw"):
-            if _idx_file(place / folder, "train", "images") is not None:
-                return place / folder
+    place = _place(data)
+    for folder in (".", "fashion-mnist", "FashionMNIST/raw"):
+        if _idx_file(place / folder, "train", "images") is not None:
+            return place / folder
     raise _not_found(
         "Fashion-MNIST (train-images-idx3-ubyte, also .gz, there or in fashion-mnist/ or "
         "FashionMNIST/raw/)",
-        places,
+        place,
         "On Debian and Ubuntu: apt install dataset-fashion-mnist; elsewhere: the four files of "
         "github.com/zalandoresearch/fashion-mnist.",
     )
@@ -179,30 +177,25 @@ _CIFAR_BYTES = 3 * 32 * 32
 
 
 def _find_cifar10(data: Path | None) -> Path:
-    places = _places(data)
-    pickled = None
-    for place in places:
-        if place.is_file() and place.suffix == ".npz":
-            return place
-        for folder in (place, place / "cifar10", place / "cifar-10-batches-bin"):
-            if (folder / "data_batch_1.bin").is_file():
-                return folder
-            found = sorted(folder.glob("cifar10*.npz"))
-            if found:
-                return found[0]
-        for folder in (place, place / "cifar-10-batches-py"):
-            if (folder / "data_batch_1").is_file():
-                pickled = folder
-    if pickled is not None:
-        raise InputError(
-            f"{pickled} holds CIFAR-10's Python version, which is a pickle and is not read, since "
-            "unpickling runs whatever is in the file. Take the binary version "
-            "(cifar-10-binary.tar.gz, www.cs.toronto.edu/~kriz/cifar.html)"
-        )
+    place = _place(data)
+    if place.is_file() and place.suffix == ".npz":
+        return place
+    for folder in (place, place / "cifar10", place / "cifar-10-batches-bin"):
+        if (folder / "data_batch_1.bin").is_file():
+            return folder
+        if found := sorted(folder.glob("cifar10*.npz")):
+            return found[0]
+    for folder in (place / "cifar-10-batches-py", place):
+        if (folder / "data_batch_1").is_file():
+            raise InputError(
+                f"{folder} holds CIFAR-10's Python version, which is a pickle and is not read, "
+                "since unpickling runs whatever is in the file. Take the binary version "
+                "(cifar-10-binary.tar.gz, www.cs.toronto.edu/~kriz/cifar.html)"
+            )
     raise _not_found(
         "CIFAR-10 (data_batch_1.bin or cifar10*.npz, there or in cifar10/ or "
         "cifar-10-batches-bin/)",
-        places,
+        place,
         "The binary version is cifar-10-binary.tar.gz of www.cs.toronto.edu/~kriz/cifar.html.",
     )
 

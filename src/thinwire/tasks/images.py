@@ -24,8 +24,8 @@ class AbstractImages(AbstractClassification):
     """Images of bytes and their classes from a `Source`; x is uint8 (n, channels, height, width).
 
     Args:
-        data: file or folder; None looks where the environment variable THINWIRE_DATA points, then
-            where a system package installs.
+        data: file or folder; None looks where the environment variable THINWIRE_DATA points, or if
+            that is not set, where a system package installs.
         train_limit: take only the first training samples, 1 or more.
         test_limit: likewise for the test samples.
 

@@ -23,7 +23,7 @@ from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
 from thinwire.tasks.base import Split, Task
-from thinwire.tasks.classification import evaluating
+from thinwire.tasks.classification import accuracy_and_loss, evaluating
 from thinwire.tasks.data import check_limit, first
 from thinwire.tasks.decoder import Decoder, Shape
 
@@ -104,16 +104,7 @@ class AbstractText(Task):
 
     def evaluate(self, model: nn.Module) -> tuple[float, float]:
         """As `Task.evaluate`, by token."""
-        device = next(model.parameters()).device
-        x, y = (each.to(device) for each in self.test_data())
-        correct, total = 0, 0.0
-        with evaluating(model):
-            for begin in range(0, len(y), _TESTED_AT_ONCE):
-                part = slice(begin, begin + _TESTED_AT_ONCE)
-                scores, target = model(x[part]).flatten(0, 1), y[part].flatten()
-                correct += int((scores.argmax(dim=1) == target).sum())
-                total += float(F.cross_entropy(scores, target, reduction="sum"))
-        return correct / y.numel(), total / y.numel()
+        return accuracy_and_loss(model, self.test_data(), _TESTED_AT_ONCE)
 
     def continue_text(
         self,
