@@ -9,7 +9,7 @@ from rich.console import Console
 
 from thinwire._base.phases import PHASES
 from thinwire.report import Recorder, compare, read_record, render, report_html
-from thinwire.report.phases import phases_table
+from thinwire.report.columns import phases_table
 
 SLOW = {"compute": 1.0, "wait": 3.0}
 FAST = {"compute": 2.0, "select": 1.0, "wait": 1.0}

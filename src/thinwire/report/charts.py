@@ -7,6 +7,7 @@ too small to read on a phone. Lines differ by colour, dash and end marker.
 from __future__ import annotations
 
 import math
+import statistics
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -134,6 +135,17 @@ def percent(share: float) -> str:
     return f"{100 * share:g} %"
 
 
+def loss_axis(curves: Sequence[Sequence[float]], target: float | None) -> Axis:
+    """Logarithmic if the loss falls tenfold. A loss that explodes leaves it at the top."""
+    wanted = [] if target is None else [target]
+    low = min([*map(min, curves), *wanted])
+    first = statistics.median_low(curve[0] for curve in curves)
+    high = max([min(max(map(max, curves)), first + 2 * abs(first)), *wanted])
+    if 0 < 10 * low < high:
+        return Axis(low=low / 1.2, high=high * 1.1, log=True, words="{:g}".format)
+    return Axis.around([low, high])
+
+
 def chart_pair(
     curves: Sequence[Curve],
     styles: Mapping[str, int] | None,
@@ -174,7 +186,7 @@ def line_chart(
     """
     left, right, top, bottom = (58, 96, 14, 46) if width > 500 else (46, 14, 12, 42)
     if width > 500:
-        longest = max((len(_shortened(curve.label)) for curve in curves), default=0)
+        longest = max((len(shortened(curve.label)) for curve in curves), default=0)
         right = max(right, round(16 + longest * _LETTER_WIDTH))
     styles = styles or {curve.label: style for style, curve in enumerate(curves)}
     x, y = x_axis.scale(left, width - right), y_axis.scale(height - bottom, top)
@@ -244,7 +256,11 @@ def _points(curve: Curve, ys: Sequence[float], x: Scale, y: Scale) -> list[tuple
 
 
 def _ends(curves: Sequence[Curve], x: Scale, y: Scale) -> list[tuple[float, float, str]]:
-    return [(_end(curve, x), _clamped(y(curve.mean[-1]), y), curve.label) for curve in curves]
+    """Where each line ends, inside the picture, and its label."""
+    return [
+        (x.end if _still(c) else x(c.x[-1]), min(max(y(c.mean[-1]), y.end), y.start), c.label)
+        for c in curves
+    ]
 
 
 def _end_labels(curves: Sequence[Curve], x: Scale, y: Scale) -> list[Markup]:
@@ -262,7 +278,7 @@ def _end_labels(curves: Sequence[Curve], x: Scale, y: Scale) -> list[Markup]:
         place_x = max(a for a, _, _ in column) + 13
         column.sort(key=lambda end: end[1])
         for (a, b, label), place in zip(column, _apart([b for _, b, _ in column], y), strict=True):
-            name = _shortened(label)
+            name = shortened(label)
             length = len(name) * _LETTER_WIDTH
             steps = sorted(range(-5, 6), key=abs)
             tried = [_Words(place + i * _LABEL_HEIGHT, place_x, place_x + length) for i in steps]
@@ -280,12 +296,9 @@ def _end_labels(curves: Sequence[Curve], x: Scale, y: Scale) -> list[Markup]:
     return parts
 
 
-def _shortened(label: str) -> str:
-    return label if len(label) <= _LONGEST_NAME else f"{label[: _LONGEST_NAME - 1]}…"
-
-
-def _clamped(value: float, y: Scale) -> float:
-    return min(max(value, y.end), y.start)
+def shortened(name: str, most: int = _LONGEST_NAME) -> str:
+    """A name of at most so many letters."""
+    return name if len(name) <= most else f"{name[: most - 1]}…"
 
 
 def _apart(wanted: list[float], y: Scale) -> list[float]:
@@ -297,7 +310,3 @@ def _apart(wanted: list[float], y: Scale) -> list[float]:
     shift = min(shift, places[0] - y.end - 4)
     shift = max(shift, places[-1] - y.start + 6)
     return [place - shift for place in places]
-
-
-def _end(curve: Curve, x: Scale) -> float:
-    return x.end if _still(curve) else x(curve.x[-1])

@@ -1,4 +1,4 @@
-"""The comparison as a table: columns once, for the terminal, the page and the CSV file."""
+"""The comparison as tables: its columns, once for terminal, page and CSV file; and its phases."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from rich.console import Console
 from rich.text import Text
 
+from thinwire._base.phases import PHASES
 from thinwire.report.compare import Comparison, MethodSummary, Spread
 from thinwire.report.table import Cell, Table
 from thinwire.report.words import (
@@ -73,7 +74,7 @@ def _time_cell(row: MethodSummary) -> Cell:
     return Cell(f"{row.hits} of {len(row.times)} seeds" if row.hits else "missed", mark="miss")
 
 
-def _speedup_cell(base: str) -> Callable[[MethodSummary], Cell]:
+def _speedup_column(base: str, explained: str) -> Column:
     def cell(row: MethodSummary) -> Cell:
         spread = row.speedup.get(base)
         if spread is None or not row.kept:
@@ -81,17 +82,15 @@ def _speedup_cell(base: str) -> Callable[[MethodSummary], Cell]:
         told = _range(ratio_words(spread.low), ratio_words(spread.high))
         return Cell(ratio_words(spread.median), note=told)
 
-    return cell
-
-
-def _plain_cell(
-    spread_of: Callable[[MethodSummary], Spread | None], words: Callable[[float | None], str]
-) -> Callable[[MethodSummary], Cell]:
-    def cell(row: MethodSummary) -> Cell:
-        spread = spread_of(row)
-        return Cell(words(spread.mean if spread else None))
-
-    return cell
+    return Column(
+        key=f"speedup_{base}",
+        title=f"vs {base}",
+        heading=f"speed-up over {base}",
+        meaning=f"median time of {base} ({explained}) over the method's; range over the seeds",
+        value=lambda row: _median(row.speedup.get(base)),
+        cell=cell,
+        largest=True,
+    )
 
 
 def _energy_cell(row: MethodSummary) -> Cell:
@@ -113,7 +112,7 @@ FINAL_LOSS = Column(
     heading="final loss",
     meaning="the loss that the target refers to at the end of training, mean over the seeds",
     value=lambda row: _mean(row.final_loss),
-    cell=_plain_cell(lambda row: row.final_loss, loss_words),
+    cell=lambda row: Cell(loss_words(_mean(row.final_loss))),
 )
 
 COLUMNS = (
@@ -144,35 +143,9 @@ COLUMNS = (
         value=lambda row: _median(row.time),
         cell=_time_cell,
     ),
-    Column(
-        key="speedup_ddp",
-        title="vs ddp",
-        heading="speed-up over ddp",
-        meaning="median time of ddp (PyTorch's DistributedDataParallel) over the method's; range "
-        "over the seeds",
-        value=lambda row: _median(row.speedup.get("ddp")),
-        cell=_speedup_cell("ddp"),
-        largest=True,
-    ),
-    Column(
-        key="speedup_ssgd",
-        title="vs ssgd",
-        heading="speed-up over ssgd",
-        meaning="median time of ssgd (DDP without overlap) over the method's; range over the seeds",
-        value=lambda row: _median(row.speedup.get("ssgd")),
-        cell=_speedup_cell("ssgd"),
-        largest=True,
-    ),
-    Column(
-        key="speedup_alone",
-        title="vs alone",
-        heading="speed-up over alone",
-        meaning="median time of alone (the fastest machine by itself) over the method's; "
-        "range over the seeds",
-        value=lambda row: _median(row.speedup.get("alone")),
-        cell=_speedup_cell("alone"),
-        largest=True,
-    ),
+    _speedup_column("ddp", "PyTorch's DistributedDataParallel"),
+    _speedup_column("ssgd", "DDP without overlap"),
+    _speedup_column("alone", "the fastest machine by itself"),
     Column(
         key="bytes_per_step",
         title="sent/step",
@@ -180,7 +153,7 @@ COLUMNS = (
         meaning="bytes sent per worker and step, as counted on the wire with headers; bytes sent "
         "by servers are shared out over the workers",
         value=lambda row: _mean(row.step_bytes) if row.num_workers > 1 else None,
-        cell=_plain_cell(lambda row: row.step_bytes, size_words),
+        cell=lambda row: Cell(size_words(_mean(row.step_bytes))),
     ),
     Column(
         key="waiting",
@@ -188,7 +161,7 @@ COLUMNS = (
         heading="time waiting",
         meaning="share of the workers' time in which their programs only waited",
         value=lambda row: _mean(row.waiting) if row.num_workers > 1 else None,
-        cell=_plain_cell(lambda row: row.waiting, percent_words),
+        cell=lambda row: Cell(percent_words(_mean(row.waiting))),
     ),
     Column(
         key="energy",
@@ -205,7 +178,7 @@ COLUMNS = (
         heading="run time",
         meaning="time of the whole run on its own clock",
         value=lambda row: _mean(row.duration),
-        cell=_plain_cell(lambda row: row.duration, time_words),
+        cell=lambda row: Cell(time_words(_mean(row.duration))),
         ranked=False,  # a short run may be one that learnt little
     ),
     Column(
@@ -214,7 +187,7 @@ COLUMNS = (
         heading="simulation took",
         meaning="real time that this computer took for one run",
         value=lambda row: _mean(row.wall),
-        cell=_plain_cell(lambda row: row.wall, time_words),
+        cell=lambda row: Cell(time_words(_mean(row.wall))),
         ranked=False,
     ),
 )
@@ -352,3 +325,21 @@ def _text(column: Column, row: MethodSummary, best: bool, ranges: bool) -> Text:
     if best:
         return Text(f"{text}*", style="bold green")
     return Text(f"{text} ", style="yellow" if cell.mark else "")
+
+
+def recorded_phases(
+    comparison: Comparison,
+) -> tuple[list[tuple[MethodSummary, float]], dict[str, str]]:
+    """The methods that recorded phases, with their step times; and those phases, explained."""
+    steps = [(row, step) for row in comparison.rows if (step := sum(row.phases.values())) > 0]
+    return steps, {k: v for k, v in PHASES.items() if any(row.phases.get(k) for row, _ in steps)}
+
+
+def phases_table(comparison: Comparison) -> Table | None:
+    """Each method's step time and each phase's share of it; None if none was recorded."""
+    steps, names = recorded_phases(comparison)
+    table = Table("method", "a step", *names)
+    for row, step in steps:
+        shares = (percent_words(row.phases.get(name, 0.0) / step) for name in names)
+        table.add_row(row.label, time_words(step), *shares)
+    return table if steps else None

@@ -22,13 +22,20 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from thinwire._base.phases import PHASES
-from thinwire.report.losses import loss_metric, losses_of
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import End, waits_of
-from thinwire.report.target import DEFAULT_TARGET, Target, accuracies_of, parse_target, target_of
+from thinwire.report.target import (
+    DEFAULT_TARGET,
+    Target,
+    accuracies_of,
+    loss_metric,
+    losses_of,
+    parse_target,
+    target_of,
+)
 
 __all__ = [
     "BASELINES",
@@ -39,6 +46,7 @@ __all__ = [
     "compare",
     "parse_target",
     "tied",
+    "time_to",
 ]
 
 BASELINES = ("ddp", "ssgd", "alone")
@@ -225,7 +233,8 @@ def _baseline(base: str, groups: dict[str, list[RunRecord]]) -> str | None:
     return next((label for label, runs in groups.items() if runs[0].start.method == base), None)
 
 
-def _time_to(run: RunRecord, target: Target | None) -> float | None:
+def time_to(run: RunRecord, target: Target | None) -> float | None:
+    """Seconds until a run that ended well reached the target; None if it didn't."""
     if target is None or run.status != "ok":
         return None
     crossing = target.crossing(run)
@@ -239,10 +248,10 @@ def _row(label: str, runs: list[RunRecord], target: Target | None, metric: str) 
     losses = [found for run in good if (found := losses_of(run, metric))]
     diverged = any(found.diverged for found in losses)
     # A script's own run has costs, but no accuracy in its record.
-    ended = [(run, run.end) for run in runs if run.status == "ok" and run.end is not None]
-    times = tuple(_time_to(run, target) for run in finished)
+    ended = [run.end for run in good if run.end is not None]
+    times = tuple(time_to(run, target) for run in finished)
     hits = [time for time in times if time is not None]
-    energy, energy_source = _energy([end for _, end in ended if end.joules])
+    energy, energy_source = _energy([end for end in ended if end.joules])
     return MethodSummary(
         label=label,
         method=runs[0].start.method,
@@ -261,22 +270,22 @@ def _row(label: str, runs: list[RunRecord], target: Target | None, metric: str) 
         step_bytes=Spread.of(
             [
                 (sum(end.sent) + end.server_sent) / (len(end.sent) * end.steps)
-                for _, end in ended
+                for end in ended
                 if end.sent and end.steps
             ]
         ),
         waiting=Spread.of(
             [
                 sum(waited for waited, _ in workers) / whole
-                for workers in (waits_of(end) for _, end in ended)
+                for workers in map(waits_of, ended)
                 if (whole := sum(seconds for _, seconds in workers)) > 0
             ]
         ),
         energy=energy,
         energy_source=energy_source,
-        duration=Spread.of([end.time for _, end in ended]),
-        wall=Spread.of([end.wall for _, end in ended if end.wall > 0]),
-        phases=_phases([end for _, end in ended if end.phases and end.steps]),
+        duration=Spread.of([end.time for end in ended]),
+        wall=Spread.of([end.wall for end in ended if end.wall > 0]),
+        phases=_phases([end for end in ended if end.phases and end.steps]),
     )
 
 
@@ -306,13 +315,8 @@ def _speedup(base: MethodSummary, row: MethodSummary) -> Spread | None:
         for seed, time in zip(row.seeds, row.times, strict=True)
         if time and (reference := of_base.get(seed))
     ]
-    seedwise = Spread.of(ratios)
     ratio = base.time.median / row.time.median
-    return Spread(
-        mean=seedwise.mean if seedwise else ratio,
-        deviation=seedwise.deviation if seedwise else 0.0,
-        median=ratio,
-        low=min(seedwise.low, ratio) if seedwise else ratio,
-        high=max(seedwise.high, ratio) if seedwise else ratio,
-        count=len(ratios),
-    )
+    seedwise = Spread.of(ratios or [ratio])
+    assert seedwise is not None
+    low, high = min(seedwise.low, ratio), max(seedwise.high, ratio)
+    return replace(seedwise, median=ratio, low=low, high=high, count=len(ratios))

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from thinwire.report.reader import RunRecord
+from thinwire.report.reader import Record, RunRecord
 
 METRICS = ("accuracy", "test_loss", "loss")
 AXES = ("time", "steps", "bytes")
@@ -54,6 +54,12 @@ class Curve:
         """The mean line up to x = `end`, with at least two points."""
         count = max(2, bisect_right(self.x, end))
         return Curve.line(self.label, self.x[:count], self.mean[:count], self.partial)
+
+
+def curves_of(record: Record, metric: str, axis: str) -> list[Curve]:
+    """`curve_of` each method that has one."""
+    found = (curve_of(label, record.of(label), metric, axis) for label in record.labels)
+    return [curve for curve in found if curve is not None]
 
 
 def curve_of(label: str, runs: list[RunRecord], metric: str, axis: str) -> Curve | None:
@@ -157,8 +163,6 @@ def _sent_by_rank(run: RunRecord) -> dict[int, tuple[list[float], list[float]]]:
 
 
 def _loss_points(run: RunRecord, axis: str) -> tuple[np.ndarray, np.ndarray]:
-    if not run.steps:
-        return np.empty(0), np.empty(0)
     y = np.array([line.loss for line in run.steps])
     if axis == "time":
         x = np.array([line.time for line in run.steps])

@@ -11,7 +11,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.report import svg
 from thinwire.report.charts import AXIS_WORDS, Axis, line_chart, percent
 from thinwire.report.compare import Target
-from thinwire.report.curves import AXES, METRICS, Curve, curve_of
+from thinwire.report.curves import AXES, METRICS, Curve, curves_of
 from thinwire.report.gantt import first_steps, rows_of_steps, waiting_shares
 from thinwire.report.reader import Record
 from thinwire.report.words import METRIC_NAMES
@@ -122,8 +122,7 @@ def curves_svg(record: Record, target: Target | None, metric: str | None, x: str
         if value is not None and value not in valid:
             raise InputError(f"{key} = {value!r}: {nearest(value, valid)}")
     for name in [metric] if metric else [*([target.metric] if target else []), *METRICS]:
-        found = (curve_of(label, record.of(label), name, x) for label in record.labels)
-        if curves := [curve for curve in found if curve is not None]:
+        if curves := curves_of(record, name, x):
             return _learning(curves, name, x, target if target and target.metric == name else None)
     if metric or x != "time" or not any(run.spans for run in record.runs):
         raise InputError(f"no run logged a {METRIC_NAMES[metric or 'loss']}: see tw.log")

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup
 
 from thinwire.report import svg
-from thinwire.report.charts import Scale, ticks
+from thinwire.report.charts import Scale, shortened, ticks
 from thinwire.report.reader import RunRecord
 from thinwire.report.record import Span, waits_of
 from thinwire.report.words import percent_words
@@ -114,8 +114,7 @@ def shown_ranks(slower: Sequence[float], most: int) -> list[int]:
 
 
 def _name(name: str, slower: float, x: int, y: int, small: bool) -> Markup:
-    room = _LETTERS[small]
-    short = name if len(name) <= room else f"{name[: room - 1]}…"
+    short = shortened(name, _LETTERS[small])
     if slower < 1.05:
         return svg.text("name", x, y, short, anchor="end")
     mark = "▾" if small else svg.tag("tspan", f"{slower:.2g}× slower", css="tick")

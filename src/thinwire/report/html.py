@@ -6,27 +6,40 @@ is escaped. Charts are inline SVG; the tabs work without scripts, hover values n
 
 from __future__ import annotations
 
+import math
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from thinwire.report import svg
-from thinwire.report.charts import NARROW, WIDE
-from thinwire.report.columns import columns_of, page_table, recommended
+from thinwire.report.charts import (
+    AXIS_WORDS,
+    NARROW,
+    WIDE,
+    Axis,
+    Chart,
+    chart_pair,
+    loss_axis,
+    percent,
+)
+from thinwire.report.columns import columns_of, page_table, recommended, recorded_phases
 from thinwire.report.compare import Comparison
-from thinwire.report.curves import AXES, METRICS
+from thinwire.report.curves import AXES, METRICS, Curve, curves_of
 from thinwire.report.gantt import MAX_ROWS, gantt
 from thinwire.report.pages import fill
-from thinwire.report.phases import recorded_phases
-from thinwire.report.pictures import curves_data, curves_of, line_styles, logged_charts, panel
-from thinwire.report.reader import Record
+from thinwire.report.reader import Record, RunRecord
+from thinwire.report.record import Run
 from thinwire.report.replay import replay
 from thinwire.report.sample import samples_of
 from thinwire.report.topology import cluster_of, slowness, topology
 from thinwire.report.verdict import cautions, remarks, verdict
 from thinwire.report.words import METRIC_NAMES
 from thinwire.report.workers import first_runs, worker_table
-from thinwire.units import format_count
+from thinwire.units import format_count, format_time
+
+_MOST_LINES = 8
+_LOG_FROM = 6.0
+_LOG_DECADES = 1000.0
 
 
 def report_html(record: Record, comparison: Comparison) -> str:
@@ -36,7 +49,8 @@ def report_html(record: Record, comparison: Comparison) -> str:
         record: as read.
         comparison: of the same record.
     """
-    styles, curves, chosen = line_styles(comparison), curves_of(record), recommended(comparison)
+    styles, chosen = _line_styles(comparison), recommended(comparison)
+    curves = {(name, axis): curves_of(record, name, axis) for name in METRICS for axis in AXES}
     lost = [row for row in comparison.rows if row.time is not None and not row.kept]
     missed = [row for row in comparison.rows if row.time is None and row.times]
     metrics = [metric for metric in METRICS if curves[metric, "time"]]
@@ -66,12 +80,12 @@ def report_html(record: Record, comparison: Comparison) -> str:
         samples=samples_of(record),
         metrics={metric: METRIC_NAMES[metric] for metric in metrics},
         axes={axis: axis for axis in AXES},
-        panels={key: panel(*key, drawn, comparison) for key, drawn in curves.items() if drawn},
-        hover=curves_data(curves),
+        panels={key: _panel(*key, drawn, comparison) for key, drawn in curves.items() if drawn},
+        hover=_curves_data(curves),
         steps=steps,
         phases=phases,
         workers=[(run, worker_table(rows)) for run, rows in first_runs(record)],
-        logged=list(logged_charts(record)),
+        logged=list(_logged_charts(record)),
         wire_models=sorted({run.start.wire_model for run in record.runs if run.start.wire_model}),
         columns=columns_of(comparison),
     )
@@ -140,3 +154,105 @@ def _flat(settings: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
         elif value is not None and value != "":
             found[prefix + key] = ", ".join(map(str, value if isinstance(value, list) else [value]))
     return found
+
+
+def _line_styles(comparison: Comparison) -> dict[str, int]:
+    """Label to style number; the baselines first, so that they look the same in every report."""
+    first = [comparison.baselines[b] for b in ("alone", "ddp", "ssgd") if b in comparison.baselines]
+    rest = [row.label for row in comparison.rows if row.label not in first]
+    return {label: index for index, label in enumerate([*first, *rest])}
+
+
+def _curves_data(curves: Mapping[tuple[str, str], Sequence[Curve]]) -> dict[str, Any]:
+    """What the page's script needs for hover values, rounded to five digits."""
+    return {
+        f"{metric}-{axis}": {
+            "metric": metric,
+            "axis": axis,
+            "series": [
+                {
+                    "label": curve.label,
+                    "x": [_short(x) for x in curve.x],
+                    "y": [_short(y) for y in curve.mean],
+                }
+                for curve in drawn
+            ],
+        }
+        for (metric, axis), drawn in curves.items()
+    }
+
+
+def _short(value: float) -> float:
+    return float(f"{value:.5g}")
+
+
+def _panel(metric: str, axis: str, curves: Sequence[Curve], comparison: Comparison) -> list[Chart]:
+    """One metric against one axis, wide and narrow."""
+    target = comparison.target
+    goal = target.value if target and target.metric == metric else None
+    crossings = {
+        row.label: row.time.median for row in comparison.rows if row.time and axis == "time"
+    }
+    y_axis = _y_axis(metric, curves, goal)
+    x_axis = _x_axis(axis, curves, comparison.mode, list(crossings.values()), y_axis.low)
+    options = dict(name=f"{METRIC_NAMES[metric]} against {axis}", target=goal, crossings=crossings)
+    return chart_pair(curves, _line_styles(comparison), x_axis, y_axis, (430, 320), **options)
+
+
+def _x_axis(
+    axis: str, curves: Sequence[Curve], mode: str, crossings: Sequence[float], floor: float
+) -> Axis:
+    ends = [curve.x[-1] for curve in curves if curve.x[-1] > 0]
+    high = max(ends, default=1.0)
+    # On a linear axis what ends six times earlier would be a stub.
+    log = bool(ends) and high / min(ends) > _LOG_FROM
+    shown = [x for c in curves for x, y in zip(c.x, c.mean, strict=True) if x > 0 and y >= floor]
+    low = 0.0
+    if log:
+        low = min(max(0.7 * min(shown, default=high), high / _LOG_DECADES), min(ends) / 3)
+        low = min([low, *(0.8 * x for x in crossings)])
+    names = {
+        "time": f"{mode} time" if mode else "time",
+        "steps": "steps of each worker",
+        "bytes": "bytes sent per worker",
+    }
+    title = names[axis] + (", logarithmic" if log else "")
+    return Axis(title=title, low=low, high=high, log=log, words=AXIS_WORDS[axis])
+
+
+def _y_axis(metric: str, curves: Sequence[Curve], target: float | None) -> Axis:
+    if metric == "accuracy":
+        wanted = min(curve.mean[-1] for curve in curves)
+        # Methods differ in the last per cents; the climb from chance to there, or a fall far below
+        # the target, tells little.
+        if target is not None:
+            wanted = max(min(wanted, target), target - 0.3)
+        top = max([*(max(curve.high) for curve in curves), target or 0.0])
+        low = max(0.0, math.floor((wanted - 0.15) * 20) / 20)
+        return Axis(low=low, high=min(1.0, top + 0.06 * (top - low)), words=percent)
+    return loss_axis([curve.mean for curve in curves], target)
+
+
+def _logged_of(run: RunRecord) -> dict[str, dict[str, list[tuple[float, float]]]]:
+    """Times and finite values, by name and by who logged them: "worker 2", "server"."""
+    size = len(run.start.nodes)
+    found: dict[str, dict[str, list[tuple[float, float]]]] = {}
+    for line in [*run.steps, *run.values]:
+        who = f"worker {line.rank}" if line.rank < size else "server"
+        if line.rank > size:
+            who = f"server {line.rank - size}"
+        for name, value in line.values.items():
+            if math.isfinite(value):
+                found.setdefault(name, {}).setdefault(who, []).append((line.time, value))
+    return found
+
+
+def _logged_charts(record: Record) -> Iterator[tuple[Run, list[Chart], int]]:
+    """For each number that a method's first seed logged: run, charts, and lines left out."""
+    for run in (record.of(label)[0] for label in record.labels):
+        for name, by in _logged_of(run).items():
+            curves = [Curve.through(who, sorted(by[who])) for who in sorted(by)[:_MOST_LINES]]
+            x = Axis.along(curves, f"{run.start.mode} time", format_time)
+            y = Axis.around([value for curve in curves for value in curve.mean])
+            charts = chart_pair(curves, None, x, y, (260, 220), name=name)
+            yield run.start, charts, len(by) - len(curves)

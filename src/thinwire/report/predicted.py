@@ -43,7 +43,8 @@ def _of(run: RunRecord) -> list[Held]:
     if end is None or end.status != "ok" or not end.steps or not end.sent or not told:
         return []
     # Everybody waits while a model is tested, and a prediction knows of no test.
-    testing = max((phases.get("evaluate", 0.0) for phases in end.phases), default=0.0)
+    own = [phases.get("evaluate", 0.0) for phases in end.phases]
+    testing = max(own, default=0.0)
     step_time, computing = _by_step(run, end, testing)
     measured = {
         "step_time": step_time,
@@ -53,7 +54,6 @@ def _of(run: RunRecord) -> list[Held]:
     spent = [sum(phases.values()) - phases.get("evaluate", 0.0) for phases in end.phases]
     if spent and all(seconds > 0 for seconds in spent):
         # The others' waits for the one that tests are not the method's.
-        own = [phases.get("evaluate", 0.0) for phases in end.phases]
         waits = [max(0.0, p.get("wait", 0.0) - (testing - t))
                  for p, t in zip(end.phases, own, strict=True)]  # fmt: skip
         length = end.time - testing
@@ -83,27 +83,21 @@ def predicted_rows(record: Record) -> list[dict[str, Any]]:
     return [{**asdict(each), "error": each.error} for each in held(record)]
 
 
-_NAMES = {
-    "step_time": "a step",
-    "computing": "of that, computing",
-    "bytes_per_step": "sent",
-    "waiting": "waiting",
+_SHOWN = {
+    "step_time": ("a step", time_words),
+    "computing": ("of that, computing", time_words),
+    "bytes_per_step": ("sent", format_size),
+    "waiting": ("waiting", percent_words),
 }
 
 
 def predicted_table(record: Record) -> Table | None:
     """Predicted beside measured, with the error; None if no finished run was predicted."""
-    rows = [
-        (x.run, _NAMES[x.what], _words(x, x.predicted), _words(x, x.measured), _error(x))
-        for x in held(record)
-    ]
+    rows = []
+    for each in held(record):
+        name, words = _SHOWN[each.what]
+        rows.append((each.run, name, words(each.predicted), words(each.measured), _error(each)))
     return Table("run", "", "predicted", "measured", "error", rows=rows, left=2) if rows else None
-
-
-def _words(each: Held, value: float) -> str:
-    if each.what in ("step_time", "computing"):
-        return time_words(value)
-    return format_size(value) if each.what == "bytes_per_step" else percent_words(value)
 
 
 def _error(each: Held) -> str:

@@ -191,22 +191,18 @@ class Follower:
 
 
 def _files(folder: Path) -> list[Path]:
-    if not folder.is_dir():
+    main = folder / "record.jsonl"
+    if not main.is_file():
+        problem = "holds no record.jsonl" if folder.is_dir() else "does not exist"
         raise InputError(
-            f"run folder = {str(folder)!r} does not exist; give the folder that "
+            f"run folder = {str(folder)!r} {problem}; give the folder that "
             "`thinwire compare` or `thinwire run` named at its end"
         )
-    main = folder / "record.jsonl"
     parts = [
         (int(match.group(1)), file)
         for file in folder.iterdir()
         if (match := re.fullmatch(r"record-(\d+)\.jsonl", file.name))
     ]
-    if not main.is_file():
-        raise InputError(
-            f"run folder = {str(folder)!r} holds no record.jsonl; give the folder that "
-            "`thinwire compare` or `thinwire run` named at its end"
-        )
     return [main, *(file for _, file in sorted(parts))]
 
 

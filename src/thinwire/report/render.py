@@ -13,11 +13,10 @@ from rich.text import Text
 from thinwire._base.files import write_whole
 from thinwire._base.printing import page
 from thinwire.errors import InputError
-from thinwire.report.columns import columns_left_out, comparison_table, recommended
+from thinwire.report.columns import columns_left_out, comparison_table, phases_table, recommended
 from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
-from thinwire.report.phases import phases_table
 from thinwire.report.predicted import predicted_table
 from thinwire.report.reader import Record, read_record
 from thinwire.report.sample import print_samples
@@ -112,18 +111,11 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
         console.print()
         console.print(foreseen)
     if phases:
-        _print_phases(comparison, console)
+        console.print()
+        unknown = Text("This record does not say where a step's time went.", style="dim")
+        console.print(phases_table(comparison) or unknown)
     print_samples(record, console)
     console.print()
-
-
-def _print_phases(comparison: Comparison, console: Console) -> None:
-    console.print()
-    table = phases_table(comparison)
-    if table is None:
-        console.print(Text("This record does not say where a step's time went.", style="dim"))
-    else:
-        console.print(table)
 
 
 def _caption(comparison: Comparison) -> str:

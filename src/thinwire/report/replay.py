@@ -15,13 +15,12 @@ import numpy as np
 from thinwire.cluster import Cluster
 from thinwire.report import svg
 from thinwire.report.activity import activity_lines
-from thinwire.report.charts import ticks
-from thinwire.report.compare import Comparison, Target
+from thinwire.report.charts import loss_axis, ticks
+from thinwire.report.compare import Comparison, time_to
 from thinwire.report.gantt import shown_ranks
-from thinwire.report.losses import Losses, loss_metric, losses_of
-from thinwire.report.pictures import loss_axis
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Activity
+from thinwire.report.target import Losses, loss_metric, losses_of
 from thinwire.report.topology import cluster_of, slowness
 from thinwire.report.words import METRIC_NAMES, time_words
 
@@ -47,7 +46,8 @@ def replay(record: Record, comparison: Comparison, styles: Mapping[str, int]) ->
     cluster = cluster_of(record.header.cluster)
     methods = []
     for label, run in runs.items():
-        reached = _reached(run, comparison.target)
+        reached = time_to(run, comparison.target)
+        reached = math.inf if reached is None else reached
         heading = _changes(_heading(run, losses.get(label), reached, frames))
         methods.append((run.start, reached, heading, _machines(run, cluster, frames)))
     goal = comparison.target.loss if comparison.target and comparison.by_loss else None
@@ -91,11 +91,6 @@ def _chart(
         pixels = [(_FRAMES * time / end, max(y(value), -1e3)) for time, value in points]
         paths.append(svg.line(styles[label], pixels))
     return {"levels": levels, "paths": paths, "goal": None if goal is None else y(goal)}
-
-
-def _reached(run: RunRecord, target: Target | None) -> float:
-    crossing = target.crossing(run) if target and run.status == "ok" else None
-    return math.inf if crossing is None else crossing[1]
 
 
 def _heading(

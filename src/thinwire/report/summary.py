@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from thinwire.report.columns import COLUMNS, FINAL_LOSS
-from thinwire.report.compare import Comparison, MethodSummary, Spread
+from thinwire.report.compare import Comparison, MethodSummary
 from thinwire.report.predicted import predicted_rows
 from thinwire.report.reader import Record
 from thinwire.report.verdict import remarks, verdict
@@ -51,57 +51,50 @@ def _row(row: MethodSummary) -> dict[str, Any]:
         "failed_seeds": row.failed,
         "interrupted_seeds": row.interrupted,
         "reached": row.hits,
-        "final_accuracy": _spread(row.final),
-        "best_accuracy": _spread(row.best),
-        "final_loss": _spread(row.final_loss),
+        "final_accuracy": row.final,
+        "best_accuracy": row.best,
+        "final_loss": row.final_loss,
         "kept": row.kept,
         "times_to_target": row.times,
-        "time_to_target": _spread(row.time),
-        "speedup": {base: _spread(spread) for base, spread in row.speedup.items()},
-        "bytes_per_worker_and_step": _spread(row.step_bytes),
-        "waiting_share": _spread(row.waiting),
-        "energy": _spread(row.energy),
+        "time_to_target": row.time,
+        "speedup": row.speedup,
+        "bytes_per_worker_and_step": row.step_bytes,
+        "waiting_share": row.waiting,
+        "energy": row.energy,
         "energy_source": row.energy_source or None,
-        "duration": _spread(row.duration),
-        "wall": _spread(row.wall),
+        "duration": row.duration,
+        "wall": row.wall,
         "phases_per_step": row.phases,
     }
 
 
-def _spread(spread: Spread | None) -> dict[str, Any] | None:
-    return asdict(spread) if spread else None
-
-
 def summary_csv(comparison: Comparison) -> str:
-    """The table: a line per method, the columns of `table.COLUMNS` as plain numbers."""
-    out = io.StringIO()
-    writer = csv.writer(out, lineterminator="\n")
+    """The table: a line per method, the columns of `COLUMNS` as plain numbers."""
     keys = [*(column.key for column in COLUMNS), "energy_source", FINAL_LOSS.key]
-    writer.writerow(
+    rows: list[list[Any]] = [
         ["label", "method", "workers", "seeds", "failed", "interrupted", "reached", *keys]
-    )
+    ]
     for row in comparison.rows:
-        values = [column.value(row) for column in COLUMNS]
         counts = [len(row.seeds), len(row.failed), len(row.interrupted), row.hits]
-        writer.writerow(
-            [row.label, row.method, row.num_workers, *counts]
-            + ["" if value is None else repr(value) for value in values]
-            + [row.energy_source, FINAL_LOSS.value(row)]
+        values = [*(column.value(row) for column in COLUMNS), row.energy_source]
+        rows.append(
+            [row.label, row.method, row.num_workers, *counts, *values, FINAL_LOSS.value(row)]
         )
-    return out.getvalue()
+    return _csv(rows)
 
 
 def curves_csv(record: Record) -> str:
     """Every evaluation of every run."""
-    out = io.StringIO()
-    writer = csv.writer(out, lineterminator="\n")
-    writer.writerow(
+    rows: list[list[Any]] = [
         ["label", "seed", "run", "status", "step", "time", "samples", "sent", "accuracy", "loss"]
-    )
+    ]
     for run in record.runs:
-        start = run.start
-        for line in run.evals:
-            place = [start.label, start.seed, start.run, run.status, line.step, repr(line.time)]
-            measured = [line.samples, line.sent, repr(line.accuracy), repr(line.loss)]
-            writer.writerow([*place, *measured])
+        whose = [run.start.label, run.start.seed, run.start.run, run.status]
+        rows += [[*whose, x.step, x.time, x.samples, x.sent, x.accuracy, x.loss] for x in run.evals]
+    return _csv(rows)
+
+
+def _csv(rows: list[list[Any]]) -> str:
+    out = io.StringIO()
+    csv.writer(out, lineterminator="\n").writerows(rows)
     return out.getvalue()

@@ -62,7 +62,7 @@ def _cards(members: list[tuple[Node, float]]) -> list[tuple[Any, ...]]:
     """One for each machine; in a large site, one for each run of equal machines."""
     if len(members) > _MANY:
         groups = [
-            list(group) for _, group in groupby(members, key=lambda m: (_facts(*m), _traits(*m)))
+            list(group) for _, group in groupby(members, key=lambda m: (_facts(m[0]), _traits(*m)))
         ]
     else:
         groups = [[member] for member in members]
@@ -70,11 +70,11 @@ def _cards(members: list[tuple[Node, float]]) -> list[tuple[Any, ...]]:
     for (node, slow), *others in groups:
         name = f"{len(others) + 1} × {node.name} …" if others else node.name
         marked = slow >= _SLOWER or node.speed is not None
-        cards.append((name, marked, 1 / slow, _facts(node, slow), _traits(node, slow)))
+        cards.append((name, marked, 1 / slow, _facts(node), _traits(node, slow)))
     return cards
 
 
-def _facts(node: Node, slow: float) -> list[str]:
+def _facts(node: Node) -> list[str]:
     rate = format_rate(node.egress)
     if node.ingress != node.egress:
         rate = f"{rate} out, {format_rate(node.ingress)} in"
