@@ -91,6 +91,14 @@ def test_data_are_refused_where_they_have_no_effect_or_are_not_there(tmp_path):
         read_workloads(tmp_path)
 
 
+def test_curves_that_lack_a_clock_are_refused_by_name(tmp_path):
+    write_curves(tmp_path)
+    file = tmp_path / "gpu_dvfs_v100_workloads.csv"
+    file.write_text(file.read_text().replace("b,952,", "b,950,"))
+    with pytest.raises(InputError, match="'b' has no measurement at 952 MHz"):
+        with_data(load_reproduction("dvfs"), tmp_path).run()
+
+
 def measured(curve: Curve, clock: float) -> Point:
     return next(point for point in curve.points if point.setting == clock)
 

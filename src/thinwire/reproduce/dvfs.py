@@ -218,7 +218,13 @@ def _regrets(
 
 
 def _at(curve: Curve, clock: float) -> Point:
-    return next(point for point in curve.points if point.setting == clock)
+    for point in curve.points:
+        if point.setting == clock:
+            return point
+    raise InputError(
+        f"--data: {curve.name!r} has no measurement at {clock:g} MHz, which the comparison needs. "
+        "Add that row, or remove the rows of that name"
+    )
 
 
 def _clocks(curve: Curve) -> list[float]:
