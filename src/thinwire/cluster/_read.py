@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path as FilePath
 from typing import Any
 
@@ -15,19 +17,18 @@ from thinwire.cluster._fields import FieldError
 from thinwire.cluster._lines import line_of, toml_lines
 from thinwire.cluster._matrix import read_matrix
 from thinwire.cluster._paths import Paths
-from thinwire.cluster._price import parse_price, parse_traffic_price
 from thinwire.cluster._table import Source, Table, number_of, text_of, whole_of
-from thinwire.cluster.episodes import slow_episodes
 from thinwire.cluster.gpus import find_gpu
 from thinwire.cluster.links import link_latency, link_rate
 from thinwire.cluster.spec import Cluster, Link, Node, Site
-from thinwire.cluster.trace import Trace
+from thinwire.cluster.trace import Trace, slow_episodes
 from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.units import parse_compute, parse_power, parse_rate, parse_size, parse_time
 
 SCHEMA = 1
 _MAX_COUNT = 100_000
+_PRICE = re.compile(r"\s*([+-]?[\d.]+(?:[eE][+-]?\d+)?)\s*(/\s*\w+)\s*")
 _EXAMPLE = """\
 schema = 1
 name = "mine"
@@ -56,6 +57,31 @@ def _memory(value: Any) -> float:
     return math.inf if value == "enough" else parse_size(value)
 
 
+def _price(value: Any, example: str, units: Mapping[str, float]) -> float:
+    """An amount without a currency, for an hour of a machine or for 10^9 bytes of traffic.
+
+    >>> _hourly_price("2.5 /h"), _hourly_price("12/day"), _traffic_price("0.09 /GB")
+    (2.5, 0.5, 0.09)
+    """
+    found = _PRICE.fullmatch(value) if isinstance(value, str) else None
+    unit = "" if found is None else "".join(found[2].split())
+    try:
+        amount = float(found[1]) if found is not None else math.nan
+    except ValueError:
+        amount = math.nan
+    if unit not in units or not math.isfinite(amount):
+        raise InputError(
+            f"price {value!r} can't be read: write a number and its unit, such as {example!r}, "
+            f"without a currency (use one for the whole file); valid units: {', '.join(units)}"
+        )
+    if amount < 0:
+        raise InputError(f"price {value!r} is negative: it must be 0 or more")
+    return amount / units[unit]
+
+
+_hourly_price = partial(_price, example="2.5 /h", units={"/h": 1.0, "/hour": 1.0, "/day": 24.0})
+_traffic_price = partial(_price, example="0.09 /GB", units={"/GB": 1.0, "/TB": 1000.0})
+
 _NODE_READERS: dict[str, Callable[[Any], Any]] = {
     "flops": parse_compute,
     "memory_rate": parse_rate,
@@ -68,7 +94,7 @@ _NODE_READERS: dict[str, Callable[[Any], Any]] = {
     "power_idle": parse_power,
     "power_busy": parse_power,
     "power_network": parse_power,
-    "price": parse_price,
+    "price": _hourly_price,
     "memory": _memory,
     "host_memory": _memory,
 }
@@ -222,7 +248,7 @@ def _site(table: Table) -> Site:
         name=table.need("name", text_of, "a site needs a name"),
         uplink=table.get("uplink", parse_rate, None),
         downlink=table.get("downlink", parse_rate, None),
-        traffic_price=table.get("traffic_price", parse_traffic_price, None),
+        traffic_price=table.get("traffic_price", _traffic_price, None),
     )
 
 

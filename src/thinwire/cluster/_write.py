@@ -6,10 +6,8 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Context, Decimal, localcontext
-from typing import Any
 
 from thinwire._base.files import quoted
-from thinwire.cluster._price import price_text
 from thinwire.cluster.spec import Cluster, Link, Node
 from thinwire.cluster.trace import Trace
 from thinwire.units import Quantity, exact_text, parse_rate, parse_time
@@ -48,14 +46,14 @@ def cluster_to_toml(cluster: Cluster) -> str:
     if cluster.measured_links:
         lines.append("measured_links = true")
     if cluster.servers:
-        lines.append(f"servers = [{', '.join(map(quoted, cluster.servers))}]")
+        lines.append(f"servers = {quoted(cluster.servers)}")
     for site in cluster.sites:
         lines += ["", "[[sites]]", f"name = {quoted(site.name)}"]
         for key in ("uplink", "downlink"):
             if (value := getattr(site, key)) is not None:
                 lines.append(f"{key} = {_quantity(value, 'rate')}")
         if site.traffic_price is not None:
-            lines.append(f"traffic_price = {quoted(price_text(site.traffic_price, 'GB'))}")
+            lines.append(f'traffic_price = "{float(site.traffic_price)!r} /GB"')
     for name, count, node in _runs(cluster):
         lines += ["", "[[nodes]]", f"name = {quoted(name)}"]
         lines += [f"count = {count}"] if count else []
@@ -104,7 +102,7 @@ def _node_lines(node: Node) -> Iterator[str]:
         elif key == "away":
             yield f"{key} = [{', '.join(_interval(*each) for each in value)}]"
         elif key == "price":
-            yield f"{key} = {quoted(price_text(value, 'h'))}"
+            yield f'{key} = "{float(value)!r} /h"'
         elif value == math.inf:
             yield f'{key} = "enough"'
         elif key in _QUANTITIES:
@@ -184,13 +182,11 @@ def _link_tables(cluster: Cluster) -> list[str]:
         for src, found in by_source.items():
             sources.setdefault(tuple(found), []).append(src)
         for found, together in sources.items():
-            names: list[Any] = [cluster.nodes[i].name for i in together]
-            others: list[Any] = [cluster.nodes[i].name for i in found]
             lines += [
                 "",
                 "[[links]]",
-                f"from = [{', '.join(map(quoted, names))}]",
-                f"to = [{', '.join(map(quoted, others))}]",
+                f"from = {quoted([cluster.nodes[i].name for i in together])}",
+                f"to = {quoted([cluster.nodes[i].name for i in found])}",
                 "both_ways = false",
                 *_link_fields(link),
             ]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+import random
 import re
 from bisect import bisect_right
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import accumulate
 
 from thinwire._base.tables import Row, Sheet, read_sheet
 from thinwire.cluster._fields import FieldError, check_number
@@ -15,6 +17,8 @@ from thinwire.errors import InputError
 from thinwire.units import parse_time
 
 _NS = 10**9
+_EPISODES = 32
+_SHORTEST = 1e-6
 # A billion billion rounds of a nanosecond are 30 years: whoever needs more never finishes.
 _MAX_ROUNDS = 1e18
 _TIMES = ("s", "seconds", "ms", "us", "min", "minutes", "h", "hours")
@@ -187,6 +191,31 @@ class Trace:
                 rounds = max(math.floor(left / self._area) - 1, 0)
                 left -= rounds * self._area
                 now = (end + rounds * self._period_ns) / _NS
+
+
+def slow_episodes(*, slowdown: float, lasting: float, every: float, seed: int = 0) -> Trace:
+    """Full speed but for episodes of one length; the trace repeats after 32 of them.
+
+    Args:
+        slowdown: during an episode, above 1.
+        lasting: seconds of an episode.
+        every: seconds from the start of one to that of the next, on average.
+        seed: of the times.
+
+    >>> round(slow_episodes(slowdown=2.0, lasting=1.0, every=10.0).mean, 6)
+    0.95
+    """
+    check_number("slowdown", slowdown, "2 is half as fast", above=1.0)
+    check_number("lasting", lasting, "seconds", at_least=_SHORTEST)
+    check_number("every", every, "seconds")
+    if every < lasting + _SHORTEST:
+        raise FieldError(("every",), f"every, {every:g} s, must exceed lasting, {lasting:g} s")
+    rng = random.Random(seed)
+    gaps = [0.01 + rng.expovariate(1.0) for _ in range(_EPISODES)]  # episodes never touch
+    scale = _EPISODES * (every - lasting) / sum(gaps)
+    lengths = [length for gap in gaps for length in (gap * scale, lasting)]
+    *times, period = (round(time, 9) for time in accumulate(lengths, initial=0.0))
+    return Trace(times=tuple(times), values=(1.0, 1 / slowdown) * _EPISODES, period=period)
 
 
 def _read_csv(
