@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import tomllib
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from thinwire.cluster._fields import Path
 
@@ -118,35 +118,24 @@ class _Walk:
     def _value(self, path: Path) -> None:
         char = self._text[self._pos]
         if char == "[":
-            self._array(path)
+            for index, _ in enumerate(self._entries("]")):
+                self._mark((*path, index), self._pos)
+                self._value((*path, index))
         elif char == "{":
-            self._inline_table(path)
+            for _ in self._entries("}"):
+                self._pair(path)
         else:
             self._skip(_STRING if char in "\"'" else _SCALAR)
 
-    def _array(self, path: Path) -> None:
-        self._pos += 1
-        index = 0
-        while True:
-            self._skip(_BLANK)
-            if self._text[self._pos] == "]":
-                break
-            if self._text[self._pos] == ",":
-                self._pos += 1
-                continue
-            self._mark((*path, index), self._pos)
-            self._value((*path, index))
-            index += 1
-        self._pos += 1
-
-    def _inline_table(self, path: Path) -> None:
+    def _entries(self, closing: str) -> Iterator[None]:
+        """Stop before each entry of an array or inline table, for the caller to walk over it."""
         self._pos += 1
         while True:
             self._skip(_BLANK)
-            if self._text[self._pos] == "}":
+            if self._text[self._pos] == closing:
                 break
             if self._text[self._pos] == ",":
                 self._pos += 1
-                continue
-            self._pair(path)
+            else:
+                yield
         self._pos += 1

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, TypeAlias
 
 from thinwire._base.tables import Row, Sheet, is_number, read_sheet
-from thinwire.cluster._lines import line_of
 from thinwire.cluster._paths import Paths
 from thinwire.cluster._table import Table, number_of, text_of
 from thinwire.errors import InputError
@@ -14,8 +13,8 @@ from thinwire.units import parse_rate, parse_time
 
 _Pair: TypeAlias = tuple[int, int]
 _Cells: TypeAlias = list[list[Any]]
-# File and line of a cell, or of its row.
-_Places: TypeAlias = Callable[[int, int | None], str]
+# File and line of a cell.
+_Places: TypeAlias = Callable[[int, int], str]
 
 _MATRICES = {"rates": ("rate", parse_rate, "Mbit/s"), "latencies": ("latency", parse_time, "ms")}
 _SYMMETRIC: dict[str, Callable[[float, float], float]] = {
@@ -44,8 +43,7 @@ def read_matrix(table: Table, name: str, paths: Paths) -> None:
     if ("matrix" in table.items) == ("file" in table.items):
         table.fail("matrix", f"{name} needs either matrix (rows of numbers) or file (CSV)")
     names = [node.name for node in paths.nodes]
-    cells, place = _inline_cells(table) if "matrix" in table.items else _file_cells(table, names)
-    _check_shape(table, cells, place, paths)
+    cells, place = (_inline_cells if "matrix" in table.items else _file_cells)(table, names)
     values: dict[_Pair, float] = {}
     for i, row in enumerate(cells):
         for j, cell in enumerate(row):
@@ -63,23 +61,6 @@ def read_matrix(table: Table, name: str, paths: Paths) -> None:
             raise InputError(f"{place(i, j)}: row {i}, column {j} of {name}: {problem}")
 
 
-def _check_shape(table: Table, cells: _Cells, place: _Places, paths: Paths) -> None:
-    n = len(paths.nodes)
-    if len(cells) != n:
-        key = "matrix" if "matrix" in table.items else "file"
-        table.fail(
-            key,
-            f"the matrix has {len(cells)} rows: it needs {n}, one for each node in their order "
-            "(row: from, column: to)",
-        )
-    for i, row in enumerate(cells):
-        if len(row) != n:
-            raise InputError(
-                f"{place(i, None)}: row {i} ({paths.nodes[i].name}) has {len(row)} numbers: it "
-                f"needs {n}, one for each node in their order"
-            )
-
-
 def _symmetric(value: Any) -> Callable[[float, float], float]:
     if not isinstance(value, str) or value not in _SYMMETRIC:
         raise InputError(
@@ -89,37 +70,25 @@ def _symmetric(value: Any) -> Callable[[float, float], float]:
     return _SYMMETRIC[value]
 
 
-def _inline_cells(table: Table) -> tuple[_Cells, _Places]:
-    rows, path = table.items["matrix"]
+def _inline_cells(table: Table, names: list[str]) -> tuple[_Cells, _Places]:
+    (rows, path), n = table.items["matrix"], len(names)
     if not isinstance(rows, list) or not all(isinstance(row, list) for row in rows):
         table.fail("matrix", "matrix must be a list of rows, each a list of numbers")
-    source = table.source
-
-    def place(row: int, column: int | None) -> str:
-        cell = (*path, row) if column is None else (*path, row, column)
-        return f"{source.name}:{line_of(source.lines, cell)}"
-
-    return rows, place
+    _check_count(table.source.at(path), rows, names)
+    for i, row in enumerate(rows):
+        if len(row) != n:
+            table.source.fail(
+                (*path, i),
+                f"row {i} ({names[i]}) has {len(row)} numbers: it needs {n}, one for each node in "
+                "their order",
+            )
+    return rows, lambda row, column: table.source.at((*path, row, column))
 
 
 def _file_cells(table: Table, names: list[str]) -> tuple[_Cells, _Places]:
+    """Rows or columns that have the nodes' names may stand in any order, and others among them."""
     file = table.source.file(table.place("file"), table.need("file", text_of, ""))
-    cells, lines = file_matrix(read_sheet(file), names)
-    return cells, lambda row, column: f"{file}:{lines[row]}"
-
-
-def file_matrix(sheet: Sheet, names: Sequence[str]) -> tuple[list[list[Any]], list[int]]:
-    """The cells, rows and columns in the order of the nodes, and the line of each row.
-
-    Rows or columns that have the nodes' names may stand in any order, and others among them.
-
-    Args:
-        sheet: the table.
-        names: the nodes'.
-
-    Raises:
-        InputError: a pair is missing, rows or columns have other names, or a number can't be read.
-    """
+    sheet = read_sheet(file)
     rows, columns = _by_header(sheet, names) or _by_order(sheet, names)
     cells = []
     for i, row in enumerate(rows):
@@ -131,7 +100,7 @@ def file_matrix(sheet: Sheet, names: Sequence[str]) -> tuple[list[list[Any]], li
                 "the table needs one for each pair (row: from, column: to)"
             )
         cells.append([sheet.number(row, text) if is_number(text) else text for text in texts])
-    return cells, [row.line for row in rows]
+    return cells, lambda row, column: f"{file}:{rows[row].line}"
 
 
 def _by_header(sheet: Sheet, names: Sequence[str]) -> _Layout | None:
@@ -149,7 +118,7 @@ def _by_header(sheet: Sheet, names: Sequence[str]) -> _Layout | None:
             return [body[place] for place in order], columns
     if min(columns) and not all(is_number(row.cells[0]) for row in body):
         _refuse(sheet, body[0], "rows", [row.cells[0] for row in body], names)
-    _check_count(sheet, body, names)
+    _check_count(sheet.name, body, names)
     ranks = sorted(columns)  # rows without names stand in the order of the columns
     return [body[ranks.index(column)] for column in columns], columns
 
@@ -158,7 +127,7 @@ def _by_order(sheet: Sheet, names: Sequence[str]) -> _Layout:
     """The last rows, in the order of the nodes unless their first cells are names."""
     n = len(names)
     body = sheet.rows[-n:]
-    _check_count(sheet, body, names)
+    _check_count(sheet.name, body, names)
     named = int(max(len(row.cells) for row in body) > n)
     order = list(range(n))
     if named:
@@ -186,10 +155,10 @@ def _is_counted(texts: list[str]) -> bool:
     return texts in ([str(i + start) for i in range(len(texts))] for start in (0, 1))
 
 
-def _check_count(sheet: Sheet, body: Sequence[Row], names: Sequence[str]) -> None:
+def _check_count(place: str, body: Sequence[Any], names: Sequence[str]) -> None:
     if len(body) != len(names):
         raise InputError(
-            f"{sheet.name}: the matrix has {len(body)} rows: it needs {len(names)}, one for each "
+            f"{place}: the matrix has {len(body)} rows: it needs {len(names)}, one for each "
             "node in their order (row: from, column: to)"
         )
 

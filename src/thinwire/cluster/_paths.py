@@ -36,12 +36,6 @@ class Paths:
                 )
         return [i for name in names for i in self._members[name]]
 
-    def between(self, sources: list[int], targets: list[int], both_ways: bool) -> list[_Pair]:
-        """Every pair from a source to a different target, once; and back where asked."""
-        there = [(i, j) for i in sources for j in targets if i != j]
-        back = [(j, i) for i, j in there] if both_ways else []
-        return list(dict.fromkeys(there + back))
-
     def set(self, attribute: str, pair: _Pair, value: float, place: str) -> str:
         """Note a rate or latency; returns what is wrong with it, or nothing."""
         src, dst = (self.nodes[i].name for i in pair)

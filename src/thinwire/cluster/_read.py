@@ -14,7 +14,7 @@ from typing import Any
 from thinwire._base.files import parse_toml
 from thinwire._base.passes import KERNELS
 from thinwire.cluster._fields import FieldError
-from thinwire.cluster._lines import line_of, toml_lines
+from thinwire.cluster._lines import toml_lines
 from thinwire.cluster._matrix import read_matrix
 from thinwire.cluster._paths import Paths
 from thinwire.cluster._table import Source, Table, number_of, text_of, whole_of
@@ -244,7 +244,6 @@ def _site(table: Table) -> Site:
     table.only(("name", "uplink", "downlink", "traffic_price"), "a site")
     return table.build(
         Site,
-        {},
         name=table.need("name", text_of, "a site needs a name"),
         uplink=table.get("uplink", parse_rate, None),
         downlink=table.get("downlink", parse_rate, None),
@@ -343,7 +342,7 @@ def _node(table: Table, name: str) -> Node:
         fields["operation_weights"] = {k: weights.get(k, number_of, 0.0) for k in weights.items}
     if (inner := table.table("inner")) is not None:
         fields["inner"] = _inner(inner)
-    return table.build(Node, {}, name=name, away=_away(table), **fields)
+    return table.build(Node, name=name, away=_away(table), **fields)
 
 
 def _away(node: Table) -> tuple[tuple[float, float], ...]:
@@ -363,7 +362,6 @@ def _inner(table: Table) -> Link:
     table.only(("rate", "latency"), "inner")
     return table.build(
         Link,
-        {},
         rate=table.get("rate", parse_rate, None),
         latency=table.need("latency", parse_time, 'inner has no latency: add latency = "5 us"'),
     )
@@ -379,7 +377,6 @@ def _episodes(node: Table, name: str) -> dict[str, Any]:
             table.only(keys, "slow episodes")
             found[key] = table.build(
                 slow_episodes,
-                {},
                 slowdown=table.need("slowdown", number_of, hint),
                 lasting=table.need("lasting", parse_time, hint),
                 every=table.need("every", parse_time, hint),
@@ -397,12 +394,11 @@ def _trace(table: Table) -> Trace:
         path = table.source.file(table.place("file"), name)
         column, trace = table.get("column", text_of, "value"), table.get("trace", str, None)
         return table.build(
-            Trace.from_csv, {}, path=path, scale=scale, period=period, column=column, trace=trace
+            Trace.from_csv, path=path, scale=scale, period=period, column=column, trace=trace
         )
     table.only(("times_s", "values", "period", "file"), "a trace")
     return table.build(
         Trace,
-        {"times": "times_s"},
         times=table.need("times_s", _numbers, "a trace needs times_s and values, or file"),
         values=table.need("values", _numbers, "a trace needs times_s and values, or file"),
         period=period,
@@ -420,16 +416,17 @@ def _link_entry(table: Table, paths: Paths) -> None:
         table.need(key, lambda value: paths.find(_names(value)), f"a link needs {key}: {_ENDS}")
         for key in ("from", "to")
     )
-    both = table.get("both_ways", _flag, True)
-    pairs = paths.between(sources, targets, both)
+    there = [(i, j) for i in sources for j in targets if i != j]
+    back = [(j, i) for i, j in there] if table.get("both_ways", _flag, True) else []
+    pairs = dict.fromkeys(there + back)
     if not pairs:
         table.fail("to", "the link must join two different nodes")
     for key, read in (("rate", link_rate), ("latency", link_latency)):
         if key in table.items:
             value = table.get(key, read, 0.0)
-            line = line_of(table.source.lines, table.place(key))
+            place = table.source.at(table.place(key))
             for pair in pairs:
-                if problem := paths.set(key, pair, value, f"{table.source.name}:{line}"):
+                if problem := paths.set(key, pair, value, place):
                     table.fail(key, problem)
 
 

@@ -23,9 +23,13 @@ class Source:
     lines: Mapping[Path, int]
     folder: FilePath | None
 
+    def at(self, path: Path) -> str:
+        """File and line, as messages begin."""
+        return f"{self.name}:{line_of(self.lines, path)}"
+
     def fail(self, path: Path, problem: object) -> NoReturn:
         """Raise an `InputError` that names the place."""
-        raise InputError(f"{self.name}:{line_of(self.lines, path)}: {problem}") from None
+        raise InputError(f"{self.at(path)}: {problem}") from None
 
     def file(self, path: Path, name: str) -> FilePath:
         """The file that a key names, beside the text; it must exist."""
@@ -97,19 +101,13 @@ class Table:
             self.fail(key, f"{key} must be an array of tables: write [[{key}]] above each of them")
         return [Table(self.source, (*path, i), item) for i, item in enumerate(value)]
 
-    def build(self, make: Callable[..., T], renamed: Mapping[str, str], **fields: Any) -> T:
-        """Make a specification object; a field it rejects is reported at its key.
-
-        Args:
-            make: called with the fields.
-            renamed: field to key, where they differ.
-            fields: what to make it of.
-        """
+    def build(self, make: Callable[..., T], **fields: Any) -> T:
+        """Call `make` with the fields; a field it rejects is reported at its key."""
         try:
             return make(**fields)
         except FieldError as error:
             key = str(error.path[0])
-            self.fail(renamed.get(key, key), error)
+            self.fail("times_s" if key == "times" else key, error)  # that key names its unit
 
 
 def text_of(value: Any) -> str:

@@ -22,6 +22,8 @@ from thinwire.cluster._fields import (
 from thinwire.cluster.trace import Trace
 from thinwire.errors import InputError, nearest
 
+_POWER = ("power_idle", "power_busy", "power_network")
+
 
 @dataclass(frozen=True, kw_only=True)
 class Link:
@@ -182,7 +184,7 @@ class Node:
             )
 
     def _check_power(self) -> None:
-        for key in ("power_idle", "power_busy", "power_network"):
+        for key in _POWER:
             value = getattr(self, key)
             if value is not None:
                 check_number(key, value, "watts")
@@ -209,9 +211,6 @@ class Node:
     def passes(self, kind: str) -> float:
         """By how much a byte of this kind of work counts for more than one at `memory_rate`."""
         return self.memory_rate / self.kernel_rates.get(kind, self.memory_rate)
-
-
-_POWER = ("power_idle", "power_busy", "power_network")
 
 
 @dataclass(frozen=True, kw_only=True)
