@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import MappingProxyType
+from typing import Any
 
 import numpy as np
 
@@ -17,22 +19,10 @@ from thinwire.placement.solvers import Everywhere, Exhaustive, Greedy, Random, S
 from thinwire.seeds import seed_for
 
 
-def _ddto(problem: Problem, seed: int) -> Solver:
+def _learned(problem: Problem, seed: int, **settings: Any) -> Solver:
     from thinwire.placement.learned import DDTO
 
-    return DDTO(problem, seed)
-
-
-def _plain(problem: Problem, seed: int) -> Solver:
-    from thinwire.placement.learned import DDTO
-
-    return DDTO(problem, seed, refined=False)
-
-
-def _ddlo(problem: Problem, seed: int) -> Solver:
-    from thinwire.placement.learned import DDTO
-
-    return DDTO(problem, seed, refined=False, places=(LOCAL, EDGE))
+    return DDTO(problem, seed, **settings)
 
 
 SOLVERS: Mapping[str, Callable[[Problem, int], Solver]] = MappingProxyType(
@@ -43,9 +33,9 @@ SOLVERS: Mapping[str, Callable[[Problem, int], Solver]] = MappingProxyType(
         "random": lambda problem, seed: Random(seed),
         "greedy": lambda problem, seed: Greedy(),
         "priced": lambda problem, seed: Priced(),
-        "ddlo": _ddlo,
-        "ddto": _plain,
-        "ddto-refined": _ddto,
+        "ddlo": partial(_learned, refined=False, places=(LOCAL, EDGE)),
+        "ddto": partial(_learned, refined=False),
+        "ddto-refined": _learned,
         "mixed-integer": lambda problem, seed: MixedInteger(),
         "exhaustive": lambda problem, seed: Exhaustive(),
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
@@ -114,15 +114,16 @@ def scenario_from_toml(
     changes.only(("load", "signal"), "changes")
     tasks = _tasks(file, table, [*edges, cloud])
     named = tuple((cluster.nodes[task.node].name, task.name) for task in tasks)
+    edge_of = _edges_of(cluster, dict.fromkeys(task.node for task in tasks), edges)
     return Scenario(
         name=cluster.name,
         description=cluster.description,
-        problem=problem_of(cluster, tasks, edges, cloud, delay_price),
+        problem=_problem(cluster, tasks, edge_of, cloud, delay_price),
         devices=tuple(dict.fromkeys(device for device, _ in named)),
         tasks=named,
         load_change=changes.get("load", _part, 0.0),
         signal_change=changes.get("signal", _part, 0.0),
-        notes=tuple(assumptions(cluster, tasks, edges, cloud)),
+        notes=tuple(_assumptions(cluster, edge_of, edges, cloud)),
     )
 
 
@@ -190,26 +191,12 @@ class DeviceTask:
     operations: float
 
 
-def problem_of(
-    cluster: Cluster,
-    tasks: Sequence[DeviceTask],
-    edges: Sequence[int],
-    cloud: int,
-    delay_price: float,
+def _problem(
+    cluster: Cluster, tasks: list[DeviceTask], edge_of: dict[int, int], cloud: int, price: float
 ) -> Problem:
-    """Each device gets an equal part of its edge, of the cloud and of the path between them.
-
-    Args:
-        cluster: has all the nodes.
-        tasks: ordered by device.
-        edges: indices of the edge servers.
-        cloud: index of the cloud.
-        delay_price: see `Problem`.
-    """
-    nodes = cluster.nodes
-    devices = list(dict.fromkeys(task.node for task in tasks))
-    edge_N = _edges_of(cluster, devices, edges)
-    pairs, used = list(zip(devices, edge_N, strict=True)), list(dict.fromkeys(edge_N))
+    """Each device gets an equal part of its edge, of the cloud and of the path between them."""
+    nodes, devices, edge_N = cluster.nodes, list(edge_of), list(edge_of.values())
+    pairs, used = edge_of.items(), list(dict.fromkeys(edge_N))
     owner_T = [devices.index(task.node) for task in tasks]
     hosts_T3 = np.array([(device, edge, cloud) for device, edge in pairs])[owner_T]
     sharers_T3 = np.array([(1, edge_N.count(edge), len(devices)) for edge in edge_N])[owner_T]
@@ -229,16 +216,15 @@ def problem_of(
         backhaul=np.array([_backhaul(cluster, edge, edge_N, cloud) for edge in edge_N]),
         latency=np.array([_round_trip(cluster, edge, cloud) for edge in edge_N]),
         radio_latency=np.array([_round_trip(cluster, *pair) for pair in pairs]),
-        delay_price=delay_price,
+        delay_price=price,
     )
 
 
-def assumptions(
-    cluster: Cluster, tasks: Sequence[DeviceTask], edges: Sequence[int], cloud: int
+def _assumptions(
+    cluster: Cluster, edge_of: dict[int, int], edges: Sequence[int], cloud: int
 ) -> Iterator[str]:
-    """What `problem_of` fills in, chooses or ignores."""
-    nodes, devices = cluster.nodes, list(dict.fromkeys(task.node for task in tasks))
-    edge_of = dict(zip(devices, _edges_of(cluster, devices, edges), strict=True))
+    """What `_problem` fills in, chooses or ignores."""
+    nodes, devices = cluster.nodes, list(edge_of)
     used = list(dict.fromkeys(edge_of.values()))
 
     def note(some: list[int], text: str) -> Iterator[str]:
@@ -260,7 +246,7 @@ def assumptions(
     yield from note([i for i in edges if i not in used], "no device uses this edge")
 
 
-def _edges_of(cluster: Cluster, devices: Sequence[int], edges: Sequence[int]) -> list[int]:
+def _edges_of(cluster: Cluster, devices: Collection[int], edges: Sequence[int]) -> dict[int, int]:
     """For each device: an edge of its site, then the one where its share of the path is fastest."""
     chosen: list[int] = []
     for device in devices:
@@ -270,7 +256,7 @@ def _edges_of(cluster: Cluster, devices: Sequence[int], edges: Sequence[int]) ->
             for e in edges
         )
         chosen.append(min(ranked)[-1])
-    return chosen
+    return dict(zip(devices, chosen, strict=True))
 
 
 def _backhaul(cluster: Cluster, edge: int, edge_N: list[int], cloud: int) -> float:
