@@ -13,7 +13,6 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -31,38 +30,17 @@ from thinwire._base.torch_internals import (
     storage_id,
 )
 from thinwire.errors import InputError
-from thinwire.models.table import LOSS_COPIES, LayerRow, Storage, TensorRow, make_layers
+from thinwire.models._subject import Subject
+from thinwire.models.table import LOSS_COPIES, LayerRow, ModelTable, Storage, TensorRow, make_layers
 
 
-@dataclass(frozen=True)
-class Counted:
-    """What a pass over the model has shown."""
-
-    layers: tuple[LayerRow, ...]
-    tensors: tuple[TensorRow, ...]
-    notes: tuple[str, ...]
-    storage: Storage
-
-
-def count(
-    model: nn.Module,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    loss: Callable[[Any], torch.Tensor] | None = None,
-    batch: int = 1,
-) -> Counted:
-    """Layers and tensors of a model on the meta device; its hooks are removed again.
-
-    Args:
-        model: in the mode (training) that is to be counted.
-        args: of its forward pass, tensors on the meta device.
-        kwargs: likewise.
-        loss: from the outputs to a scalar; by default the sum of all outputs, which costs nothing.
-        batch: samples in the inputs.
+def count(subject: Subject, loss: Callable[[Any], torch.Tensor] | None) -> ModelTable:
+    """The subject's table. `loss` is from its outputs to a scalar; None: their sum.
 
     Raises:
         InputError: the forward pass fails without data, or no output depends on a parameter.
     """
+    model, batch = subject.model, subject.batch
     counter = FlopCounterMode(display=False, custom_mapping=_FORMULAS)
     ledger = _Ledger(model, counter)
     unseen, notes = _Unseen(counter), []
@@ -74,7 +52,7 @@ def count(
         stack.enter_context(counter)
         stack.enter_context(torch.autograd.graph.saved_tensors_hooks(ledger.pack, ledger.unpack))
         with _Attention(ledger) as attention:
-            value, loss_bytes = _forward(model, args, kwargs, loss)
+            value, loss_bytes = _forward(subject, loss)
         ledger.turn()
         try:
             value.backward()
@@ -87,7 +65,22 @@ def count(
             ledger.assume_backward()
     ledger.settle()
     storage = _storage_of(model, loss_bytes // batch, attention.spared // batch)
-    return ledger.result([*notes, *unseen.notes()], storage)
+    layers, tensors = ledger.rows()
+    notes += unseen.notes()
+    if storage.frozen_params:
+        notes.append(f"{storage.frozen_params:,} frozen parameters are not in the table")
+    if absent := [t.name for t in tensors if t.order is None]:
+        notes.append(f"{len(absent)} parameter tensors get no gradient, as {absent[0]!r}")
+    return ModelTable(
+        name=subject.name,
+        batch=batch,
+        sample=subject.sample,
+        source=f"{subject.source}, counted on the meta device",
+        layers=layers,
+        tensors=tensors,
+        notes=tuple(notes),
+        storage=storage,
+    )
 
 
 def _storage_of(model: nn.Module, loss_bytes: int, attention_bytes: int) -> Storage:
@@ -124,15 +117,10 @@ class _Attention(TorchFunctionMode):
         return result
 
 
-def _forward(
-    model: nn.Module,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    loss: Callable[[Any], torch.Tensor] | None,
-) -> tuple[torch.Tensor, int]:
+def _forward(subject: Subject, loss: Callable[[Any], Any] | None) -> tuple[torch.Tensor, int]:
     """The loss, and the bytes that a cross-entropy on the largest output adds to the kept ones."""
     try:
-        outputs = model(*args, **kwargs)
+        outputs = subject.model(*subject.inputs.args, **subject.inputs.kwargs)
         value = _summed(outputs) if loss is None else loss(outputs)
     except Exception as error:
         raise InputError(
@@ -285,7 +273,7 @@ class _Ledger:
             name = name.rpartition(".")[0]
         return name
 
-    def result(self, notes: Sequence[str], storage: Storage) -> Counted:
+    def rows(self) -> tuple[tuple[LayerRow, ...], tuple[TensorRow, ...]]:
         """Rows of all that did something; a layer never called comes last."""
         owners = {name: self._owner(name) for name, _ in self._params}
         for owner in owners.values():
@@ -308,13 +296,7 @@ class _Ledger:
             )
             for name, param in self._params
         )
-        found = list(notes)
-        if storage.frozen_params:
-            found.append(f"{storage.frozen_params:,} frozen parameters are not in the table")
-        absent = [t.name for t in tensors if t.order is None]
-        if absent:
-            found.append(f"{len(absent)} parameter tensors get no gradient, as {absent[0]!r}")
-        return Counted(make_layers(rows, tensors), tensors, tuple(found), storage)
+        return make_layers(rows, tensors), tensors
 
 
 def _storage(tensor: torch.Tensor) -> int | None:

@@ -10,14 +10,14 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
 
 from thinwire._base.importing import import_user_module
-from thinwire._base.operations import without_data
+from thinwire._base.operations import Inputs, without_data
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.errors import InputError, nearest
 from thinwire.models._pretrained import config_of, from_config, with_lora, without_weights
@@ -26,6 +26,7 @@ from thinwire.models.inception_v4 import inception_v4
 from thinwire.models.language import SEQUENCE, SHAPES, split_lora
 from thinwire.models.lstm_ptb import LSTMPTB
 from thinwire.models.published import PUBLISHED
+from thinwire.models.table import check_count
 from thinwire.models.vgg_cifar import vgg16_cifar
 from thinwire.tasks.decoder import Decoder, Shape
 from thinwire.tasks.models import ResNet20
@@ -49,22 +50,28 @@ class Sizes:
     image: int | None = None
 
     def __post_init__(self) -> None:
-        for key in ("batch", "sequence", "image"):
-            value = getattr(self, key)
-            if value is None and key != "batch":
-                continue
-            if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-                raise InputError(f"{key} = {value!r}; allowed: a whole number, 1 or more")
+        for key, value in vars(self).items():
+            if value is not None or key == "batch":
+                check_count(key, value)
+
+    def or_published(self, sequence: int | None = None, image: int | None = None) -> Sizes:
+        """With these for the sizes that are not given."""
+        return Sizes(self.batch, self.sequence or sequence, self.image or image)
+
+    def refuse(self, why: str, *keys: str) -> None:
+        """Raise `InputError` if one of these sizes is given."""
+        for key in keys:
+            if getattr(self, key) is not None:
+                raise InputError(f"{key} = {getattr(self, key)} has no effect: {why}")
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Subject:
     """A model on the meta device in training mode, and inputs of `batch` samples."""
 
     name: str
     model: nn.Module
-    args: tuple[Any, ...] = ()
-    kwargs: dict[str, Any] = field(default_factory=dict)
+    inputs: Inputs
     batch: int
     sample: str
     source: str
@@ -78,60 +85,48 @@ def subject_of(model: str | nn.Module, sizes: Sizes, inputs: Any = None) -> Subj
             that cannot be guessed, or a size that has no effect.
     """
     if inputs is not None:
-        _refuse_sizes(sizes)
+        sizes.refuse("the inputs are given", "sequence", "image")
     if isinstance(model, nn.Module):
         name = type(model).__name__
         return _with_inputs(name, model, sizes, inputs, f"module {name}")
+    name, made, sizes, given, source = _build(model, sizes, _on_meta)
+    return _with_inputs(name, made, sizes, given if inputs is None else inputs, source)
+
+
+def _build(model: str, sizes: Sizes, make: Make) -> tuple[str, nn.Module, Sizes, Any, str]:
+    """A named model's title, module, sizes, own inputs (or None) and source."""
     if ":" in model and "/" not in model:
-        made, given = _call(model, sizes.batch, _on_meta)
+        made, given = _call(model, sizes.batch, make)
         if given is not None:
-            _refuse_sizes(sizes)
-        inputs = given if inputs is None else inputs
-        return _with_inputs(model, made, sizes, inputs, f"what {model} returns")
+            sizes.refuse("the inputs are given", "sequence", "image")
+        return model, made, sizes, given, f"what {model} returns"
     name = model.strip().lower().replace("_", "-")
-    own = _own(model)
-    if own is not None:
-        name = model.strip() if own[2] == _CONFIG else name
-        return _with_inputs(name, _on_meta(own[0]), own[1](sizes), inputs, own[2])
-    made, image = _torchvision(name, _on_meta)
-    if sizes.image is None:
-        sizes = Sizes(sizes.batch, sizes.sequence, image)
-    return _with_inputs(name, made, sizes, inputs, "torchvision model")
+    if own := _own(model):
+        build, published, source = own
+        name = model.strip() if source == _CONFIG else name
+        return name, make(build), sizes.or_published(**published), None, source
+    made, image = _torchvision(name, make)
+    return name, made, sizes.or_published(image=image), None, "torchvision model"
 
 
 def runnable(model: str, sizes: Sizes) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any]]:
-    """The model of that name with data, drawn from torch's global seed, and inputs to call it with.
+    """As `subject_of`, but with data from torch's global seed: the model and a call's arguments.
 
     Inputs that thinwire makes are random: normal numbers, and whole ones below the rows of the
     model's first embedding (2 without one).
-
-    Args:
-        model: a name, or "module:function", as in `subject_of`.
-        sizes: of the inputs, where they are made here.
-
-    Returns:
-        The model in training mode, and the positional and named arguments of a call.
-
-    Raises:
-        InputError: as `subject_of`.
     """
-    subject = subject_of(model, sizes)
-    name, given = model.strip().lower().replace("_", "-"), None
-    if ":" in model and "/" not in model:
-        made, given = _call(model, sizes.batch, lambda make: make())
-    elif own := _own(model):
-        made = own[0]()
-    else:
-        made, _ = _torchvision(name, lambda make: make())
+    inputs = subject_of(model, sizes).inputs
+    _, made, _, given, _ = _build(model, sizes, lambda make: make())
     if given is not None:
-        kwargs = dict(given) if isinstance(given, Mapping) else {}
-        args = () if kwargs else given if isinstance(given, tuple) else (given,)
-        return made.train(), args, kwargs
-    rows = [m.num_embeddings for m in made.modules() if isinstance(m, nn.Embedding)]
-    args, kwargs = tree_map_only(
-        torch.Tensor, lambda x: _drawn(x, next(iter(rows), 2)), (subject.args, subject.kwargs)
-    )
-    return made.train(), args, kwargs
+        return made.train(), *_arguments(given)
+    rows = next((m.num_embeddings for m in made.modules() if isinstance(m, nn.Embedding)), 2)
+    return made.train(), *tree_map_only(torch.Tensor, lambda x: _drawn(x, rows), inputs)
+
+
+def _arguments(inputs: Any) -> Inputs:
+    """A tensor, a tuple or a mapping as the arguments of a call."""
+    kwargs = dict(inputs) if isinstance(inputs, Mapping) else {}
+    return Inputs(() if kwargs else inputs if isinstance(inputs, tuple) else (inputs,), kwargs)
 
 
 def _drawn(like: torch.Tensor, below: int) -> torch.Tensor:
@@ -140,30 +135,16 @@ def _drawn(like: torch.Tensor, below: int) -> torch.Tensor:
     return torch.randint(below, like.shape, dtype=like.dtype)
 
 
-def _refuse_sizes(sizes: Sizes) -> None:
-    for key in ("sequence", "image"):
-        if getattr(sizes, key) is not None:
-            raise InputError(f"{key} = {getattr(sizes, key)} has no effect: the inputs are given")
-
-
-def _square(image: int) -> Callable[[Sizes], Sizes]:
-    return lambda sizes: Sizes(sizes.batch, sizes.sequence, sizes.image or image)
-
-
-def _length(sequence: int) -> Callable[[Sizes], Sizes]:
-    return lambda sizes: Sizes(sizes.batch, sizes.sequence or sequence, sizes.image)
-
-
-_Own: TypeAlias = tuple[Callable[[], nn.Module], Callable[[Sizes], Sizes], str]
-"""What builds a model, what gives it its published sizes, and its source."""
+_Own: TypeAlias = tuple[Callable[[], nn.Module], dict[str, int], str]
+"""What builds a model, its published sizes, and its source."""
 
 _OWN: dict[str, _Own] = {
-    "bert-base": (bert_base, _length(64), "BERT as published, both pre-training heads"),
-    "bert-large": (bert_large, _length(64), "BERT as published, both pre-training heads"),
-    "inception-v4": (inception_v4, _square(299), "Inception-v4 as published"),
-    "lstm-ptb": (LSTMPTB, _length(35), "the large LSTM as published"),
-    "resnet20": (ResNet20, _square(32), "ResNet-20 as published, shortcuts of option A"),
-    "vgg16-cifar": (vgg16_cifar, _square(32), "VGG-16 for CIFAR, with batch normalisation"),
+    "bert-base": (bert_base, {"sequence": 64}, "BERT as published, both pre-training heads"),
+    "bert-large": (bert_large, {"sequence": 64}, "BERT as published, both pre-training heads"),
+    "inception-v4": (inception_v4, {"image": 299}, "Inception-v4 as published"),
+    "lstm-ptb": (LSTMPTB, {"sequence": 35}, "the large LSTM as published"),
+    "resnet20": (ResNet20, {"image": 32}, "ResNet-20 as published, shortcuts of option A"),
+    "vgg16-cifar": (vgg16_cifar, {"image": 32}, "VGG-16 for CIFAR, with batch normalisation"),
 }
 
 
@@ -175,8 +156,8 @@ def _own(model: str) -> _Own | None:
     base, rank = split_lora(model)
     name = base.lower().replace("_", "-")
     if name in SHAPES:
-        shape = Shape(**SHAPES[name])
-        return lambda: with_lora(Decoder(shape), rank), _length(SEQUENCE), "its published shape"
+        shape, sizes = Shape(**SHAPES[name]), {"sequence": SEQUENCE}
+        return lambda: with_lora(Decoder(shape), rank), sizes, "its published shape"
     if "/" in base or (name not in PUBLISHED and os.path.exists(base)):
         return _hugging_face(base, rank)
     if rank:
@@ -198,11 +179,11 @@ def _hugging_face(name: str, rank: int) -> _Own:
 
     text = config.get_text_config()
     if not hasattr(text, "vocab_size"):
-        return build, lambda sizes: sizes, _CONFIG
+        return build, {}, _CONFIG
     limits = (getattr(text, f"max_{key}", 0) for key in ("position_embeddings", "target_positions"))
     longest = next((limit for limit in limits if limit and limit > 0), 512)
     # A power of two: RoBERTa's 514 positions take 512 tokens.
-    return build, _length(min(SEQUENCE, 1 << longest.bit_length() - 1)), _CONFIG
+    return build, {"sequence": min(SEQUENCE, 1 << longest.bit_length() - 1)}, _CONFIG
 
 
 def _named_inputs(model: nn.Module, sizes: Sizes) -> tuple[dict[str, Any], str]:
@@ -310,33 +291,22 @@ def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any]:
 
 
 def _with_inputs(name: str, model: nn.Module, sizes: Sizes, inputs: Any, source: str) -> Subject:
-    model = _without_data(model).train()
-    if inputs is None:
-        args, kwargs, sample = _guess(model, sizes)
-        return Subject(
-            name=name, model=model, args=args, kwargs=kwargs, batch=sizes.batch,
-            sample=sample, source=source,
-        )  # fmt: skip
-    kwargs = dict(inputs) if isinstance(inputs, Mapping) else {}
-    args = () if kwargs else inputs if isinstance(inputs, tuple) else (inputs,)
-    args, kwargs = tree_map_only(
-        torch.Tensor, lambda x: torch.empty_like(x, device="meta"), (args, kwargs)
-    )
-    shapes = [tuple(x.shape) for x in tree_leaves((args, kwargs)) if torch.is_tensor(x)]
-    return Subject(
-        name=name, model=model, args=args, kwargs=kwargs, batch=sizes.batch,
-        sample=f"1/{sizes.batch} of inputs {', '.join(map(str, shapes))}", source=source,
-    )  # fmt: skip
-
-
-def _without_data(model: nn.Module) -> nn.Module:
     try:
-        return without_data(model)
+        empty = without_data(model)
     except Exception as error:
         raise InputError(
             f"model {type(model).__name__} cannot be copied ({type(error).__name__}: {error}); "
             "give module:function instead, which builds a new one"
         ) from error
+    model = empty.train()
+    if inputs is None:
+        args, kwargs, sample = _guess(model, sizes)
+        inputs = Inputs(args, kwargs)
+    else:
+        inputs = Inputs.of(*_arguments(inputs))
+        shapes = [tuple(x.shape) for x in tree_leaves(inputs) if torch.is_tensor(x)]
+        sample = f"1/{sizes.batch} of inputs {', '.join(map(str, shapes))}"
+    return Subject(name, model, inputs, sizes.batch, sample, source)
 
 
 def _guess(model: nn.Module, sizes: Sizes) -> tuple[tuple[Any, ...], dict[str, Any], str]:
@@ -357,14 +327,13 @@ def _guess(model: nn.Module, sizes: Sizes) -> tuple[tuple[Any, ...], dict[str, A
         tokens, sample = _tokens(sizes, "words")
         return (tokens,), {}, sample
     if isinstance(first, nn.RNNBase):
-        _no_effect(sizes, "image", "sequences")
+        sizes.refuse("the model takes sequences", "image")
         length = sizes.sequence or 64
         shape = (sizes.batch, length) if first.batch_first else (length, sizes.batch)
         x = torch.empty(*shape, first.input_size, dtype=_dtype(model), device="meta")
         return (x,), {}, f"sequence of {length} vectors of {first.input_size}"
     if isinstance(first, nn.Linear):
-        for key in ("image", "sequence"):
-            _no_effect(sizes, key, "vectors")
+        sizes.refuse("the model takes vectors", "image", "sequence")
         x = torch.empty(sizes.batch, first.in_features, dtype=_dtype(model), device="meta")
         return (x,), {}, f"vector of {first.in_features}"
     what = "has no parameters" if first is None else f"begins with {type(first).__name__}"
@@ -379,19 +348,14 @@ def _dtype(model: nn.Module) -> torch.dtype:
 
 
 def _tokens(sizes: Sizes, word: str) -> tuple[torch.Tensor, str]:
-    _no_effect(sizes, "image", "sequences")
+    sizes.refuse("the model takes sequences", "image")
     length = sizes.sequence or 64
     tokens = torch.zeros(sizes.batch, length, dtype=torch.long, device="meta")
     return tokens, f"sequence of {length} {word}"
 
 
 def _pixels(sizes: Sizes, channels: int, published: int) -> tuple[torch.Tensor, str]:
-    _no_effect(sizes, "sequence", "images")
+    sizes.refuse("the model takes images", "sequence")
     side = sizes.image or published
     pixels = torch.empty(sizes.batch, channels, side, side, device="meta")
     return pixels, f"image of {channels}×{side}×{side}"
-
-
-def _no_effect(sizes: Sizes, key: str, what: str) -> None:
-    if getattr(sizes, key) is not None:
-        raise InputError(f"{key} = {getattr(sizes, key)} has no effect: the model takes {what}")

@@ -80,16 +80,6 @@ def count_model(
 
     subject = subject_of(model, Sizes(batch, sequence, image), inputs)
     try:
-        counted = count(subject.model, subject.args, subject.kwargs, loss, subject.batch)
+        return count(subject, loss)
     except InputError as error:
         raise InputError(f"model {subject.name}: {error}") from error
-    return ModelTable(
-        name=subject.name,
-        batch=subject.batch,
-        sample=subject.sample,
-        source=f"{subject.source}, counted on the meta device",
-        layers=counted.layers,
-        tensors=counted.tensors,
-        notes=counted.notes,
-        storage=counted.storage,
-    )

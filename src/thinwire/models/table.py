@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError
-from thinwire.models._toml import parsed
 
-_SCHEMA = 1
+T = TypeVar("T")
+
+SCHEMA = 1
+"""Of tables and of layer times."""
 
 LOSS_COPIES = 4
 """A cross-entropy holds the scores, their log-softmax and the gradients of both."""
@@ -158,8 +161,7 @@ class ModelTable:
         Raises:
             InputError: a batch below 1.
         """
-        if isinstance(batch, bool) or not isinstance(batch, int) or batch < 1:
-            raise InputError(f"batch = {batch!r}; allowed: a whole number, 1 or more")
+        check_count("batch", batch)
         if batch == self.batch:
             return self
 
@@ -258,7 +260,7 @@ class ModelTable:
         """The table as schema 1: `from_toml` makes an equal one of it."""
         head = {"name": self.name, "batch": self.batch, "sample": self.sample}
         head |= {"source": self.source, "notes": list(self.notes)}
-        lines = [f"schema = {_SCHEMA}", *(f"{key} = {quoted(v)}" for key, v in head.items())]
+        lines = [f"schema = {SCHEMA}", *(f"{key} = {quoted(v)}" for key, v in head.items())]
         lines += [f"storage.{key} = {quoted(v)}" for key, v in vars(self.storage).items() if v]
         lines += [
             "",
@@ -275,7 +277,7 @@ class ModelTable:
         ]
         for tensor in self.tensors:
             order = -1 if tensor.order is None else tensor.order
-            name = _inside(tensor.name, self.layers[tensor.layer].name)
+            name = tensor.name.removeprefix(f"{self.layers[tensor.layer].name}.")
             values = [tensor.layer, name, list(tensor.shape), order, tensor.ready_flops]
             lines.append(f"  {quoted(values)},")
         return "\n".join([*lines, "]"]) + "\n"
@@ -291,7 +293,7 @@ class ModelTable:
         Raises:
             InputError: not TOML, a missing or unknown key, a value out of range.
         """
-        read = parsed(text, _File, source)
+        read = parse_file(text, _File, source)
         _check(read, source)
         names = [row.name for row in read.layers]
         tensors = tuple(
@@ -304,10 +306,7 @@ class ModelTable:
             )
             for t in read.tensors
         )
-        layers = make_layers(
-            [(r.name, r.forward_flops, r.backward_flops, r.activation_bytes) for r in read.layers],
-            tensors,
-        )
+        layers = make_layers(map(msgspec.structs.astuple, read.layers), tensors)
         head = {key: getattr(read, key) for key in ("name", "batch", "sample", "source", "storage")}
         return cls(**head, notes=tuple(read.notes), layers=layers, tensors=tensors)
 
@@ -319,6 +318,12 @@ def load_table(path: str | Path) -> ModelTable:
         InputError: no such file, or a mistake in it.
     """
     return ModelTable.from_toml(read_text(path), source=str(path))
+
+
+def check_count(key: str, value: int, least: int = 1) -> None:
+    """Raise `InputError` unless the value is a whole number from `least` on."""
+    if isinstance(value, bool) or not isinstance(value, int) or value < least:
+        raise InputError(f"{key} = {value!r}; allowed: a whole number, {least} or more")
 
 
 def make_layers(
@@ -374,13 +379,24 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     storage: Storage = msgspec.field(default_factory=Storage)
 
 
-def _check(read: _File, source: str) -> None:
-    if read.schema != _SCHEMA:
-        raise InputError(f"{source}: schema = {read.schema}; allowed: {_SCHEMA}")
+def parse_file(text: str, kind: type[T], source: str, *, strict: bool = True) -> T:
+    """TOML as a msgspec struct that has a schema, a batch and tensors. Errors name `source`."""
+    try:
+        read: Any = msgspec.convert(tomllib.loads(text), kind, strict=strict)
+    except tomllib.TOMLDecodeError as error:
+        raise InputError(f"{source}: not TOML: {error}") from None
+    except msgspec.ValidationError as error:
+        raise InputError(f"{source}: {error}") from None
+    if read.schema != SCHEMA:
+        raise InputError(f"{source}: schema = {read.schema}; allowed: {SCHEMA}")
     if read.batch < 1:
         raise InputError(f"{source}: batch = {read.batch}; allowed: 1 or more")
     if not read.tensors:
         raise InputError(f"{source}: tensors is empty; allowed: at least one")
+    return read
+
+
+def _check(read: _File, source: str) -> None:
     for row in read.layers:
         if min(row.forward_flops, row.backward_flops, row.activation_bytes) < 0:
             raise InputError(f"{source}: layer {row.name!r}: its numbers must be 0 or more")
@@ -408,7 +424,3 @@ def _sum(name: str, layers: Sequence[LayerRow]) -> LayerRow:
         activation_bytes=sum(layer.activation_bytes for layer in layers),
         order=max(known) if known and len(known) == len(own) else None,
     )
-
-
-def _inside(name: str, layer: str) -> str:
-    return name.removeprefix(f"{layer}.") if layer else name

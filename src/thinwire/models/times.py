@@ -14,11 +14,9 @@ import msgspec
 
 from thinwire._base.files import quoted, read_text
 from thinwire.errors import InputError, nearest
-from thinwire.models._toml import parsed
+from thinwire.models.table import SCHEMA, parse_file
 
-_SCHEMA = 1
 _NONE = -1.0
-_OWN = ("forward", "backward", "step", "needed", "ready")
 
 
 class TimedTensor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
@@ -93,7 +91,7 @@ class LayerTimes:
         Equal to a tenth of a microsecond, to which they are rounded.
         """
         lines = [
-            f"schema = {_SCHEMA}",
+            f"schema = {SCHEMA}",
             f"model = {quoted(self.model)}",
             f"batch = {self.batch}",
             f"source = {quoted(self.source)}",
@@ -132,27 +130,18 @@ class LayerTimes:
         Raises:
             InputError: not TOML, a missing or unknown key, a value out of range.
         """
-        read = parsed(text, _File, source, strict=False)
-        _check(read, source)
+        read = parse_file(text, _File, source, strict=False)
+        if not read.nodes:
+            raise InputError(f"{source}: nodes is empty; allowed: at least one")
+        for tensor in read.tensors:
+            if tensor.numel < 0:
+                raise InputError(f"{source}: tensor {tensor.name!r}: {tensor.numel} elements")
         return cls(
             model=read.model,
             batch=read.batch,
             source=read.source,
             tensors=tuple(read.tensors),
-            nodes=tuple(
-                NodeTimes(
-                    name=node.name,
-                    forward=node.forward,
-                    backward=node.backward,
-                    step=node.step,
-                    needed=tuple(map(_maybe, node.needed)),
-                    ready=tuple(map(_maybe, node.ready)),
-                    count=node.count,
-                    spread=node.spread,
-                    disturbed=node.disturbed,
-                )
-                for node in read.nodes
-            ),
+            nodes=tuple(_checked(node, len(read.tensors), source) for node in read.nodes),
         )
 
 
@@ -195,25 +184,10 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: list[_Node]
 
 
-def _check(read: _File, source: str) -> None:
-    if read.schema != _SCHEMA:
-        raise InputError(f"{source}: schema = {read.schema}; allowed: {_SCHEMA}")
-    if read.batch < 1:
-        raise InputError(f"{source}: batch = {read.batch}; allowed: 1 or more")
-    for key in ("tensors", "nodes"):
-        if not getattr(read, key):
-            raise InputError(f"{source}: {key} is empty; allowed: at least one")
-    for tensor in read.tensors:
-        if tensor.numel < 0:
-            raise InputError(f"{source}: tensor {tensor.name!r}: {tensor.numel} elements")
-    for node in read.nodes:
-        _check_node(node, len(read.tensors), source)
-
-
-def _check_node(node: _Node, num_tensors: int, source: str) -> None:
+def _checked(node: _Node, num_tensors: int, source: str) -> NodeTimes:
     if node.count < 1:
         raise InputError(f"{source}: node {node.name!r}: count = {node.count}; allowed: 1 or more")
-    for key in (*_OWN, "spread"):
+    for key in ("forward", "backward", "step", "needed", "ready", "spread"):
         value = getattr(node, key)
         values: Sequence[float] = value if isinstance(value, list) else (value,)
         if isinstance(value, list) and len(value) != num_tensors:
@@ -228,10 +202,10 @@ def _check_node(node: _Node, num_tensors: int, source: str) -> None:
                     f"{source}: node {node.name!r}: {key} holds {seconds!r}; allowed: seconds, 0 "
                     "or more" + (", or -1 for never" if isinstance(value, list) else "")
                 )
-
-
-def _maybe(seconds: float) -> float | None:
-    return None if seconds == _NONE else seconds
+    fields = msgspec.structs.asdict(node)
+    for key in ("needed", "ready"):
+        fields[key] = tuple(None if seconds == _NONE else seconds for seconds in fields[key])
+    return NodeTimes(**fields)
 
 
 def _seconds(value: float | None) -> str:

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from thinwire.cluster import Cluster, Node
 from thinwire.cluster.gpus import GPU
-from thinwire.planner.workload import Workload, check_count
+from thinwire.models.table import check_count
+from thinwire.planner.workload import Workload
 from thinwire.units import format_compute, format_rate, format_time
 
 ASSUMED_FLOPS = 5e12

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from thinwire.errors import InputError
+from thinwire.models.table import check_count
 from thinwire.planner.explain import faster_text
 from thinwire.planner.machines import WORTH
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import Plan
-from thinwire.planner.workload import check_count
 from thinwire.units import format_time
 
 BEST = 4

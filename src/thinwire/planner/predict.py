@@ -15,6 +15,7 @@ from typing import Any, Literal
 from thinwire._base import passes
 from thinwire.cluster import Cluster
 from thinwire.errors import InputError
+from thinwire.models.table import check_count
 from thinwire.planner.machines import PAYLOAD, WORTH
 from thinwire.planner.rounds import (
     Cost,
@@ -25,7 +26,7 @@ from thinwire.planner.rounds import (
     gtopk_tree,
     usual_all_reduce,
 )
-from thinwire.planner.workload import Workload, check_count, compute_times, memory_time
+from thinwire.planner.workload import Workload, compute_times, memory_time
 
 BACKWARD_SHARE = 2 / 3
 """Part of a step's compute that is backward, and so can hide an all-reduce."""

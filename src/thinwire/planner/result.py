@@ -9,9 +9,10 @@ from typing import Any
 
 from thinwire.cluster import Cluster
 from thinwire.errors import InputError, nearest
+from thinwire.models.table import check_count
 from thinwire.planner.machines import listed
 from thinwire.planner.predict import Prediction, Settings
-from thinwire.planner.workload import Workload, check_count
+from thinwire.planner.workload import Workload
 from thinwire.units import format_count
 
 TARGETS = {"time": "time", "energy": "energy", "bytes": "traffic", "price": "money"}

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from thinwire.cluster import Cluster, Node, Trace
 from thinwire.errors import InputError, nearest
 from thinwire.models import PUBLISHED, LayerRow, ModelTable, TensorRow, describe, published_table
-from thinwire.models.table import Storage, make_layers
+from thinwire.models.table import Storage, check_count, make_layers
 from thinwire.models.times import LayerTimes, layers_beside, load_layer_times
 
 if TYPE_CHECKING:
@@ -174,12 +174,6 @@ class Workload:
     def nbytes(self) -> int:
         """Of the trained weights, and so of a dense exchange."""
         return self.num_params * self.storage.value_bytes
-
-
-def check_count(key: str, value: int, least: int = 1) -> None:
-    """Raise `InputError` unless the value is a whole number from `least` on."""
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise InputError(f"{key} = {value!r}; allowed: a whole number, {least} or more")
 
 
 def _bare_table(shapes: Sequence[tuple[int, ...]], flops: float) -> ModelTable:
