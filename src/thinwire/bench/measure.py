@@ -112,14 +112,14 @@ def measure(work: Work, device: torch.device, mode: Mode, seconds: float, meter:
             ready = work.make(device, mode)
             if not (off := ready.error()) <= mode.tolerance:
                 return replace(row, error=f"wrong result: {off:.2g} off")
-            step = _synchronised(ready.step, device)
-            step(1)  # compiles the backward pass, and lets cuDNN choose
-            steps = seconds / _warm_up(step, seconds)
+            timed = functools.partial(_round, ready.step, device)
+            timed(1)  # compiles the backward pass, and lets cuDNN choose
+            steps = seconds / _warm_up(timed, seconds)
             rounds = min(ROUNDS, max(_FEW_ROUNDS, round(steps)))
             per_round = max(1, round(steps / rounds))
             setup, cpu = time.perf_counter() - begun, time.thread_time()
             with measured(meter) as window:
-                times = [_round(step, per_round) for _ in range(rounds)]
+                times = [timed(per_round) for _ in range(rounds)]
             cpu = time.thread_time() - cpu
     except (RuntimeError, TypeError) as error:  # no memory, kernel, compiler or such precision
         return replace(row, error=(str(error).strip() or repr(error)).splitlines()[0])
@@ -163,30 +163,22 @@ def _flops(work: Work) -> float:
     return work.flops
 
 
-def _synchronised(step: Callable[[], object], device: torch.device) -> Callable[[int], None]:
-    """Does that many steps and waits for the last."""
-
-    def run(count: int) -> None:
-        for _ in range(count):
-            step()
-        if device.type != "cpu":
-            torch.accelerator.synchronize(device)
-
-    return run
-
-
-def _round(step: Callable[[int], None], count: int) -> float:
+def _round(step: Callable[[], object], device: torch.device, count: int) -> float:
+    """Mean seconds of that many steps, until the device has done the last."""
     begun = time.perf_counter()
-    step(count)
+    for _ in range(count):
+        step()
+    if device.type != "cpu":
+        torch.accelerator.synchronize(device)
     return (time.perf_counter() - begun) / count
 
 
-def _warm_up(step: Callable[[int], None], seconds: float) -> float:
+def _warm_up(timed: Callable[[int], float], seconds: float) -> float:
     """Until two rounds in a row take as long; seconds of a step then."""
     end = time.perf_counter() + seconds / 2
-    before, now = math.inf, _round(step, 1)
+    before, now = math.inf, timed(1)
     while abs(now / before - 1) >= _STEADY and time.perf_counter() < end:
-        before, now = now, _round(step, max(1, round(seconds / ROUNDS / now) // 4))
+        before, now = now, timed(max(1, round(seconds / ROUNDS / now) // 4))
     return now
 
 

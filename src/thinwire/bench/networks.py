@@ -18,6 +18,7 @@ from torch.nn import functional as F
 
 from thinwire.bench.mode import Mode
 from thinwire.bench.work import Ready, Work
+from thinwire.models.inception_v4 import Branches, conv
 
 Build = Callable[[], nn.Module]
 
@@ -39,18 +40,6 @@ class Residual(nn.Module):
         """See torch."""
         found, beside = self.body(x), self.shortcut(x)
         return torch.cat([beside, found], 1) if self.cat else F.relu(beside + found)
-
-
-class Branches(nn.Module):
-    """Several ways side by side, their channels joined, as in Inception."""
-
-    def __init__(self, *ways: nn.Module):
-        super().__init__()
-        self.ways = nn.ModuleList(ways)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """See torch."""
-        return torch.cat([way(x) for way in self.ways], 1)
 
 
 class Recurrent(nn.Module):
@@ -110,12 +99,6 @@ class Translator(nn.Module):
         mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1], x.device)
         found = self.layers(x, x, tgt_mask=mask, tgt_is_causal=True)
         return F.linear(found, self.embedding.weight)
-
-
-def conv(inputs: int, outputs: int, kernel: int = 3, stride: int = 1) -> nn.Sequential:
-    """Convolution, norm, ReLU."""
-    layer = nn.Conv2d(inputs, outputs, kernel, stride, kernel // 2, bias=False)
-    return nn.Sequential(layer, nn.BatchNorm2d(outputs), nn.ReLU(inplace=True))
 
 
 def _layers(*layers: nn.Module) -> list[nn.Module]:
@@ -189,9 +172,7 @@ def inception(large: bool) -> nn.Module:
         layers, inputs = _layers(), max(3, inputs // scale)
         for count, (channels, high, wide) in enumerate(steps, start=1):
             last, outputs = stride and count == len(steps), channels // scale
-            step, padding = (stride, 0) if last else (1, (high // 2, wide // 2))
-            layer = nn.Conv2d(inputs, outputs, (high, wide), step, padding, bias=False)
-            layers += [layer, nn.BatchNorm2d(outputs), nn.ReLU(inplace=True)]
+            layers += conv(inputs, outputs, (high, wide), stride if last else 1, same=not last)
             inputs = outputs
         return chain(*layers)
 
