@@ -35,6 +35,11 @@ PUBLISHED = [
 ]
 
 
+@pytest.fixture
+def without_headers(monkeypatch):
+    monkeypatch.setattr("thinwire.planner.rounds._header", lambda buffers=1: 0)
+
+
 def node(name: str, rate: float = RATE, **settings) -> Node:
     return Node(name=name, flops=1e12, memory_rate=1e11, egress=rate, ingress=rate, **settings)
 
@@ -45,14 +50,15 @@ def uniform(size: int, latency: float = ALPHA, rate: float = RATE) -> Cluster:
 
 
 @pytest.mark.parametrize(("params", "size", "dense", "topk", "gtopk"), PUBLISHED)
+@pytest.mark.usefixtures("without_headers")
 def test_published_cost_model_to_three_digits(params, size, dense, topk, gtopk):
     wire, k = Wire(uniform(size)), params // 1000
     found = [
         wire.cost(rounds).seconds * 1e3
         for rounds in (
-            ring(size, 4 * params, headers=False),
-            all_gather(size, 8 * k, headers=False),
-            gtopk_tree(size, 8 * k, headers=False),
+            ring(size, 4 * params),
+            all_gather(size, 8 * k),
+            gtopk_tree(size, 8 * k),
         )
     ]
     assert found == pytest.approx([dense, topk, gtopk], rel=2e-3)
@@ -109,9 +115,10 @@ def test_the_usual_all_reduce_is_the_one_that_methods_choose():
 
 
 @pytest.mark.parametrize("latency", [0.0, 0.01, 0.4, 0.6, 2.0])
+@pytest.mark.usefixtures("without_headers")
 def test_segments_hide_the_latency_that_is_shorter_than_the_rest_of_a_chunk(latency: float):
     cluster, nbytes = uniform(4, latency, 1e6), 1_600_000
-    cost = Wire(cluster).cost(segmented_ring(4, nbytes, headers=False))
+    cost = Wire(cluster).cost(segmented_ring(4, nbytes))
     exact = costs.all_reduce_segmented_ring(4, nbytes // 4, latency, 1e6, header=False)
     assert cost.seconds == pytest.approx(exact, rel=1e-9)
     # A chunk is on the line for 0.4 s, what follows its first segment for 0.3 s.
@@ -123,37 +130,41 @@ def test_halving_doubling_is_offered_at_powers_of_two_only():
     assert "halving-doubling" not in all_reduces(6, 4000)
 
 
+@pytest.mark.usefixtures("without_headers")
 def test_latency_and_transfer_are_told_apart():
-    cost = Wire(uniform(4, latency=0.01, rate=1e6)).cost(ring(4, 4_000_000, headers=False))
+    cost = Wire(uniform(4, latency=0.01, rate=1e6)).cost(ring(4, 4_000_000))
     assert cost.latency == pytest.approx(6 * 0.01)
     assert cost.transfer == pytest.approx(6 * 1.0)
 
 
+@pytest.mark.usefixtures("without_headers")
 def test_slowest_node_sets_the_pace_of_a_ring():
     nodes = (node("a", 8e6), node("b", 1e6), node("c", 8e6), node("d", 8e6))
     cluster = Cluster(name="uneven", nodes=nodes, default_latency=0.0)
-    cost = Wire(cluster).cost(ring(4, 4_000_000, headers=False))
+    cost = Wire(cluster).cost(ring(4, 4_000_000))
     assert cost.seconds == pytest.approx(6 * 1.0)
-    cost = Wire(cluster).cost(segmented_ring(4, 4_000_000, headers=False))
+    cost = Wire(cluster).cost(segmented_ring(4, 4_000_000))
     assert cost.seconds == pytest.approx(6 * 1.0)
 
 
+@pytest.mark.usefixtures("without_headers")
 def test_a_slow_pair_only_slows_the_collectives_that_use_it():
     nodes = tuple(node(f"n{i}", 1e6) for i in range(4))
     slow = {(1, 2): Link(rate=1e5, latency=0.0)}
     wire = Wire(Cluster(name="pair", nodes=nodes, default_latency=0.0, links=slow))
-    assert wire.cost(ring(4, 4_000_000, headers=False)).seconds == pytest.approx(60.0)
+    assert wire.cost(ring(4, 4_000_000)).seconds == pytest.approx(60.0)
     # The tree never sends from 1 to 2.
-    assert wire.cost(tree(4, 1_000_000, headers=False)).seconds == pytest.approx(4.0)
+    assert wire.cost(tree(4, 1_000_000)).seconds == pytest.approx(4.0)
 
 
+@pytest.mark.usefixtures("without_headers")
 def test_site_uplink_is_shared_by_what_crosses_it_at_once():
     nodes = tuple(node(f"n{i}", 1e9, site="ab"[i // 2]) for i in range(4))
     sites = tuple(Site(name=name, uplink=1e6, downlink=1e6) for name in "ab")
     wire = Wire(Cluster(name="sites", nodes=nodes, sites=sites, default_latency=0.0))
     # Round 1: two halves leave each site together (1 MB of 1 MB/s); round 2 stays inside.
-    cost = wire.cost(halving_doubling(4, 1_000_000, headers=False))
+    cost = wire.cost(halving_doubling(4, 1_000_000))
     assert cost.seconds == pytest.approx(2 * 1.0, rel=1e-2)
     # One chunk of a ring leaves each site per round.
-    cost = wire.cost(ring(4, 4_000_000, headers=False))
+    cost = wire.cost(ring(4, 4_000_000))
     assert cost.seconds == pytest.approx(6 * 1.0, rel=1e-2)

@@ -13,6 +13,10 @@ from thinwire.planner.timelines import StepTimeline, timelines
 JOB = make_workload(params=4_000_000, batch=8, step_time=0.2)
 
 
+def seconds(timeline: StepTimeline, rank: int, what: str) -> float:
+    return sum(a.end - a.start for a in timeline.activities if (a.rank, a.what) == (rank, what))
+
+
 def check(timeline: StepTimeline) -> None:
     """Every worker computes or waits, one thing at a time, within what is shown."""
     for rank in range(len(timeline.nodes)):
@@ -37,9 +41,9 @@ def test_formulas_fill_whole_steps_and_the_busiest_waits_as_its_row_says(switch,
     assert drawn[0].label == found.chosen.short
     for each in drawn:
         check(each)
-        waits = [each.seconds(rank, "wait") for rank in range(len(each.nodes))]
+        waits = [seconds(each, rank, "wait") for rank in range(len(each.nodes))]
         assert min(waits) / each.shown == pytest.approx(rows[each.label].exposed_share)
-        assert each.seconds(0, "compute") + waits[0] == pytest.approx(each.shown)
+        assert seconds(each, 0, "compute") + waits[0] == pytest.approx(each.shown)
 
 
 def test_a_traced_method_waits_as_its_row_says_on_the_machines_in_use(switch, simulated):
@@ -51,7 +55,7 @@ def test_a_traced_method_waits_as_its_row_says_on_the_machines_in_use(switch, si
     assert drawn[0].nodes == ("n0", "n1")
     for each in drawn:
         check(each)
-        waited = sum(each.seconds(rank, "wait") for rank in range(len(each.nodes)))
+        waited = sum(seconds(each, rank, "wait") for rank in range(len(each.nodes)))
         share = waited / each.shown / len(each.nodes)
         assert share == pytest.approx(rows[each.label].waiting, abs=0.05)
         assert any(a.what == "send" for a in each.activities) == (len(each.nodes) > 1)

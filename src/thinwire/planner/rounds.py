@@ -83,10 +83,9 @@ class Wire:
 
     def cost(self, rounds: Sequence[Round]) -> Cost:
         """The rounds one after the other."""
-        total = sum(each.total * each.repeat for each in rounds)
         latency = self._elapsed(rounds, size_matters=False)
         seconds = self._elapsed(rounds, size_matters=True)
-        return Cost(latency, max(0.0, seconds - latency), total)
+        return Cost(latency, max(0.0, seconds - latency), bytes_of(rounds))
 
     def all_reduce(self, nbytes: int) -> Cost:
         """By the algorithm that the methods take."""
@@ -164,6 +163,11 @@ class Wire:
         return links
 
 
+def bytes_of(rounds: Sequence[Round]) -> float:
+    """What all workers together send."""
+    return sum(each.total * each.repeat for each in rounds)
+
+
 def _pace(each: Round, latency: float, transfer: float, size_matters: bool) -> float:
     """Seconds by which a repetition is later than the one before it: latency only counts where a
     message isn't on its way for longer than that."""
@@ -171,34 +175,31 @@ def _pace(each: Round, latency: float, transfer: float, size_matters: bool) -> f
     return (transfer if size_matters else 0.0) + max(0.0, latency - hidden)
 
 
-def ring(size: int, nbytes: int, headers: bool = True) -> list[Round]:
+def ring(size: int, nbytes: int) -> list[Round]:
     """Ring all-reduce of `nbytes` per worker: 2(P-1)·α + 2(P-1)/P·n·β."""
     if size < 2:
         return []
-    header = _header(1, headers)
     pairs = _shift(size, 1)
-    total = nbytes + size * header
-    return [Round(_part(nbytes, size) + header, total, pairs, repeat=2 * (size - 1))]
+    total = nbytes + size * _header()
+    return [Round(_part(nbytes, size) + _header(), total, pairs, repeat=2 * (size - 1))]
 
 
-def segmented_ring(size: int, nbytes: int, headers: bool = True) -> list[Round]:
+def segmented_ring(size: int, nbytes: int) -> list[Round]:
     """The same with chunks in segments, which go on as they come: α + 2(P-1)/P·n·β where a chunk is
     on the line for longer than a segment and α."""
     if size < 2:
         return []
-    header = _header(1, headers)
-    chunk = SEGMENTS * (_part(nbytes, size * SEGMENTS) + header)
-    total = nbytes + size * SEGMENTS * header
+    chunk = SEGMENTS * (_part(nbytes, size * SEGMENTS) + _header())
+    total = nbytes + size * SEGMENTS * _header()
     return [Round(chunk, total, _shift(size, 1), repeat=2 * (size - 1), segments=SEGMENTS)]
 
 
-def halving_doubling(size: int, nbytes: int, headers: bool = True) -> list[Round]:
+def halving_doubling(size: int, nbytes: int) -> list[Round]:
     """Rabenseifner's all-reduce: 2·log2 P·α + 2(P-1)/P·n·β. `size` is a power of two."""
-    header = _header(1, headers)
     halving = [
         Round(
-            _part(nbytes, 1 << level) + header,
-            size * (nbytes / (1 << level) + header),
+            _part(nbytes, 1 << level) + _header(),
+            size * (nbytes / (1 << level) + _header()),
             _partners(size, size >> level),
         )
         for level in range(1, size.bit_length())
@@ -206,10 +207,10 @@ def halving_doubling(size: int, nbytes: int, headers: bool = True) -> list[Round
     return [*halving, *reversed(halving)]
 
 
-def tree(size: int, nbytes: int, headers: bool = True, buffers: int = 1) -> list[Round]:
+def tree(size: int, nbytes: int, buffers: int = 1) -> list[Round]:
     """Binomial reduce and broadcast: 2·log2 P·(α + n·β) at powers of two, never more elsewhere
     than with P rounded up to one."""
-    whole = nbytes + _header(buffers, headers)
+    whole = nbytes + _header(buffers)
     up, down = [], []
     for distance in _distances(size):
         total = len(range(distance, size, 2 * distance)) * whole
@@ -218,19 +219,19 @@ def tree(size: int, nbytes: int, headers: bool = True, buffers: int = 1) -> list
     return [*up, *reversed(down)]
 
 
-def all_gather(size: int, nbytes: int, headers: bool = True) -> list[Round]:
+def all_gather(size: int, nbytes: int) -> list[Round]:
     """Sparse sets of `nbytes` by recursive doubling: ceil(log2 P)·α + (P-1)·n·β."""
     rounds = []
     for distance in _distances(size):
         blocks = min(distance, size - distance)
-        part = blocks * nbytes + _header(2 * blocks, headers)
+        part = blocks * nbytes + _header(2 * blocks)
         rounds.append(Round(part, size * part, _shift(size, -distance)))
     return rounds
 
 
-def gtopk_tree(size: int, nbytes: int, headers: bool = True) -> list[Round]:
+def gtopk_tree(size: int, nbytes: int) -> list[Round]:
     """Tree of top-k merges and a broadcast: 2·ceil(log2 P)·(α + n·β) with n = 8k bytes."""
-    return tree(size, nbytes, headers, buffers=2)
+    return tree(size, nbytes, buffers=2)
 
 
 def all_reduces(size: int, nbytes: int) -> dict[str, list[Round]]:
@@ -250,8 +251,8 @@ def usual_all_reduce(size: int, nbytes: int) -> str:
     return "tree" if size & (size - 1) else "halving-doubling"
 
 
-def _header(buffers: int, headers: bool) -> int:
-    return _HEAD + _PER_BUFFER * buffers if headers else 0
+def _header(buffers: int = 1) -> int:
+    return _HEAD + _PER_BUFFER * buffers
 
 
 def _part(nbytes: int, parts: int) -> int:

@@ -28,7 +28,7 @@ from thinwire.cluster.jitter import Jitter
 from thinwire.errors import InputError, nearest
 from thinwire.planner.machines import grow
 from thinwire.planner.predict import BACKWARD_SHARE, Settings, num_kept, split
-from thinwire.planner.rounds import Round, Wire, all_gather, gtopk_tree
+from thinwire.planner.rounds import Round, Wire, all_gather, bytes_of, gtopk_tree
 from thinwire.planner.workload import Workload, compute_times, memory_time
 
 if TYPE_CHECKING:
@@ -75,12 +75,7 @@ class _Job:
     fleet: Fleet
     workload: Workload
     settings: Settings
-    wire: Wire
     compute: np.ndarray  # (P,) seconds
-
-    @property
-    def size(self) -> int:
-        return self.fleet.size
 
     @property
     def apply(self) -> np.ndarray:
@@ -90,20 +85,16 @@ class _Job:
     @property
     def dense(self) -> tuple[list[Round], str]:
         """Rounds and name of the all-reduce."""
-        return self.wire.cheapest_all_reduce(self.workload.nbytes)
+        return self.fleet.wire.cheapest_all_reduce(self.workload.nbytes)
 
 
 Steps = Iterator[tuple[int, float, str]]
 """After each exchange: steps done since the last one, bytes of all workers, the collective."""
 
 
-def _bytes_of(rounds: Sequence[Round]) -> float:
-    return sum(each.total * each.repeat for each in rounds)
-
-
 def _ddp(job: _Job, every: int = 1, share: float = BACKWARD_SHARE) -> Steps:
     rounds, name = job.dense
-    legs, total, apply = job.fleet.legs(rounds), _bytes_of(rounds), job.apply
+    legs, total, apply = job.fleet.legs(rounds), bytes_of(rounds), job.apply
     ahead = share * job.compute if share else None
     while True:
         job.fleet.step(job.compute, every)
@@ -123,7 +114,7 @@ def _accumulate(job: _Job) -> Steps:
 def _localsgd(job: _Job) -> Steps:
     every = job.settings.every
     rounds, name = job.dense
-    legs, total = job.fleet.legs(rounds), _bytes_of(rounds)
+    legs, total = job.fleet.legs(rounds), bytes_of(rounds)
     each = job.compute + job.apply
     steps = np.array(split(every, job.compute.tolist(), job.settings.local_steps))
     while True:
@@ -133,14 +124,14 @@ def _localsgd(job: _Job) -> Steps:
 
 
 def _topk(job: _Job) -> Steps:
-    numel = job.workload.num_params
+    fleet, numel = job.fleet, job.workload.num_params
     k = num_kept(job.settings.density, numel)
-    rounds = all_gather(job.size, packed_size(k, numel))
-    legs, total, fleet = job.fleet.legs(rounds), _bytes_of(rounds), job.fleet
-    code = fleet.seconds({"code": packed_code_bytes(k) if job.size > 1 else 0.0})
+    rounds = all_gather(fleet.size, packed_size(k, numel))
+    legs, total = fleet.legs(rounds), bytes_of(rounds)
+    code = fleet.seconds({"code": packed_code_bytes(k) if fleet.size > 1 else 0.0})
     before = job.compute + fleet.seconds({"select": selection_bytes(numel)}) + code
-    after = fleet.seconds({"scatter": scatter_bytes(k * job.size)}) + job.apply
-    after += (job.size - 1) * code  # reading all others' sets
+    after = fleet.seconds({"scatter": scatter_bytes(k * fleet.size)}) + job.apply
+    after += (fleet.size - 1) * code  # reading all others' sets
     while True:
         fleet.step(before)
         fleet.exchange(legs)
@@ -149,17 +140,17 @@ def _topk(job: _Job) -> Steps:
 
 
 def _gtopk(job: _Job) -> Steps:
-    numel = job.workload.num_params
+    fleet, numel = job.fleet, job.workload.num_params
     k = num_kept(job.settings.density, numel)
-    rounds = gtopk_tree(job.size, packed_size(k, numel))
-    fleet, up = job.fleet, len(rounds) // 2
+    rounds = gtopk_tree(fleet.size, packed_size(k, numel))
+    up = len(rounds) // 2
     code = fleet.seconds({"code": packed_code_bytes(k)})
-    legs, total = fleet.legs(rounds), _bytes_of(rounds)
+    legs, total = fleet.legs(rounds), bytes_of(rounds)
     before = job.compute + fleet.seconds({"select": selection_bytes(numel)})
     merging = fleet.seconds({"merge": merge_bytes(2 * k)}) + code
     after = fleet.seconds({"scatter": scatter_bytes(k)}) + code + job.apply
     after[0] -= code[0]  # rank 0 has the result as it is, and codes it for the others
-    root = np.where(np.arange(job.size) == 0, code, 0.0)
+    root = np.where(np.arange(fleet.size) == 0, code, 0.0)
     while True:
         fleet.step(before)
         fleet.exchange(legs[:up], work=merging, prepare=code)
@@ -215,20 +206,11 @@ def scale(
         grown = grow(cluster, size)
         times = np.array(compute_times(workload, grown))
         for method in methods:
-            yield _run(method, workload, grown, times, settings, steps, seed)
+            yield _run(method, _Job(Fleet(grown, seed), workload, settings, times), steps)
 
 
-def _run(
-    method: str,
-    workload: Workload,
-    cluster: Cluster,
-    times: np.ndarray,
-    settings: Settings,
-    steps: int,
-    seed: int,
-) -> Scaled:
-    fleet = Fleet(cluster, seed)
-    job = _Job(fleet, workload, settings, Wire(cluster), times)
+def _run(method: str, job: _Job, steps: int) -> Scaled:
+    fleet, workload = job.fleet, job.workload
     done, sent, ends, counts, name = 0, 0.0, [0.0], [], ""
     for count, total, algorithm in SCALED_METHODS[method][0](job):
         done, sent, name = done + count, sent + total, algorithm
@@ -238,7 +220,7 @@ def _run(
             break
     each = np.diff(ends) / np.array(counts)
     samples = workload.batch * fleet.size
-    alone = float(np.sum(workload.batch / (times + job.apply)))
+    alone = float(np.sum(workload.batch / (job.compute + job.apply)))
     rate = samples * done / ends[-1]
     return Scaled(
         method=method,
@@ -297,7 +279,7 @@ class Fleet:
         self.ready = np.zeros(self.size, np.int64)
         self.waited = np.zeros(self.size, np.int64)
         self._cluster = cluster
-        self._wire = Wire(cluster)
+        self.wire = Wire(cluster)
         self._egress = np.zeros(self.size, np.int64)
         self._ingress = np.zeros(self.size, np.int64)  # when the last message has come in
         self._came = np.zeros(self.size, np.int64)  # when it began to
@@ -339,7 +321,7 @@ class Fleet:
         return [self._leg(each) for each in rounds]
 
     def _leg(self, each: Round) -> _Leg:
-        messages = list(self._wire.messages(each))
+        messages = list(self.wire.messages(each))
         columns = list(zip(*messages, strict=True)) if messages else [(), (), (), ()]
         return _Leg(
             np.array(columns[0], np.int64),

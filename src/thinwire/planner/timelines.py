@@ -53,10 +53,6 @@ class StepTimeline:
     shown: float
     simulated: bool
 
-    def seconds(self, rank: int, what: str) -> float:
-        """For which that worker does it, of those shown."""
-        return sum(a.end - a.start for a in self.activities if (a.rank, a.what) == (rank, what))
-
 
 def timelines(plan: Plan, cluster: Cluster, scene: Scene | None = None) -> list[StepTimeline]:
     """Two steps or one round of the advice and of the next best two; traced if simulated."""
