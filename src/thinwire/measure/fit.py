@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from thinwire._base.passes import KERNELS
+from thinwire._base.passes import KERNELS, step_bytes
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, cluster_to_toml
 from thinwire.errors import ThinwireError
 from thinwire.measure.results import Computing, Flow, Spread, Survey, Wire
@@ -34,7 +34,6 @@ _NO_POWER = "power: add power_idle, power_busy, power_network if you know them"
 _NO_CARD = "accelerators: steps were timed on the CPU; --card takes those of `thinwire bench`"
 _MIN_JITTER = 0.01
 _MAX_JITTER = 0.9
-_STEP_PASSES, _FLOAT = 5, 4
 _LATENCY_OWN, _LATENCY_LEAST = 0.25, 50e-6
 _BUCKET = 16 << 10
 _WIDTH = 100
@@ -301,8 +300,7 @@ class _Fit:
         rates = {kind: _digits(k.rate) for kind, k in computing.kernels.items() if k.rate}
         spreads = {kind: k.seconds.relative for kind, k in computing.kernels.items() if k.rate}
         if computing.update.median:
-            nbytes = _STEP_PASSES * _FLOAT * computing.num_params
-            rates["step"] = _digits(nbytes / computing.update.median)
+            rates["step"] = _digits(step_bytes(computing.num_params) / computing.update.median)
             spreads["step"] = computing.update.relative
         listed = ", ".join(f"{kind} {spread:.0%}" for kind, spread in spreads.items())
         text = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 
 from thinwire.cluster import Cluster
 from thinwire.cluster.balance import dominant, imbalance_warnings
@@ -15,12 +16,15 @@ from thinwire.planner.result import TARGETS, Plan, Proposal
 from thinwire.planner.rounds import Wire
 from thinwire.planner.rule import Advice
 from thinwire.planner.workload import compute_times
+from thinwire.report.words import sooner_words
 from thinwire.units import format_count, format_energy, format_size, format_time
 
 _HOST_TIME = 61e-9
 """Seconds per parameter that the published gTop-k implementation took to select, copy and merge."""
 
 _UNCOUNTED = ("operators", "backward")
+
+faster_text = partial(sooner_words, word="faster")
 
 _OFF = 1.25
 """A factor between two times that is worth a sentence."""
@@ -264,19 +268,6 @@ def ratio_text(ratio: float) -> str:
     """
     digits = 0 if ratio >= 9.95 else 1 if ratio >= 1.095 else 2
     return f"{ratio:.{digits}f}×"
-
-
-def faster_text(ratio: float, than: str) -> str:
-    """How a speed compares, in words.
-
-    >>> faster_text(2.3, "plain DDP"), faster_text(0.5, "one machine"), faster_text(1.01, "it")
-    ('2.3× faster than plain DDP', '2.0× slower than one machine', 'about as fast as it')
-    """
-    if 0.98 <= ratio <= 1.02:
-        return f"about as fast as {than}"
-    if ratio < 1:
-        return f"{ratio_text(1 / ratio)} slower than {than}"
-    return f"{ratio_text(ratio)} faster than {than}"
 
 
 def whole_time(seconds: float) -> str:

@@ -9,6 +9,7 @@ from thinwire.cluster import Cluster, Node
 from thinwire.cluster.gpus import GPU
 from thinwire.models.table import check_count
 from thinwire.planner.workload import Workload
+from thinwire.report.words import join_words
 from thinwire.units import format_compute, format_rate, format_time
 
 ASSUMED_FLOPS = 5e12
@@ -154,7 +155,7 @@ def listed(names: Sequence[str]) -> str:
     """
     if len(names) > 4:
         return f"{', '.join(names[:3])} and {len(names) - 3} more"
-    return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+    return join_words(names)
 
 
 def over_time(cluster: Cluster) -> Iterator[str]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from thinwire.cluster import Node
 from thinwire.errors import InputError
+from thinwire.planner.rule import HOST_BYTES
 from thinwire.planner.workload import OPTIMIZERS, Workload, find_model
 from thinwire.units import format_count, format_size
 
@@ -20,8 +21,7 @@ _ON_DEVICE = {
     **dict.fromkeys(("dgc", "demo", "choco", "dcdpsgd", "odsgd"), 8),
     "lags": 12,
 }
-_ON_HOST = {"diloco": 8, "slowmo": 8, "sparseloco": 8, "streaming": 9}
-"""A method's own state in bytes per trained parameter. Others keep one vector on the device."""
+"""A method's own state in bytes per trained parameter. Others, except `HOST_BYTES`, keep 4."""
 
 _TEMPORARY = {"topk": 7, "gtopk": 7, "oktopk": 7, "dgc": 7, "demo": 4, "qsgd": 16}
 """What it takes beside that while it compresses. Top-k takes 5, and 9 where magnitudes are tied."""
@@ -84,8 +84,8 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
         gradients=trained,
         optimizer=OPTIMIZERS[job.optimizer] * trained,
         activations=max(passes, update, largest, job.num_params * _TEMPORARY.get(method, 0)),
-        method=job.num_params * (0 if method in _ON_HOST else _ON_DEVICE.get(method, 4)),
-        host=job.num_params * _ON_HOST.get(method, 0),
+        method=job.num_params * (0 if method in HOST_BYTES else _ON_DEVICE.get(method, 4)),
+        host=job.num_params * HOST_BYTES.get(method, 0),
     )
 
 

@@ -16,6 +16,7 @@ from thinwire.planner.predict import Prediction
 from thinwire.planner.result import Plan
 from thinwire.planner.scale import Scaled
 from thinwire.report.table import Table
+from thinwire.report.words import energy_words, size_words
 from thinwire.units import format_count, format_energy, format_power, format_size, format_time
 
 if TYPE_CHECKING:
@@ -44,9 +45,9 @@ def _columns(plan: Plan) -> dict[str, Callable[[Prediction], str]]:
     else:
         columns["samples/s"] = lambda r: format_count(r.samples_per_second)
     columns["vs one"] = lambda r: ratio_text(r.speedup_alone)
-    columns["sent"] = lambda r: _cell(r.bytes_per_step or None, format_size)
+    columns["sent"] = lambda r: size_words(r.bytes_per_step or None)
     if aim.target == "energy":
-        columns["J/sample"] = lambda r: _cell(r.joules_per_sample, format_energy)
+        columns["J/sample"] = lambda r: energy_words(r.joules_per_sample)
     elif aim.target == "price" or plan.predictions[0].price_of(aim.samples) is not None:
         name = "price" if aim.samples else "price/M"
         columns[name] = lambda r: _cell(r.price_of(aim.samples or 10**6), money)

@@ -20,7 +20,9 @@ from thinwire.units import format_time
 ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.25}
 """The methods that may be advised, with their margins."""
 
-_HOST_BYTES = {"diloco": 8, "streaming": 9, "sparseloco": 8}
+HOST_BYTES = {"diloco": 8, "slowmo": 8, "sparseloco": 8, "streaming": 9}
+"""The state of methods that keep it in main memory, per trained parameter."""
+
 _LENGTHS = (2, 4, 8, 16, 20, 40, 100, 200, 500)
 _ASSUMED_STEPS = 1000
 _FEWEST_ROUNDS = 5
@@ -104,7 +106,7 @@ class Option:
     @property
     def host_bytes(self) -> int:
         """The method's state in host memory, for each parameter. It has none on a device."""
-        return _HOST_BYTES.get(self.method, 0)
+        return HOST_BYTES.get(self.method, 0)
 
     @property
     def spec(self) -> str:
