@@ -44,16 +44,11 @@ def wait_for_cores(count: int, seconds: float) -> bool:
     """Wait until `count` cores are idle. False at the timeout."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        if idle_cores() > count - 0.5:
+        before = _idle()
+        time.sleep(_SAMPLE)
+        if (_idle() - before) / _SAMPLE > count - 0.5:
             return True
     return False
-
-
-def idle_cores() -> float:
-    """The number of idle cores over the next quarter second."""
-    before = _idle()
-    time.sleep(_SAMPLE)
-    return (_idle() - before) / _SAMPLE
 
 
 def _idle() -> float:

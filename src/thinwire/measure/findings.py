@@ -217,7 +217,7 @@ def _pairs(examination: Examination) -> Iterator[Finding]:
 
 def _slow_links(examination: Examination) -> Iterator[Finding]:
     facts = {f.rank: f for f in examination.ranks}
-    good = [p for p in examination.pairs if not p.problem and _on_two_hosts(facts, p)]
+    good = [p for p in _across_hosts(examination) if not p.problem]
     typical = statistics.median(min(p.up, p.down) for p in good) if good else 0.0
     for pair in good:
         slow, ends = min(pair.up, pair.down), [facts[pair.low], facts[pair.high]]
@@ -249,8 +249,9 @@ def _slow_links(examination: Examination) -> Iterator[Finding]:
             )
 
 
-def _on_two_hosts(facts: dict[int, Facts], pair: Pair) -> bool:
-    return facts[pair.low].host != facts[pair.high].host
+def _across_hosts(examination: Examination) -> list[Pair]:
+    hosts = {facts.rank: facts.host for facts in examination.ranks}
+    return [pair for pair in examination.pairs if hosts[pair.low] != hosts[pair.high]]
 
 
 def _clocks(examination: Examination, hosts: list[_Host]) -> Iterator[Finding]:
@@ -293,9 +294,7 @@ def _slow_ranks(examination: Examination) -> Iterator[Finding]:
 
 def _share_of_wire(examination: Examination, compute: float) -> Iterator[Finding]:
     """The time of a dense all-reduce, against that of a step."""
-    facts = {f.rank: f for f in examination.ranks}
-    pairs = [p for p in examination.pairs if p.up and p.down and _on_two_hosts(facts, p)]
-    rates = [min(p.up, p.down) for p in pairs]
+    rates = [min(p.up, p.down) for p in _across_hosts(examination) if p.up and p.down]
     num_params = max(step.num_params for step in examination.steps.values())
     if not (rates and num_params):
         return

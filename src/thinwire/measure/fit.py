@@ -13,7 +13,7 @@ import msgspec
 from thinwire._base.passes import KERNELS, step_bytes
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, cluster_to_toml
 from thinwire.errors import ThinwireError
-from thinwire.measure.results import Computing, Flow, Spread, Survey, Wire
+from thinwire.measure.results import Computing, Spread, Survey
 from thinwire.measure.sharing import Capacities, Edge, find_capacities
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
 from thinwire.planner.machines import ASSUMED_LATENCY
@@ -32,6 +32,13 @@ _UNSEEN = (
 )
 _NO_POWER = "power: add power_idle, power_busy, power_network if you know them"
 _NO_CARD = "accelerators: steps were timed on the CPU; --card takes those of `thinwire bench`"
+_CARD_NOTES = {
+    "flops": "a training step of {model} on the card {card}; other models reach other rates",
+    "memory_rate": "the card's best; assumed for thinwire's kernels too",
+    "jitter": "between the card's rounds of several steps; single steps vary more",
+    "power_idle": "the card's sensors at rest; the rest of the machine isn't in it",
+    "power_busy": "the same sensors in that training step",
+}
 _MIN_JITTER = 0.01
 _MAX_JITTER = 0.9
 _LATENCY_OWN, _LATENCY_LEAST = 0.25, 50e-6
@@ -66,19 +73,7 @@ def fit(survey: Survey, name: str = "measured") -> Fitted:
     if not ranks:
         why = "; ".join(f"rank {rank}: {text}" for rank, text in left_out.items())
         raise ThinwireError(f"no machine was measured, so there is no cluster file ({why})")
-    names = _names(survey, ranks)
-    wires = [w for w in survey.wires if w.low in ranks and w.high in ranks and w.trip.count]
-    fitted = _Fit(survey, ranks, names, wires)
-    cluster = fitted.cluster(name)
-    return Fitted(
-        cluster=cluster,
-        ranks=ranks,
-        notes=fitted.notes,
-        header=_header(survey, left_out, fitted.lines),
-        lines=fitted.lines,
-        layers=_layers(survey, ranks, names),
-        left_out=left_out,
-    )
+    return _Fit(survey, ranks).result(name, left_out)
 
 
 def _left_out(survey: Survey) -> dict[int, str]:
@@ -114,8 +109,9 @@ def _bits(rate: float) -> float:
 class _Fit:
     """Puts nodes, links and notes together."""
 
-    def __init__(self, survey: Survey, ranks: list[int], names: dict[int, str], wires: list[Wire]):
-        self._survey, self._ranks, self._names, self._wires = survey, ranks, names, wires
+    def __init__(self, survey: Survey, ranks: list[int]):
+        self._survey, self._ranks, self._names = survey, ranks, _names(survey, ranks)
+        self._wires = [w for w in survey.wires if {w.low, w.high} <= {*ranks} and w.trip.count]
         self._facts = {facts.rank: facts for facts in survey.ranks}
         self.notes: dict[_Key, list[str]] = {}
         self.lines = self._lines()
@@ -143,20 +139,21 @@ class _Fit:
         latencies = {(w.low, w.high): w.trip.median / 2 for w in self._wires}
         return find_capacities(alone, together, latencies, hosts)
 
-    def cluster(self, name: str) -> Cluster:
+    def result(self, name: str, left_out: dict[int, str]) -> Fitted:
         sites, site_of = self._sites()
-        nodes = tuple(self._node(rank, site_of.get(rank, "")) for rank in self._ranks)
         latency = self._latency()
-        overhead = self._overhead()
-        return Cluster(
+        cluster = Cluster(
             name=name,
-            nodes=nodes,
+            nodes=tuple(self._node(rank, site_of.get(rank, "")) for rank in self._ranks),
             sites=sites,
             default_latency=latency,
             links=self._links(latency),
-            message_overhead=overhead,
+            message_overhead=self._overhead(),
             measured_links=self.lines is not None,
         )
+        header = _header(self._survey, left_out, self.lines)
+        layers = _layers(self._survey, self._ranks, self._names)
+        return Fitted(cluster, self._ranks, self.notes, header, self.lines, layers, left_out)
 
     # The network.
 
@@ -269,8 +266,8 @@ class _Fit:
             f"{facts.cores} cores, load before {facts.load:.1f}",
         )  # fmt: skip
         if computing.card:
-            for key, text in _card_notes(computing).items():
-                self._note(rank, key, text)
+            for key, text in _CARD_NOTES.items():
+                self._note(rank, key, text.format(model=computing.model, card=computing.card))
             return
         self._note(
             rank, "flops",
@@ -319,8 +316,9 @@ class _Fit:
         lines = self.lines
         if lines is None or rank not in lines.egress:
             return self._assumed_rates(rank)
+        wires = [w for w in self._wires if rank in (w.low, w.high)]
         for key, rates, out in (("egress", lines.egress, True), ("ingress", lines.ingress, False)):
-            flows = [self._flow(w, rank, out) for w in self._wires if rank in (w.low, w.high)]
+            flows = [w.up if (rank == w.high) == out else w.down for w in wires]
             listed = [f.rate for f in flows if f.rate.count]
             low, high = min(s.low for s in listed), max(s.high for s in listed)
             together = self._together(rank, out)
@@ -353,10 +351,6 @@ class _Fit:
             self._note(rank, key, f"not measured: {what}")
         rate = stated or ASSUMED_RATE
         return rate, rate
-
-    @staticmethod
-    def _flow(wire: Wire, rank: int, out: bool) -> Flow:
-        return wire.up if (rank == wire.high) == out else wire.down
 
     def _together(self, rank: int, out: bool) -> float:
         crowd = self._survey.crowd
@@ -431,18 +425,6 @@ def _layers(survey: Survey, ranks: Sequence[int], names: Mapping[int, str]) -> L
             if c.names == first.names
         ),
     )
-
-
-def _card_notes(computing: Computing) -> dict[str, str]:
-    """Comments for the cluster file, by key of the node."""
-    return {
-        "flops": f"a training step of {computing.model} on the card {computing.card}; other "
-        "models reach other rates",
-        "memory_rate": "the card's best; assumed for thinwire's kernels too",
-        "jitter": "between the card's rounds of several steps; single steps vary more",
-        "power_idle": "the card's sensors at rest; the rest of the machine isn't in it",
-        "power_busy": "the same sensors in that training step",
-    }
 
 
 def commented(fitted: Fitted) -> str:

@@ -10,8 +10,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -55,13 +56,13 @@ def with_timeout(do: Callable[[], T], seconds: float) -> T:
 
     The thread is then abandoned: a hanging name server or driver can't be interrupted.
     """
-    outcome: list[tuple[bool, Any]] = []
+    outcome: Future[T] = Future()
 
     def attempt() -> None:
         try:
-            outcome.append((True, do()))
+            outcome.set_result(do())
         except BaseException as error:
-            outcome.append((False, error))
+            outcome.set_exception(error)
 
     thread = threading.Thread(target=attempt, daemon=True)
     thread.start()
@@ -70,13 +71,10 @@ def with_timeout(do: Callable[[], T], seconds: float) -> T:
     except KeyboardInterrupt:
         _abandoned.append(thread)
         raise
-    if not outcome:
+    if not outcome.done():
         _abandoned.append(thread)
         raise TimeoutError(f"no answer within {seconds:g} s")
-    good, value = outcome[0]
-    if not good:
-        raise value
-    return value
+    return outcome.result()
 
 
 def gather_facts(place: Place | None, wanted: str | None, one_host: bool = False) -> Facts:
@@ -177,12 +175,12 @@ def interface_facts(master: str | None, wanted: str | None, root: Path = ROOT) -
         name = "lo"
     files = root / "sys/class/net" / name
     # A virtual interface states a speed that means nothing.
-    speed = _number(files / "speed") if name and (files / "device").exists() else 0
+    speed = sum(numbers_in(files / "speed")) if name and (files / "device").exists() else 0
     return Interface(
         name=name,
         address=address,
-        speed=max(0, speed) * 1e6 / 8,
-        mtu=_number(files / "mtu") if name else 0,
+        speed=speed * 1e6 / 8,
+        mtu=sum(numbers_in(files / "mtu")) if name else 0,
         kind=_kind(name, address, files),
         others=_listed(here, address),
     )
@@ -198,12 +196,6 @@ def _kind(name: str, address: str, files: Path) -> str:
     if (files / "wireless").exists():
         return "radio"
     return "virtual" if name.startswith(_VIRTUAL) else "wire"
-
-
-def _number(file: Path) -> int:
-    with contextlib.suppress(OSError, ValueError):
-        return int(file.read_text())
-    return 0
 
 
 def memory_facts(root: Path = ROOT) -> tuple[int, int]:

@@ -79,10 +79,14 @@ def find_capacities(
         lines.groups, lines.why_groups = _groups(ranks, latencies, alone, hosts)
         expected = shares(together, lines.egress, lines.ingress, lines.own)
         lines.passed = sum(together.values()) / sum(expected.values())
-        _find_sites(lines, together, expected)
+        sites = dict(enumerate(lines.groups))
+        lines.uplink = _shortfalls(sites, 0, together, expected)
+        lines.downlink = _shortfalls(sites, 1, together, expected)
         if not (lines.uplink or lines.downlink):
             if lines.passed < _SHORT:
-                _use_loaded_rates(lines, together, expected)
+                lines.under_load, nodes = True, {r: [r] for r in ranks}
+                lines.egress |= _shortfalls(nodes, 0, together, expected)
+                lines.ingress |= _shortfalls(nodes, 1, together, expected)
                 _make_equal(lines)
             elif _IN_USE <= lines.passed < 1:
                 lines.in_use = lines.passed
@@ -180,33 +184,22 @@ def near_and_far(
     return found if apart and several > 1 else []
 
 
-def _find_sites(
-    lines: Capacities, together: Mapping[Edge, float], expected: Mapping[Edge, float]
-) -> None:
-    if len(lines.groups) < 2:
-        return
-    for g, group in enumerate(lines.groups):
-        for end, line in enumerate((lines.uplink, lines.downlink)):
-            measured, due = (
-                sum(
-                    rate for p, rate in rates.items() if p[end] in group and p[1 - end] not in group
-                )
-                for rates in (together, expected)
-            )
-            if 0 < measured < _SHORT * due:
-                line[g] = measured
-
-
-def _use_loaded_rates(
-    lines: Capacities, together: Mapping[Edge, float], expected: Mapping[Edge, float]
-) -> None:
-    lines.under_load = True
-    for end, rates in ((0, lines.egress), (1, lines.ingress)):
-        for rank in rates:
-            measured = sum(rate for pair, rate in together.items() if pair[end] == rank)
-            due = sum(rate for pair, rate in expected.items() if pair[end] == rank)
-            if 0 < measured < _SHORT * due:
-                rates[rank] = measured
+def _shortfalls(
+    groups: Mapping[int, Sequence[int]],
+    end: int,
+    together: Mapping[Edge, float],
+    expected: Mapping[Edge, float],
+) -> dict[int, float]:
+    """What groups sent to others (`end` 0) or received (1), where that is far below their share."""
+    found = {}
+    for key, group in groups.items():
+        measured, due = (
+            sum(rate for p, rate in rates.items() if p[end] in group and p[1 - end] not in group)
+            for rates in (together, expected)
+        )
+        if 0 < measured < _SHORT * due:
+            found[key] = measured
+    return found
 
 
 def shares(
