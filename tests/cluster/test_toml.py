@@ -395,6 +395,11 @@ def test_servers_stand_on_the_nodes_named():
         cluster_from_toml(SERVED.replace('["hub"', '["hug"'))
 
 
+def test_servers_that_are_no_names_are_refused_with_their_line():
+    with pytest.raises(InputError, match="lab:5: servers: 2: names of nodes are needed"):
+        cluster_from_toml(SERVED.replace('["hub", "b"]', "2"), "lab")
+
+
 def test_the_rate_between_two_nodes_is_the_thinnest_part_of_the_way():
     cluster = cluster_from_toml(SERVED)
     assert cluster.rate(2, 0) == cluster.rate(0, 2) == 12.5e6

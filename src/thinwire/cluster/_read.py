@@ -228,7 +228,7 @@ def _server_names(value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         return (value,)
     if not isinstance(value, list):
-        raise ValueError(f'{value!r}: names of nodes are needed, as in ["a", "b"]')
+        raise InputError(f'{value!r}: names of nodes are needed, as in ["a", "b"]')
     return tuple(map(text_of, value))
 
 
