@@ -184,6 +184,11 @@ def test_threads_are_held_against_the_cores_that_the_ranks_have(ranks, says):
     assert [says in f.what for f in told] == ([] if says is None else [True])
 
 
+def test_ranks_bound_to_as_many_cores_agree_in_threads_however_many_share_a_host():
+    ranks = (facts(i, 3, host=host, own_cores=True) for i, host in enumerate("aab"))
+    assert found(group(*ranks), "threads") == []
+
+
 def test_the_report_is_lines_on_a_pipe_tables_on_a_terminal_and_whole_in_json(tmp_path):
     examination = group(facts(0), facts(1))
     examination.findings = [Finding(level="fix", topic="t", what="WHAT", why="WHY", todo="DO")]

@@ -314,7 +314,7 @@ def _share_of_wire(examination: Examination, compute: float) -> Iterator[Finding
 
 
 def _thread_counts(hosts: list[_Host]) -> Iterator[Finding]:
-    shares = {host.label: max(1, host.facts.cores // len(host.ranks)) for host in hosts}
+    shares = {host.label: max(1, host.cores // len(host.ranks)) for host in hosts}
     if len(dict.fromkeys(shares.values())) > 1:
         listed = ", ".join(f"{count} on {name}" for name, count in shares.items())
         yield _look(
