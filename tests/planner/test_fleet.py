@@ -9,7 +9,8 @@ import pytest
 from thinwire.cluster import Cluster, Link, Node, Site, load_cluster
 from thinwire.errors import InputError
 from thinwire.methods import SSGD, GTopK, LocalSGD, Method, TopK
-from thinwire.planner import Settings, Workload
+from thinwire.models.table import Storage
+from thinwire.planner import Settings, Workload, predict
 from thinwire.planner.machines import grow
 from thinwire.planner.rounds import ring, segmented_ring
 from thinwire.planner.scale import Fleet, _window_max, scale
@@ -165,6 +166,15 @@ def test_a_rack_grows_into_a_hall_of_racks():
     assert [s.name for s in hall.sites] == ["rack", "rack-1", "rack-2"]
     assert set(hall.links) == {(0, 1), (2, 3)}
     assert grow(rack, 1).size == 1
+
+
+@pytest.mark.parametrize("value_bytes", [2, 4])
+def test_one_worker_takes_the_step_of_a_plan_in_any_precision(value_bytes: int):
+    job = Workload(name="job", num_params=10**8, batch=32, step_times=(0.1,))
+    table = dataclasses.replace(job.described, storage=Storage(value_bytes=value_bytes))
+    job = dataclasses.replace(job, table=table)
+    found = next(scale(job, uneven(1), [1], methods=["ddp"], steps=1))
+    assert found.step_time == pytest.approx(predict(job, uneven(1))[0].step_time)
 
 
 def test_a_shared_uplink_slows_the_exchange_between_racks():

@@ -80,7 +80,8 @@ class _Job:
     @property
     def apply(self) -> np.ndarray:
         """(P,) seconds of the optimizer's step."""
-        return self.fleet.seconds({"step": step_bytes(self.workload.num_params)})
+        moved = step_bytes(self.workload.num_params, self.workload.storage.value_bytes)
+        return self.fleet.seconds({"step": moved})
 
     @property
     def dense(self) -> tuple[list[Round], str]:
