@@ -118,9 +118,11 @@ def runnable(model: str, sizes: Sizes) -> tuple[nn.Module, tuple[Any, ...], dict
     inputs = subject_of(model, sizes).inputs
     _, made, _, given, _ = _build(model, sizes, lambda make: make())
     if given is not None:
-        return made.train(), *_arguments(given)
-    rows = next((m.num_embeddings for m in made.modules() if isinstance(m, nn.Embedding)), 2)
-    return made.train(), *tree_map_only(torch.Tensor, lambda x: _drawn(x, rows), inputs)
+        args, kwargs = _arguments(given)
+    else:
+        rows = next((m.num_embeddings for m in made.modules() if isinstance(m, nn.Embedding)), 2)
+        args, kwargs = tree_map_only(torch.Tensor, lambda x: _drawn(x, rows), inputs)
+    return made.train(), args, kwargs
 
 
 def _arguments(inputs: Any) -> Inputs:

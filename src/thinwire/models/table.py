@@ -320,7 +320,7 @@ def load_table(path: str | Path) -> ModelTable:
     return ModelTable.from_toml(read_text(path), source=str(path))
 
 
-def check_count(key: str, value: int, least: int = 1) -> None:
+def check_count(key: str, value: Any, least: int = 1) -> None:
     """Raise `InputError` unless the value is a whole number from `least` on."""
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
         raise InputError(f"{key} = {value!r}; allowed: a whole number, {least} or more")
