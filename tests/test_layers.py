@@ -74,6 +74,16 @@ RESERVED = {
 }
 """Modules that only these files may import."""
 
+NOT_IN_CLI = (
+    *("torch", "numpy", "subprocess", "multiprocessing", "threading", "socket", "signal"),
+    *("shutil", "tempfile", "rich.table", "thinwire._base.files.write_file"),
+    *("thinwire._base.files.write_whole", "thinwire.report.table", "thinwire.report.svg"),
+    *("thinwire.report.charts", "thinwire.report.figures", "thinwire.report.pages"),
+)
+"""What computes, starts, listens, writes or draws. The command line leaves that to `api`."""
+
+WRITING = ("open", "write_text", "write_bytes", "mkdir", "touch", "rename", "unlink", "rmdir")
+
 
 def place(path: Path) -> str:
     """The layer of a file: the module or package directly under thinwire."""
@@ -131,6 +141,22 @@ def reserved(path: Path, text: str) -> list[str]:
     return found
 
 
+def work_in_cli(path: Path, text: str) -> list[str]:
+    """What a file of the command line does beyond parsing and printing."""
+    found = []
+    for line, name in imports(parsed(text), path):
+        top, package, *rest = [*name.split("."), ""]
+        foreign = top == "thinwire" and package not in ("api", "cli", "_version")
+        private = foreign and any(part.startswith("_") for part in rest)
+        if private or any(f"{name}.".startswith(f"{module}.") for module in NOT_IN_CLI):
+            found.append(f"{path.name}:{line}: imports {name}")
+    for node in ast.walk(parsed(text)):
+        if isinstance(node, ast.Call) and not ast.unparse(node).startswith("os.open(os.devnull"):
+            called = ast.unparse(node.func).rpartition(".")[2]
+            found += [f"{path.name}:{node.lineno}: calls {called}"] if called in WRITING else []
+    return found
+
+
 def test_every_module_has_a_layer():
     places = {place(path) for path in FILES} - {"__init__"}
     assert sorted(places - set(LAYERS)) == []
@@ -159,6 +185,34 @@ def test_modules_lie_in_packages():
 
 def test_distributed_engine_and_fibres_have_one_home():
     assert [found for path in FILES for found in reserved(path, path.read_text())] == []
+
+
+def test_the_command_line_only_parses_and_prints():
+    files = [path for path in FILES if place(path) == "cli"]
+    assert [found for path in files for found in work_in_cli(path, path.read_text())] == []
+
+
+def test_only_the_command_line_needs_typer_or_click():
+    for path in FILES:
+        tops = {name.partition(".")[0] for _, name in imports(parsed(path.read_text()), path)}
+        assert place(path) == "cli" or not tops & {"typer", "click"}, path
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("def f():\n    import torch", True),
+        ("from thinwire.report.table import Table", True),
+        ("from thinwire._base.files import write_file", True),
+        ("from thinwire.run._hosts import load_hosts", True),
+        ("(out / 'a.json').write_text(text)", True),
+        ("open(out, 'w')", True),
+        ("from thinwire._base.files import check_file", False),
+        ("from thinwire.api._jobs import compare_task", False),
+    ],
+)
+def test_work_in_the_command_line_is_found(text: str, found: bool):
+    assert bool(work_in_cli(ROOT / "cli/bench.py", text)) is found
 
 
 @pytest.mark.parametrize(

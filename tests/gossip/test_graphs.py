@@ -9,7 +9,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from thinwire.cli.topology import topology
+from thinwire.cli.research import topology
 from thinwire.errors import InputError
 from thinwire.gossip import TOPOLOGIES, mixing_matrix, push_matrix, spectral_gap
 from thinwire.gossip.graphs import matrices_of

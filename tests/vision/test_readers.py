@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from thinwire.cli.fed_data import data
+from thinwire.cli.fed import data
 from thinwire.errors import InputError
 from thinwire.vision import IGNORE, image_size, load_image, load_mask, read_images
 

@@ -1,4 +1,7 @@
-"""`compare`, `plan` and `simulate` for Python programs and notebooks."""
+"""`compare`, `plan` and `simulate` for Python programs and notebooks.
+
+The other modules here do the work of the other verbs, one family each. `cli` calls them.
+"""
 
 from thinwire.api.plan import plan
 from thinwire.api.results import Figure, PlanResult, RunResult

@@ -27,6 +27,8 @@ from thinwire.planner.memory import able_nodes, shortage
 from thinwire.planner.pilot import BEST, Pilot
 from thinwire.planner.result import Objective
 from thinwire.planner.timelines import timelines
+from thinwire.report.curves import Curve
+from thinwire.report.figures import scale_svg, timelines_svg
 from thinwire.units import parse_compute, parse_count, parse_power, parse_time
 
 if TYPE_CHECKING:
@@ -299,9 +301,6 @@ class Planning:
 
     def picture(self, found: Plan, pilot: Pilot | None = None) -> str:
         """The timelines of the best methods as SVG, and a pilot's losses below them."""
-        from thinwire.report.curves import Curve
-        from thinwire.report.figures import timelines_svg
-
         if found.chosen is None:
             raise InputError(f"there is no advice to draw. {found.verdict}")
         steps = timelines(found, self.cluster, self.scene if found.simulated else None)
@@ -310,6 +309,10 @@ class Planning:
         end = 2 * (pilot.common_time or max(each.times[-1] for each in rows))
         lines = [Curve.line(r.row.short, r.times, r.curve.losses, not r.curve.whole) for r in rows]
         return timelines_svg(found.title, steps, [line.until(end) for line in lines], pilot.task)
+
+    def save_plot(self, path: Path, found: Plan, pilot: Pilot | None = None) -> None:
+        """Write `picture` to a file."""
+        write_file("--plot", path, self.picture(found, pilot))
 
     def write(self, found: Plan, path: Path) -> tuple[str, list[str]]:
         """Write the advice as a settings file, and beside it the cluster unless the named one will
@@ -365,6 +368,14 @@ def scaled(q: Question, sizes: Sequence[int]) -> tuple[str, list[str], Iterator[
     where = cluster.name if q.cluster else f"machines on {q.link}"
     results = planner.scale(job, delivered(cluster), sizes, settings=asked.settings)
     return f"{job.name}, {job.batch} samples a worker, {where}", assumed, results
+
+
+def save_scale_plot(path: Path, title: str, results: Sequence[Scaled]) -> None:
+    """Write each method's efficiency over the number of workers as SVG."""
+    lines: dict[str, dict[int, float]] = {}
+    for each in results:
+        lines.setdefault(each.method, {})[each.size] = each.efficiency
+    write_file("--plot", path, scale_svg(title, lines))
 
 
 def coded(q: Question, widths: str, pauses: str) -> tuple[str, list[str], CodingPlan]:

@@ -15,6 +15,11 @@ _PLAIN = {
 """What we print beyond ASCII, for a stream that has no such characters."""
 
 
+def say(text: str) -> None:
+    """A line of progress, on the error stream."""
+    print(text, file=sys.stderr, flush=True)
+
+
 def prepare_streams() -> None:
     """Write what a stream's encoding lacks in characters that it has."""
     codecs.register_error("thinwire", _replaced)

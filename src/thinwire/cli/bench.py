@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from thinwire._base.files import check_file, write_file
+from thinwire._base.files import check_file
+from thinwire._base.printing import page
+from thinwire.cli._streams import say
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 
@@ -81,36 +82,25 @@ def bench(
         if any((device, only, precisions, seconds, passes, quick, html, json_, modes != "eager")):
             raise InputError("the options of bench have no effect on bench compare: remove them")
         return
-    import torch
-
-    from thinwire._base.allocator import keep_freed_memory
-    from thinwire._base.printing import page
-    from thinwire.bench import modes_of, run_list, works
-    from thinwire.bench.render import bench_html, card_report
-    from thinwire.energy.device import DeviceMeter
-
     check_file("--json", json_)
     check_file("--html", html)
-    found = torch.accelerator.current_accelerator(check_available=True)
-    try:
-        place = torch.device(device) if device else found or torch.device("cpu")
-        torch.zeros(1, device=place).item()
-    except (RuntimeError, AssertionError, ImportError) as error:
-        raise InputError(f"--device {device!r}: {str(error).splitlines()[0]}") from None
+    from thinwire._base.allocator import keep_freed_memory
+    from thinwire.api.bench import measure_device
+    from thinwire.bench.render import card_report
+
     keep_freed_memory()  # as in a run; otherwise large results would time the clearing of pages
-    card = run_list(
-        works(place, only),
-        place,
-        modes_of(place, _names(precisions) or (["fp32"] if quick else []), _names(modes) or [""]),
-        seconds or (0.4 if quick else 6.0),
-        DeviceMeter(place),
-        say=lambda text: print(text, file=sys.stderr, flush=True),
-        passes=passes or (3 if place.type == "cpu" else 1),
+    card = measure_device(
+        device,
+        only=only,
+        precisions=_names(precisions),
+        modes=_names(modes) or [""],
+        seconds=seconds,
+        passes=passes,
+        quick=quick,
+        json=json_,
+        html=html,
+        say=say,
     )
-    if json_ is not None:
-        write_file("--json", json_, card.to_json())
-    if html is not None:
-        write_file("--html", html, bench_html(card))
     page().print(card_report(card))
     if not any(row.times for row in card.rows):
         raise typer.Exit(1)
@@ -128,7 +118,6 @@ def compare(
 
     thinwire bench compare before.json after.json
     """
-    from thinwire._base.printing import page
     from thinwire.bench import compare as compare_cards
     from thinwire.bench import read_card
     from thinwire.bench.card import median_difference

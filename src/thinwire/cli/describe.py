@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from thinwire._base.files import write_file
 from thinwire._base.printing import NARROW, page
 from thinwire.cli.everyday import PANEL
-from thinwire.units import format_compute, format_size
-
-if TYPE_CHECKING:
-    from thinwire.models import LayerRow, ModelTable
-
-__all__ = ["add_to"]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -59,21 +52,12 @@ def model(
 
     thinwire model my_module:make_model --json
     """
-    from thinwire.models import describe
+    from thinwire.api.describe import describe_model, layers_table
 
-    table = describe(name, batch=batch, sequence=sequence or None, image=image or None)
-    if toml is not None:
-        write_file("--toml", toml, table.to_toml())
+    table = describe_model(name, toml, batch=batch, sequence=sequence or None, image=image or None)
     if as_json:
         print(json.dumps(table.to_dict(), indent=2))
-    else:
-        _show(table, table.grouped(depth) if depth else table.layers)
-    return 0
-
-
-def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
-    from thinwire.report.table import Table
-
+        return 0
     console = page(NARROW)
     console.print(
         f"{table.name}: {table.num_params:,} parameters in {len(table.tensors)} tensors, "
@@ -81,21 +65,7 @@ def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
         highlight=False,
         markup=False,
     )
-    shown = Table()
-    shown.add_column("layer")
-    for title in ("parameters", "forward", "backward", "kept", "gradient"):
-        shown.add_column(title, justify="right")
-    ordered = sorted(row.order for row in rows if row.order is not None)
-    places = {order: place for place, order in enumerate(ordered, start=1)}
-    for row in rows:
-        shown.add_row(
-            row.name or "(itself)",
-            *_figures(row.num_params, row.forward_flops, row.backward_flops, row.activation_bytes),
-            f"{places[row.order]}" if row.order is not None else "",
-        )
-    total = (table.num_params, table.forward_flops, table.backward_flops, table.activation_bytes)
-    shown.add_row("all", *_figures(*total), style="bold")
-    console.print(shown)
+    console.print(layers_table(table, depth))
     console.print(
         f"Operations (two per multiply-accumulate) and bytes kept for backward, of {table.batch} "
         f"samples; gradient: in which order complete. Source: {table.source}.",
@@ -105,8 +75,4 @@ def _show(table: ModelTable, rows: tuple[LayerRow, ...]) -> None:
     )
     for note in table.notes:
         console.print(f"note: {note}", style="yellow", highlight=False)
-
-
-def _figures(params: int, forward: int, backward: int, kept: int) -> tuple[str, ...]:
-    operations = (format_compute(n).removesuffix("/s") if n else "" for n in (forward, backward))
-    return f"{params:,}" if params else "", *operations, format_size(kept) if kept else ""
+    return 0

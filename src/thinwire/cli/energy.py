@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import math
-import os
 import shlex
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from thinwire._base.files import check_file, write_file
+from thinwire._base.files import check_file
 from thinwire._base.numbers import read_number
+from thinwire._base.printing import page
+from thinwire.cli._streams import say
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.units import format_energy, format_power, format_time, parse_power
+from thinwire.units import parse_power
 
 if TYPE_CHECKING:
     from thinwire.energy.curve import Curve, Point
@@ -78,22 +77,15 @@ def measure(
 
     Exit codes: the command's; without one 0, or 1 when nothing could be measured.
     """
-    from thinwire.energy import measured, meter_here
-    from thinwire.energy.sweep import run_command
-
     check_file("--json", json_)
-    code, words = 0, command or []
-    with measured(meter_here(os.environ.get("CUDA_VISIBLE_DEVICES"))) as window:
-        if words:
-            code = run_command(words)
-        else:
-            time.sleep(seconds)
-    energy = window.energy
-    for text in (energy, *energy.notes):
-        print(text, file=sys.stderr if words else sys.stdout)
+    from thinwire.api import energy
+
+    found, code = energy.measure(command or [], seconds)
+    for text in (found, *found.notes):
+        print(text, file=sys.stderr if command else sys.stdout)
     if json_ is not None:
-        write_file("--json", json_, json.dumps(energy.to_dict(), indent=2) + "\n")
-    return code if words else int(energy.joules is None)
+        energy.save_energy(found, json_)
+    return code if command else int(found.joules is None)
 
 
 def sweep(
@@ -142,15 +134,12 @@ def sweep(
 
     Exit codes: 0 done, 1 the command failed, 2 bad input, 3 a device can't be set or measured.
     """
-    from thinwire.energy import meter_here
-    from thinwire.energy import sweep as sweeps
-    from thinwire.energy.control import PRIVILEGE, controls_of
-    from thinwire.energy.restore import state_file
-    from thinwire.energy.search import spread
-
     check_file("--csv", csv)
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    request = sweeps.Request(
+    from thinwire.api import energy
+    from thinwire.energy.control import PRIVILEGE
+    from thinwire.energy.sweep import Request
+
+    request = Request(
         name=Path(command[0]).name,
         settings=settings,
         objective=_objective(objective),
@@ -158,30 +147,18 @@ def sweep(
         host_power=parse_power(host_power),
         shared=shared,
     )
-    controls = controls_of(what, visible)
-    unit = controls[0].unit
     if not apply:
-        tried = spread(sweeps.common_values(controls), settings)
+        controls, tried = energy.dry_run(what, settings)
         names = ", ".join(control.device.name for control in controls)
-        listed = ", ".join(f"{value:g}" for value in reversed(tried))
+        listed, unit = ", ".join(f"{value:g}" for value in tried), controls[0].unit
         print(f"Dry run: nothing is set. With --apply, {names} would be set to {listed} {unit},")
         print(f"and `{shlex.join(command)}` would run at each, and once more at the highest.")
         print(f"Note that {PRIVILEGE}.")
         return 0
-    meter = meter_here(visible)
-    found = sweeps.sweep(
-        controls,
-        sweeps.work_of(command),
-        meter,
-        request,
-        state_file(),
-        say=lambda text: print(text, file=sys.stderr, flush=True),
-    )
-    if csv is not None:
-        write_file("--csv", csv, found.curve.to_csv())
+    found, hold = energy.sweep(command, what, request, csv, say)
     _show(found.curve, found.best, found.notes)
     if found.best != found.curve.top:
-        print(f"To hold it: sudo {controls[0].command.format(found.best.setting)}")
+        print(f"To hold it: sudo {hold}")
     return 0
 
 
@@ -197,13 +174,9 @@ def choose(
 
     thinwire energy choose resnet50.csv --max-slowdown 10%
     """
-    from thinwire.energy.curve import cheapest, read_curve
+    from thinwire.api import energy
 
-    curve = read_curve(table)
-    best = cheapest(curve, _objective(objective), _part(max_slowdown))
-    why = "the time grew by more than the clock fell, so the GPU probably ran at another clock"
-    skipped = [f"{point.setting:g} MHz is not considered: {why}" for point in curve.suspects()]
-    _show(curve, best, [*curve.notes, *skipped])
+    _show(*energy.choose(table, _objective(objective), _part(max_slowdown)))
     return 0
 
 
@@ -239,39 +212,16 @@ def slack(
     for each machine, and simulates the step before and after. Joules are the GPUs'; what the rest
     of a machine draws is not in them.
     """
-    from thinwire._base.printing import page
-    from thinwire.cluster import cluster_to_toml, load_cluster
-    from thinwire.energy.curve import read_curves
-    from thinwire.energy.slack import measured_curves
-    from thinwire.planner.slack import use_slack
-    from thinwire.report.table import Table
-
     check_file("--out", out)
-    found = measured_curves() if curves is None else read_curves(curves)
-    work = work or ("V100" if curves is None else "")
-    chosen = [curve for name, curve in found.items() if work.lower() in name.lower()]
-    if not chosen:
-        raise InputError(f"--work {work!r}: no such measurement; there are: {'; '.join(found)}")
-    if out is not None and len(chosen) > 1:
-        names = "; ".join(curve.name for curve in chosen)
-        raise InputError(f"--out needs exactly one measurement, but --work matches {names}")
-    machines, watts, bound = load_cluster(cluster), parse_power(idle), _part(max_slowdown)
-    table = Table("measured", "down to", "saved", "longer")
-    print(f"simulating {len(chosen)} clusters ...", file=sys.stderr, flush=True)
-    for curve in chosen:
-        if watts > (least := min(point.power for point in curve.points)):
-            table.add_row(curve.name, f"only {least:.0f} W at work", "-", "-")
-            continue
-        used = use_slack(machines, curve, watts, bound, model=model, batch=batch, method=method)
-        lowest = min(point.setting for point in used.pacing.points)
-        table.add_row(
-            curve.name, f"{lowest:g} {curve.unit}", _percent(used.saving), _percent(used.slowdown)
-        )
-        if out is not None:
-            write_file("--out", out, cluster_to_toml(used.cluster))
-    page().print(table)
+    from thinwire.api import energy
+
+    watts, job = parse_power(idle), {"model": model, "batch": batch, "method": method}
+    results = energy.slack(
+        cluster, watts, _part(max_slowdown), work=work, curves=curves, out=out, say=say, **job
+    )
+    page().print(energy.slack_table(results))
     print(f"Assumed: {model}, batch {batch}, {method}; a waiting GPU draws {watts:g} W (--idle).")
-    for curve in chosen:
+    for curve, _ in results:
         for note in curve.notes:
             print(f"- {curve.name}, {note}")
     return 0
@@ -290,34 +240,10 @@ def restore() -> int:
 
 
 def _show(curve: Curve, best: Point, notes: Sequence[str]) -> None:
-    from thinwire._base.printing import page
-    from thinwire.report.table import Table
+    from thinwire.api import energy
 
-    what = "clock" if curve.unit == "MHz" else "power limit"
-    table = Table(what, "time", "energy", "power", "saved", "longer", "")
-    for point in reversed(curve.points):
-        costs = format_time(point.time), format_energy(point.energy), format_power(point.power)
-        changes = _percent(curve.saving(point)), _percent(curve.slowdown(point))
-        mark, style = ("best", "bold") if point == best else ("", "")
-        table.add_row(f"{point.setting:g} {curve.unit}", *costs, *changes, mark, style=style)
-    page().print(table)
-    print(_choice(curve, best), *(f"- {note}" for note in notes), sep="\n")
-
-
-def _percent(share: float) -> str:
-    return f"{100 * share:.1f} %"
-
-
-def _choice(curve: Curve, best: Point) -> str:
-    """The best setting in a sentence, and what isn't known about it."""
-    text = f"{best.setting:g} {curve.unit}"
-    if best == curve.top:
-        return f"Best: {text}, the highest measured: no lower one does better here."
-    edge = " It is the lowest measured: a lower one may save more." if curve.at_edge(best) else ""
-    return (
-        f"Best: {text} saves {_percent(curve.saving(best))} of the energy and takes "
-        f"{_percent(curve.slowdown(best))} longer than {curve.top.setting:g} {curve.unit}.{edge}"
-    )
+    page().print(energy.curve_table(curve, best))
+    print(energy.verdict(curve, best), *(f"- {note}" for note in notes), sep="\n")
 
 
 def _objective(text: str) -> str:

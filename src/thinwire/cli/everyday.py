@@ -97,22 +97,12 @@ def methods(
 
     thinwire methods gtopk my_module:MyMethod
     """
+    from thinwire.api.describe import methods_table
     from thinwire.methods import METHODS, load_method
-    from thinwire.report.table import Table
 
-    table = Table(
-        "method", "sent per worker and step", "staleness", "kind", "paper", left=5, wrap=True
-    )
     found = {name: load_method(name) for name in names or METHODS}
-    for name, cls in found.items():
-        paper = (
-            f"{cls.paper.authors.split(',')[0].split(' and ')[0]} {cls.paper.year}"
-            if cls.paper
-            else ""
-        )
-        table.add_row(name, cls.traits.traffic, cls.traits.staleness, cls.traits.kind, paper)
     console = page()
-    console.print(table)
+    console.print(methods_table(found))
     for name, cls in found.items() if names else ():
         console.print(Text(f"\n{name}\n", style="bold"))
         console.print(Text(inspect.getdoc(cls) or "It has no docstring."))

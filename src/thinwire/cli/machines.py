@@ -10,7 +10,6 @@ from typing import Annotated
 import typer
 
 from thinwire._base.files import check_file
-from thinwire._base.forks import without_processes
 from thinwire.cli.everyday import PANEL, DataOption, TaskOption
 from thinwire.errors import InputError
 
@@ -62,12 +61,13 @@ def doctor(
 
     Exit codes: 0 nothing must be fixed, 1 something must, 2 bad input.
     """
-    from thinwire.measure import doctor as doctors
-
     if model and task != "digits":
         raise InputError("--task has no effect with --model, which is timed instead")
     check_file("--json", json_)
-    if (code := _run_in_processes(processes)) is not None:
+    from thinwire.api.machines import run_in_processes
+    from thinwire.measure import doctor as doctors
+
+    if (code := run_in_processes(processes, sys.argv[1:])) is not None:
         return code
     examination = doctors.examine(
         doctors.Request(
@@ -171,39 +171,36 @@ def probe(
     Exit codes: 0 all was measured, 1 something could not be (the rest is written), 2 bad input,
     130 interrupted.
     """
-    from thinwire.measure import probe as probes
-    from thinwire.measure.links import WireLimits
-    from thinwire.measure.request import Request
-    from thinwire.models.times import layers_beside
-    from thinwire.run.pilot import own_settings
-
     if model and (task or data):
         raise InputError(f"--{'task' if task else 'data'} has no effect with --model")
     timed = {"--task": task, "--data": data, "--batch": batch, "--threads": threads}
     for option, value in {**timed, "--layers": layers}.items():
         if card and value:
             raise InputError(f"{option} has no effect with --card: no step is timed")
-    task = task or "digits"
-    if (code := _run_in_processes(processes, farewell=20.0)) is not None:
+    from thinwire.api import machines
+
+    if (code := machines.run_in_processes(processes, sys.argv[1:], farewell=20.0)) is not None:
         return code
-    files = probes.Files(cluster=out, layers=layers or layers_beside(out), json=json_, name=name)
-    request = Request(
-        model=model,
-        task=task,
-        data=data,
-        batch=batch or (32 if model else own_settings(task).batch),
-        threads=threads,
-        interface=interface or None,
-        deadline=deadline,
-        wire=WireLimits(stream=seconds),
-        crowd=max(3.0, 2 * seconds),
-        refusal=probes.refusal_of(files, force),
-        card=card,
-    )
     try:
-        return _exit(probes.probe(request, files))
+        code = machines.probe(
+            out,
+            layers=layers,
+            json=json_,
+            name=name,
+            force=force,
+            model=model,
+            task=task or "digits",
+            batch=batch,
+            seconds=seconds,
+            data=data,
+            threads=threads,
+            interface=interface or None,
+            deadline=deadline,
+            card=card,
+        )
     except KeyboardInterrupt:
         return _exit(130, force=True)
+    return _exit(code)
 
 
 def _exit(code: int, force: bool = False) -> int:
@@ -214,13 +211,3 @@ def _exit(code: int, force: bool = False) -> int:
         sys.stdout.flush()
         os._exit(code)
     return code
-
-
-def _run_in_processes(count: int, farewell: float = 0.0) -> int | None:
-    """Repeat this command line in `count` local ranks. None if this process is to do the work."""
-    from thinwire.measure.group import start_processes
-
-    if count and "RANK" in os.environ:
-        raise InputError("--processes has no effect in a process that torchrun has started")
-    arguments = list(without_processes(sys.argv[1:]))
-    return start_processes(count, arguments, farewell) if count > 1 else None

@@ -20,16 +20,12 @@ from thinwire.cli import (
     describe,
     energy,
     everyday,
-    fed_data,
-    fed_deploy,
-    fed_train,
+    fed,
     machines,
     placing,
-    reproducing,
     research,
     serving,
     skin,
-    topology,
 )
 from thinwire.cli._help import Verbs
 from thinwire.cli._streams import close_streams, prepare_streams
@@ -67,15 +63,6 @@ def _options(
 ) -> None: ...
 
 
-_fed = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
-    help="Federated learning on images that stay at their sites.",
-)
-fed_data.add_to(_fed)
-fed_train.add_to(_fed)
-fed_deploy.add_to(_fed)
-
 app.command(cls=CompareCommand, rich_help_panel=everyday.PANEL)(compare)
 app.command(rich_help_panel=everyday.PANEL)(plan)
 app.command(cls=SimulateCommand, rich_help_panel=everyday.PANEL)(simulate)
@@ -83,7 +70,7 @@ app.command(cls=RunCommand, rich_help_panel=everyday.PANEL)(run)
 app.command(rich_help_panel=everyday.PANEL)(everyday.report)
 app.command(rich_help_panel=everyday.PANEL)(everyday.methods)
 serving.add_to(app)
-app.add_typer(_fed, name="fed", rich_help_panel="Images")
+fed.add_to(app)
 skin.add_to(app)
 describe.add_to(app)
 machines.add_to(app)
@@ -95,8 +82,6 @@ energy.add_to(app)
 bench.add_to(app)
 placing.add_to(app)
 research.add_to(app)
-reproducing.add_to(app)
-topology.add_to(app)
 
 
 def main() -> NoReturn:

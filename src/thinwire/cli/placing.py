@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from rich.console import Console
 from rich.text import Text
 
-from thinwire._base.files import check_file, write_file
+from thinwire._base.files import check_file
 from thinwire._base.printing import page
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.units import format_energy, format_rate, format_time
-
-if TYPE_CHECKING:
-    import numpy as np
-
-    from thinwire.placement import Scenario, Score
-    from thinwire.report.table import Table
+from thinwire.units import format_energy
 
 
 def add_to(app: typer.Typer) -> None:
@@ -56,92 +51,36 @@ def place(
     The cost is energy in joules, and as many for each second that a device waits as the scenario
     says. The radio is shared as is best for each placement.
     """
-    from rich.console import Console
-
     check_file("--plot", plot, ".svg")
     if decisions == 0 and (plot is not None or solvers):
         option = "--plot" if plot is not None else "--solvers"
         raise InputError(f"{option} has no effect with --decisions 0: nothing is compared")
-    from thinwire.placement import (
-        DEFAULT,
-        Priced,
-        carry_out,
-        compare,
-        evaluate,
-        improve,
-        load_scenario,
-    )
+    from thinwire.api import placing
+    from thinwire.placement import DEFAULT, compare, load_scenario
 
-    found = load_scenario(scenario)
-    names = [name.strip() for name in solvers.split(",")] if solvers else DEFAULT
-    console = page()
-    dual = Priced()
-    best = improve(found.problem, dual.place(found.problem))
+    found, console = load_scenario(scenario), page()
+    best = placing.place(found)
     console.print(
         Text.assemble((found.name, "bold"), found.description and f": {found.description}")
     )
-    console.print(_placement(found, best))
+    console.print(placing.placement_table(found, best.places))
     for note in found.notes:
         console.print(Text(f"- {note}", "yellow"))
-    cost = float(evaluate(found.problem, best).cost_B[0])
-    least = format_energy(dual.bound)
-    console.print(f"Cost: {format_energy(cost)}. No placement can cost less than {least}.")
-    off = carry_out(found.problem, best).off(evaluate(found.problem, best))
+    cost, least, off = format_energy(best.cost), format_energy(best.bound), best.off
+    console.print(f"Cost: {cost}. No placement can cost less than {least}.")
     console.print(
         "Carried out on the virtual cluster, delays and energies differ from these by "
         f"{'less than 0.1' if off < 0.001 else f'{100 * off:.1f}'} %."
     )
     if decisions == 0:
         return
+    names = [name.strip() for name in solvers.split(",")] if solvers else DEFAULT
     with Console(stderr=True).status("") as status:
         scores = compare(
             found, names, num_decisions=decisions, seed=seed,
             told=lambda name: status.update(f"{name}: placing while loads and channels change"),
         )  # fmt: skip
     console.print()
-    console.print(_comparison(scores, decisions))
+    console.print(placing.solvers_table(scores, decisions))
     if plot is not None:
-        from thinwire.placement.compare import plot_scores
-
-        write_file("--plot", plot, plot_scores(found.name, scores))
-
-
-def _placement(scenario: Scenario, places: np.ndarray) -> Table:
-    from thinwire.placement import PLACES, evaluate
-    from thinwire.report.table import Table
-
-    outcome = evaluate(scenario.problem, places)
-    titles = "", "on itself", "at the edge", "in a cloud", "radio", "delay", "energy"
-    table = Table(*titles, left=4, wrap=True)
-    for i, device in enumerate(scenario.devices):
-        tasks = [
-            "\n".join(
-                task
-                for (owner, task), at in zip(scenario.tasks, places, strict=True)
-                if owner == device and at == number
-            )
-            for number in range(len(PLACES))
-        ]
-        rate = float(outcome.rate_BN[0, i])
-        table.add_row(
-            device, *tasks, format_rate(rate) if rate else "–",
-            format_time(float(outcome.delay_BN[0, i])),
-            format_energy(float(outcome.energy_BN[0, i])),
-        )  # fmt: skip
-    return table
-
-
-def _comparison(scores: list[Score], decisions: int) -> Table:
-    from thinwire.report.table import Table
-
-    title = f"{decisions:,} decisions, the second half judged: mean ± standard deviation"
-    table = Table("solver", "judged", "cost", "above the least", "time a decision")
-    table.title = Text(title, "bold")
-    for score in scores:
-        costs, over = score.late(score.costs), 100 * (score.late(score.ratios) - 1)
-        spread = 100 * costs.std() / costs.mean()
-        table.add_row(
-            score.solver, str(len(costs)), f"{format_energy(costs.mean())} ± {spread:.0f} %",
-            f"{abs(over.mean()):.1f} ± {over.std():.1f} %", format_time(score.seconds),
-        )  # fmt: skip
-    return table
+        placing.save_plot(found, scores, plot)

@@ -13,7 +13,7 @@ import typer
 from rich.console import Console, Group, RenderableType
 from rich.text import Text
 
-from thinwire._base.files import check_file, write_file
+from thinwire._base.files import check_file
 from thinwire._base.printing import NARROW, page
 from thinwire.errors import InputError
 from thinwire.units import parse_count
@@ -154,7 +154,7 @@ def plan(
         told["pilot"] = piloted.to_dict()
         more.append(render.pilot_report(piloted))
     if plot is not None:
-        write_file("--plot", plot, asked.picture(found, piloted))
+        asked.save_plot(plot, found, piloted)
     if write is not None:
         command, notes = asked.write(found, write)
         more += [Text(), render.unbroken(f"Run it: {command}"), *(Text(f"- {n}") for n in notes)]
@@ -197,9 +197,8 @@ def _show(answer: dict[str, Any] | RenderableType, assumed: Sequence[str] = ()) 
 
 
 def _scale(question: Question, sizes: str, plot: Path | None, as_json: bool) -> int:
-    from thinwire.api.plan import scaled
+    from thinwire.api.plan import save_scale_plot, scaled
     from thinwire.planner import scale_table
-    from thinwire.report.figures import scale_svg
 
     try:
         numbers = [parse_count(size) for size in sizes.split(",")]
@@ -210,14 +209,13 @@ def _scale(question: Question, sizes: str, plot: Path | None, as_json: bool) -> 
     if plot is not None and len(set(numbers)) < 2:
         raise InputError(f"--plot with --scale {sizes}: a line needs two different numbers or more")
     title, assumed, found = scaled(question, numbers)
-    results, lines = [], {}
+    results = []
     with Console(stderr=True).status("simulating ...") as status:
         for each in found:
             results.append(each)
-            lines.setdefault(each.method, {})[each.size] = each.efficiency
             status.update(f"simulating ... {each.method} on {each.size:,} workers done")
     if plot is not None:
-        write_file("--plot", plot, scale_svg(title, lines))
+        save_scale_plot(plot, title, results)
     told = {"scaled": [asdict(each) for each in results]}
     return _show(told if as_json else scale_table(results, title), assumed)
 

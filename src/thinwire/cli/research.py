@@ -1,17 +1,25 @@
-"""The researcher's verbs: check, cite."""
+"""The researcher's verbs: check, cite, reproduce and topology."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
+from rich.console import Console
+from rich.text import Text
+
+from thinwire._base.files import check_file
+from thinwire._base.printing import page
+from thinwire.errors import InputError
 
 PANEL = "Research"
+_MAX_PRINTED = 16
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
-    for verb in (check, cite):
+    for verb in (check, cite, reproduce, topology):
         app.command(rich_help_panel=PANEL)(verb)
 
 
@@ -32,16 +40,9 @@ def check(
 
     thinwire check my_module:MyCodec:bits=4
     """
-    from thinwire.run.settings import MethodSpec
-    from thinwire.testing.check_codec import check_codec, load_codec
-    from thinwire.testing.check_method import check_method
+    from thinwire.api import research
 
-    spec = MethodSpec.parse(name)
-    codec = load_codec(spec.name, spec.settings)
-    if codec is not None:
-        findings = check_codec(codec)
-    else:
-        findings = check_method(spec.name, spec.settings, real=real)
+    label, findings = research.check(name, real)
     failed = 0
     for finding in findings:
         print(f"{'ok  ' if finding.kept else 'FAIL'}  {finding.promise}", flush=True)
@@ -49,7 +50,7 @@ def check(
             failed += 1
             print(f"      {finding.detail}")
     if failed:
-        print(f"\n{spec.label}: {failed} promise{'s' if failed > 1 else ''} not kept")
+        print(f"\n{label}: {failed} promise{'s' if failed > 1 else ''} not kept")
     return 1 if failed else 0
 
 
@@ -64,4 +65,96 @@ def cite(
 
     paper = load_method(name).paper
     print(f"{name}: no publication is stated" if paper is None else paper.cite())
+    return 0
+
+
+def reproduce(
+    name: Annotated[
+        str,
+        typer.Argument(metavar="[NAME]", help="As listed by --list, or module:Class."),
+    ] = "",
+    list_: Annotated[bool, typer.Option("--list", help="Print what can be reproduced.")] = False,
+    json_: Annotated[
+        Path | None, typer.Option("--json", metavar="FILE", help="Write everything there too.")
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER", help="Published data that can't be shipped, for those that say so."
+        ),
+    ] = None,
+    plot: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Draw it: FILE.svg, or FILE.html with the tables."),
+    ] = None,
+) -> int:
+    """Put a publication's figures beside ours, and say whether its claims hold.
+
+        thinwire reproduce --list
+
+        thinwire reproduce gtopk --plot gtopk.html
+
+    Exit codes: 0 every judged line holds, 3 one does not, 2 bad input.
+    """
+    if list_ and (name or json_ is not None or plot is not None):
+        raise InputError(
+            "--list takes no other argument: it prints the names of what can be reproduced"
+        )
+    from thinwire import reproduce as reproducing
+    from thinwire.api import research
+
+    console = page()
+    if list_:
+        rows = [(key, made().title) for key, made in reproducing.REPRODUCTIONS.items()]
+        console.print(reproducing.list_table(rows))
+        return 0
+    if not name:
+        names = ", ".join(reproducing.REPRODUCTIONS)
+        raise InputError(f"name a result to reproduce. Give one of: {names}")
+    check_file("--json", json_)
+    check_file("--plot", plot, ".svg", ".html")
+    duration = "up to two minutes" if data is None else "training on images can take 20 minutes"
+    with Console(stderr=True).status(f"reproducing {name}: {duration}"):
+        result = research.reproduce(name, data, json_, plot)
+    console.print(reproducing.report(result))
+    return result.exit_code
+
+
+def topology(
+    cluster: Annotated[
+        str, typer.Argument(metavar="CLUSTER", help="A preset, a TOML file or a number of workers.")
+    ],
+    matrix: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Only this topology, with its weights.")
+    ] = None,
+    json_: Annotated[
+        Path | None,
+        typer.Option("--json", metavar="FILE", help="Write figures and matrices there too."),
+    ] = None,
+) -> int:
+    """Compare the graphs that gossip methods can use: peers, spectral gap, slowest link.
+
+    thinwire topology cities14
+
+    thinwire topology 8 --matrix torus
+    """
+    check_file("--json", json_)
+    from thinwire.api import research
+
+    size, described = research.workers_of(cluster)
+    if matrix and size > _MAX_PRINTED and json_ is None:
+        raise InputError(f"--matrix prints up to {_MAX_PRINTED} workers: add --json FILE for more")
+    rows = research.topologies(size, described, matrix, json_)
+    console = page()
+    console.print(research.topologies_table(rows))
+    if matrix and size <= _MAX_PRINTED:
+        for step, weights in enumerate(rows[0]["matrices"]):
+            console.print(Text(f"\nstep {step}: row i has the weights that worker i gives"))
+            for line in weights:
+                console.print(Text(" ".join(f"{x:.2f}" if x else "   ." for x in line)))
+    legend = (
+        f"\n{size} workers. Peers: models that the busiest worker sends in a step. Spectral gap: "
+        "the share of the distance to the mean that a step removes."
+    )
+    console.print(Text(legend, style="dim"))
     return 0

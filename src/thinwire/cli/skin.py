@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -15,8 +13,8 @@ import typer
 from thinwire._base import printing
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.skin.progress import shown
-from thinwire.skin.settings import NOTICE, FineTuning, check_packages, members_of
+from thinwire.skin.progress import shown, silent
+from thinwire.skin.settings import NOTICE, FineTuning, members_of
 
 _TUNING = "Fine-tuning"
 Folder = Annotated[Path, typer.Argument(help="What `thinwire skin train --out` wrote.")]
@@ -96,44 +94,20 @@ def train(
     if tuning and not fine_tune:
         raise InputError(f"--{next(iter(tuning))} has no effect without --fine-tune")
     members = members_of(ensemble, backbone or [])
-    fine_tuning, device = FineTuning(**tuning) if fine_tune else None, _prepare(device)
-    from thinwire.skin import training
-    from thinwire.vision import read_images
+    fine_tuning = FineTuning(**tuning) if fine_tune else None
+    from thinwire.api import skin
 
     with shown() as progress:
-        results = training.train(
-            read_images(data, progress=partial(progress, "Checking images")),
-            out,
-            members,
-            clinic=clinic,
-            fine_tuning=fine_tuning,
-            seed=seed,
-            device=device,
-            progress=progress,
+        results = skin.train(
+            data, out, members, device, progress, clinic=clinic, fine_tuning=fine_tuning, seed=seed
         )
     if results:
-        _summarize(results, out)
+        from thinwire.skin.report import headline
 
-
-def _summarize(results: dict[str, Any], out: Path) -> None:
-
-    from thinwire.report.table import Table
-    from thinwire.report.words import score_words
-    from thinwire.skin.report import headline
-
-    rows = {name: row for name, row in results["models"].items() if name not in ("whole", "crop")}
-    if "clinics" in results:
-        rows["ensemble, federated"] = rows.pop("ensemble")
-        rows["ensemble, central"] = {"test": results["central"]}
-        rows |= {f"{k} alone": {"test": v["alone"] or {}} for k, v in results["clinics"].items()}
-    table = Table("model", "validation AUC", "test AUC", "test balanced accuracy")
-    for name, row in rows.items():
-        areas = [score_words(row.get(split, {}).get("auc")) for split in ("validation", "test")]
-        table.add_row(name, *areas, score_words(row["test"].get("balanced_accuracy"), ".1%"))
-    print(*results["notes"], sep="\n")
-    printing.page().print(table)
-    print(f"{headline(results)}\nReport: {out / 'report.html'}")
-    print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")
+        print(*results["notes"], sep="\n")
+        printing.page().print(skin.results_table(results))
+        print(f"{headline(results)}\nReport: {out / 'report.html'}")
+        print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")
 
 
 def predict(
@@ -149,20 +123,14 @@ def predict(
 
     Exit codes: 0 all were classified, 1 some could not be read, 2 bad input.
     """
-    device = _prepare(device)
-    from thinwire.skin.model import load_model
-    from thinwire.vision import image_files
+    from thinwire.api import skin
 
-    if not (files := image_files(images)):
-        raise InputError(f"no images in {', '.join(map(str, images))}")
     results = []
     with shown() as progress:
-        for result in load_model(folder, device).predict(files):
+        for result in skin.predict(folder, images, device, progress if json_ else silent):
             results.append(result)
             if not json_:
                 print(_line(result))
-            elif len(files) > 100:
-                progress("Classifying", len(results), len(files))
     print(json.dumps(results, indent=2) if json_ else NOTICE)
     return int(any("error" in result for result in results))
 
@@ -188,23 +156,8 @@ def page(
 
     It listens on 127.0.0.1 only, takes photos of up to 100 MB, and keeps nothing.
     """
-    device = _prepare(device)
-    from thinwire.skin.model import load_model
-    from thinwire.skin.page import page_server
+    from thinwire.api import skin
 
-    with page_server(load_model(folder, device), port) as server, suppress(KeyboardInterrupt):
+    with skin.open_page(folder, port, device) as server, suppress(KeyboardInterrupt):
         print(f"Open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops)\n{NOTICE}", flush=True)
         server.serve_forever()
-
-
-def _prepare(asked: str) -> str:
-    """Check the optional packages, and choose this process's device."""
-    import torch
-
-    from thinwire.run.devices import choose_device
-
-    check_packages()
-    device = choose_device(asked, int(os.environ.get("LOCAL_RANK", "0")))
-    if device.type != "cpu":
-        torch.accelerator.set_device_index(device)
-    return str(device)

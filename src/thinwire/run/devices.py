@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 
 import torch
@@ -31,6 +32,14 @@ def choose_device(asked: str, local_rank: int = 0) -> torch.device:
         if asked in (f"{here.type}:{index}" for index in range(count)):
             return torch.device(asked)
     raise InputError(f"--device {asked}: {_what_is_here(asked, here, count)}")
+
+
+def use_device(asked: str) -> torch.device:
+    """Choose this process's device by its LOCAL_RANK, and make it the accelerator's current one."""
+    device = choose_device(asked, int(os.environ.get("LOCAL_RANK", "0")))
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device)
+    return device
 
 
 def _what_is_here(asked: str, here: torch.device | None, count: int) -> str:

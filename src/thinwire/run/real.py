@@ -41,7 +41,7 @@ from thinwire.report.heading import header
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.run._elastic import quit_on_signal, start_independently
 from thinwire.run._resuming import TaskCheckpoints, refuse_unresumable_run
-from thinwire.run.devices import choose_device
+from thinwire.run.devices import choose_device, use_device
 from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.folders import claim_folder, refuse_used
 from thinwire.run.foresee import foresee
@@ -272,9 +272,8 @@ def _predict(request: Running, job: Job, task: Task) -> dict[str, float]:
 def _use_device(request: Running) -> torch.device | None:
     if request.device is None:
         return None
-    device = choose_device(request.device, int(os.environ.get("LOCAL_RANK", "0")))
+    device = use_device(request.device)
     if device.type != "cpu":
-        torch.accelerator.set_device_index(device)
         # What is drawn there, as by dropout, comes from the device's own generator.
         torch.manual_seed(seed_for(request.seed, "device", int(os.environ["RANK"])))
     return device

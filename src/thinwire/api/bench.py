@@ -1,0 +1,54 @@
+"""The work behind `thinwire bench`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import torch
+
+from thinwire._base.files import write_file
+from thinwire.bench import Card, modes_of, run_list, works
+from thinwire.bench.render import bench_html
+from thinwire.energy.device import DeviceMeter
+from thinwire.errors import InputError
+
+
+def measure_device(
+    device: str = "",
+    *,
+    only: str = "",
+    precisions: Sequence[str] = (),
+    modes: Sequence[str] = ("eager",),
+    seconds: float | None = None,
+    passes: int | None = None,
+    quick: bool = False,
+    json: Path | None = None,
+    html: Path | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> Card:
+    """Measure a device, by default the accelerator if there is one, and write its card and page.
+
+    The arguments are the options of `thinwire bench`; `say` takes the progress. For the command's
+    figures, call `keep_freed_memory` first.
+    """
+    found = torch.accelerator.current_accelerator(check_available=True)
+    try:
+        place = torch.device(device) if device else found or torch.device("cpu")
+        torch.zeros(1, device=place).item()
+    except (RuntimeError, AssertionError, ImportError) as error:
+        raise InputError(f"--device {device!r}: {str(error).splitlines()[0]}") from None
+    card = run_list(
+        works(place, only),
+        place,
+        modes_of(place, precisions or (["fp32"] if quick else []), modes),
+        seconds or (0.4 if quick else 6.0),
+        DeviceMeter(place),
+        say=say,
+        passes=passes or (3 if place.type == "cpu" else 1),
+    )
+    if json is not None:
+        write_file("--json", json, card.to_json())
+    if html is not None:
+        write_file("--html", html, bench_html(card))
+    return card

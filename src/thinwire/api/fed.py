@@ -1,0 +1,237 @@
+"""The work behind `thinwire fed`, and its tables.
+
+Each function imports what it alone needs: torch, Pillow or Flower.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from thinwire._base import posix
+from thinwire._base.interrupts import handling
+from thinwire.cluster import load_cluster
+from thinwire.errors import InputError
+from thinwire.extras import needs
+from thinwire.report.table import Table
+from thinwire.run.folders import Stopped, claim_folder
+from thinwire.serve.address import Address
+
+if TYPE_CHECKING:
+    from thinwire.vision import ImageSet
+    from thinwire.vision.metrics import Scores
+
+MAX_ROWS = 25
+
+_SIGN_OFF = {signal.SIGTERM: signal.default_int_handler}
+"""SIGTERM acts as Ctrl-C does, so that a site signs off."""
+
+
+def train(
+    path: Path | None = None,
+    *,
+    cluster: str | None = None,
+    device: str = "auto",
+    out: Path | None = None,
+    **options: Any,
+) -> Path:
+    """Simulate a federated training with the options of `train_images`; returns its run folder.
+
+    Raises:
+        Stopped: the user stopped it. A call with that folder as `out` resumes it.
+    """
+    from thinwire.run.devices import choose_device
+
+    with needs("pillow", "thinwire fed train"):
+        from thinwire.federated.study import train_images
+
+    folder = claim_folder(out, "fed")
+    try:
+        machines = load_cluster(cluster) if cluster else None
+        train_images(path, cluster=machines, device=choose_device(device), out=folder, **options)
+    except KeyboardInterrupt:
+        raise Stopped(folder) from None
+    finally:
+        if out is None and not any(folder.iterdir()):
+            folder.rmdir()
+    return folder
+
+
+@handling(_SIGN_OFF)
+def serve(
+    address: Address,
+    out: Path,
+    *,
+    keys: Path | None = None,
+    clients: int | None = None,
+    wait: float = 3600,
+    task: str | None = None,
+    model: dict[str, Any] | None = None,
+    rounds: dict[str, Any] | None = None,
+    skin: dict[str, str] | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> dict[str, Scores] | None:
+    """Coordinate a real federated run until its end; returns the scores by site, if it has any.
+
+    Args:
+        address: to listen on.
+        out: the folder for the model. A run that is there resumes.
+        keys: the server's key file; needed off loopback.
+        clients: sites to wait for; by default all that have keys, or 2.
+        wait: seconds for sites to connect, prepare and score.
+        task: by default the first that the sites have labels for.
+        model: fields of `ModelSettings`.
+        rounds: fields of `federated.Settings`.
+        skin: the settings of the skin app, which then runs instead of the vision app.
+        say: takes the progress.
+    """
+    from thinwire.federated.flower.keys import ServerKeys, read_keys
+    from thinwire.federated.flower.rounds import Coordinator
+    from thinwire.federated.flower.sites import Sites
+    from thinwire.federated.flower.transport import check_local, superlink
+    from thinwire.federated.settings import Settings
+
+    secrets = read_keys(keys, ServerKeys) if keys else None
+    clients = clients or (len(secrets.sites) if secrets else 2)
+    if secrets and clients > len(secrets.sites):
+        raise InputError(f"--clients {clients}: {keys} has keys for {len(secrets.sites)} sites")
+    if keys is None:
+        check_local(address)
+    if skin is not None:
+        from thinwire.skin import deployed
+
+        deployed.check(skin)
+        app, run = "skin", partial(deployed.serve, settings=skin, out=out, say=say)
+    else:
+        app, run = "vision", Coordinator(out, task, model or {}, rounds or {}).run
+        Settings(**rounds or {}).check_clients(clients)
+    with superlink(address, secrets) as link, _own_folder(out):
+        say(f"Listening on {link.address} ({'TLS' if keys else 'this machine only'})")
+        example = (
+            f"HOST:{link.address.port} PATH --keys NAME.key" if keys else f"{link.address} PATH"
+        )
+        say(f"Waiting for {clients} of: thinwire fed client {example}")
+        connected = Sites(link, app, say, wait)
+        connected.wait_for(clients)
+        scores = run(connected)
+        connected.stop()
+    return scores
+
+
+@handling(_SIGN_OFF)
+def join(
+    server: Address,
+    path: Path,
+    *,
+    keys: Path | None = None,
+    name: str | None = None,
+    out: Path | None = None,
+    device: str = "auto",
+    model: str | None = None,
+    wait: float = 3600,
+    read: Callable[[Path], ImageSet] | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> None:
+    """Train for a server on the images at `path`, until its run ends.
+
+    The arguments are the options of `thinwire fed client`. `read` replaces `read_images`, and `say`
+    takes the progress.
+    """
+    from thinwire.federated.flower.keys import SiteKeys, read_keys
+    from thinwire.federated.flower.rounds import Site
+    from thinwire.federated.flower.sites import attend
+    from thinwire.federated.flower.transport import SuperNode, check_local
+    from thinwire.run.devices import choose_device
+    from thinwire.vision import read_images
+
+    secrets = read_keys(keys, SiteKeys) if keys else None
+    if keys is None:
+        check_local(server)
+    device = str(choose_device(device))
+    images = (read or read_images)(path)
+    name = secrets.name if secrets else name or (images.root.name if path.is_dir() else path.stem)
+    folder = out or Path(f"runs/site-{name}")
+    site = Site(images, folder, device, model, say)
+
+    def answer(app: str, request: Any) -> Any:
+        if app == "skin":
+            from thinwire.skin import deployed
+
+            return deployed.answer(request, images, folder, device)
+        return site.answer(request)
+
+    with _own_folder(folder):
+        say("\n".join([*images.warnings(), f"{name}: {len(images):,} images ({images.layout})"]))
+        attend(SuperNode(server, secrets), name, answer, say, wait)
+
+
+@contextmanager
+def _own_folder(folder: Path) -> Iterator[None]:
+    """Make the folder, and keep other servers and clients out of it."""
+    with ExitStack() as stack:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            posix.fcntl.flock(
+                stack.enter_context((folder / ".lock").open("w")),
+                posix.fcntl.LOCK_EX | posix.fcntl.LOCK_NB,
+            )
+        except BlockingIOError:
+            raise InputError(f"{folder} is in use by another process: give another --out") from None
+        except OSError as error:
+            raise InputError(f"--out {folder} cannot be written: {error.strerror}") from None
+        yield
+
+
+def save_picture(images: ImageSet, summary: dict[str, Any], path: Path) -> None:
+    """Draw samples, and the split of a `vision.summary.summarize`."""
+    from thinwire.vision.summary import draw_summary
+
+    try:
+        draw_summary(images.for_task(summary["task"]), summary, path)
+    except OSError as error:
+        raise InputError(f"--picture {path}: cannot be written: {error.strerror}") from None
+
+
+def classes_table(summary: dict[str, Any]) -> Table:
+    """A row for each class that occurs, with its count in each split."""
+    from thinwire.vision.summary import UNITS
+
+    splits = summary["splits"]
+    names = [n for n in summary["class_names"] if any(s["by_class"][n] for s in splits.values())]
+    rows = [[name, *(part["by_class"][name] for part in splits.values())] for name in names]
+    return _counts_table([f"{UNITS[summary['task']]} by class", *splits], rows)
+
+
+def clients_table(summary: dict[str, Any]) -> Table:
+    """A row for each client, with its three largest classes."""
+    rows = []
+    for name, part in summary["clients"].items():
+        counts = part["by_class"]
+        most = ", ".join(f"{label} {n / counts.total():.0%}" for label, n in counts.most_common(3))
+        rows.append([name, part["images"], most])
+    return _counts_table(["client", "training images", "largest classes"], rows)
+
+
+def _counts_table(header: list[str], rows: list[list[Any]]) -> Table:
+    table = Table()
+    for i, name in enumerate(header):
+        table.add_column(name, justify="right" if rows and isinstance(rows[0][i], int) else "left")
+    for row in rows[:MAX_ROWS]:
+        table.add_row(*(f"{cell:,}" if isinstance(cell, int) else cell for cell in row))
+    if len(rows) > MAX_ROWS:
+        table.caption = f"{len(rows) - MAX_ROWS:,} more in --json"
+    return table
+
+
+def scores_table(scores: dict[str, Scores]) -> Table:
+    """A row for each site that `serve` has scored."""
+    metrics = list(scores["all sites"].overall)
+    table = Table("site", "test images", *metrics)
+    for name, own in scores.items():
+        values = (f"{own.overall[m]:.1%}" if m in own.overall else "-" for m in metrics)
+        table.add_row(name, f"{own.images:,}", *values)
+    return table

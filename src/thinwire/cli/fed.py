@@ -1,0 +1,414 @@
+"""The verbs of `thinwire fed`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import json
+import logging
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from rich.console import Console
+from rich.text import Text
+
+from thinwire._base.files import check_file
+from thinwire._base.printing import page, progress
+from thinwire.errors import InputError, nearest
+from thinwire.run.folders import Stopped
+from thinwire.serve.address import Address
+
+if TYPE_CHECKING:
+    from thinwire.vision import ImageSet
+
+_PORT = 29700
+_APPS = ("vision", "skin")
+
+_OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
+    "Model": {
+        "model": (
+            str,
+            "A timm name (default resnet18), a folder, `torchvision:NAME`, `module:function`, "
+            "or small, which needs no download.",
+        ),
+        "size": (int, "Side of the input in pixels; default: the model's own."),
+        "pretrained": (bool, "Start from pretrained weights (the default)."),
+        "frozen": (bool, "Train and send only the head; the default if pretrained."),
+        "augment": (str, "none (default), flip or strong."),
+    },
+    "Rounds": {
+        "rounds": (int, "Steps of the server; default 20."),
+        "per_round": (int, "Clients that train at a time; default: all."),
+        "deadline": (float, "Seconds after which a client is left out of a round."),
+        "up": (str, "Compress uploads: `topk:0.01`, `randk:0.1`, sign, int8, fp16 or bf16."),
+        "down": (str, "Compress downloads, likewise."),
+        "seed": (int, "Of the split, the model and the batches; default 0."),
+    },
+    "Variants of FedAvg": {
+        "proximal": (float, "FedProx: the pull toward the global model, such as 0.01."),
+        "server": (str, "mean (default), momentum (FedAvgM), nesterov or adam (FedAdam)."),
+        "server_lr": (float, "Default 1; 0.7 for nesterov, 0.01 for adam."),
+        "server_momentum": (float, "Default 0.9."),
+        "share": (str, "all (default), no-norm (FedBN) or head."),
+        "buffer": (int, "FedBuff: step after so many updates, without waiting for the rest."),
+    },
+    "Local training (defaults depend on the model)": {
+        "epochs": (int, "Passes over a client's images in a round."),
+        "steps": (int, "Steps in a round, instead of epochs."),
+        "batch": (int, "Images in a step."),
+        "optimizer": (str, "sgd, adam or adamw."),
+        "lr": (float, "Learning rate."),
+        "decay": (str, "Of the learning rate over the rounds: none, cosine or linear."),
+        "momentum": (float, "Of sgd."),
+        "weight_decay": (float, "Weight decay."),
+        "clip": (float, "Largest gradient norm; 0 is no limit."),
+    },
+}
+
+
+def _with_training_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options above. It gets those that were typed as two dicts: `model` has
+    fields of `ModelSettings`, and `rounds` fields of `federated.Settings`."""
+    own = inspect.signature(command, eval_str=True).parameters
+    added = [
+        inspect.Parameter(
+            name,
+            inspect.Parameter.KEYWORD_ONLY,
+            default=typer.Option(None, help=text, rich_help_panel=panel, show_default=False),
+            annotation=kind | None,
+        )
+        for panel, options in _OPTIONS.items()
+        for name, (kind, text) in options.items()
+    ]
+
+    @functools.wraps(command)
+    def run(**values: Any) -> None:
+        given = {p.name: value for p in added if (value := values.pop(p.name)) is not None}
+        model = {key: given.pop(key) for key in _OPTIONS["Model"] if key in given}
+        command(**values, model=model, rounds=given)
+
+    parameters = [p for name, p in own.items() if name not in ("model", "rounds")] + added
+    vars(run)["__signature__"] = inspect.Signature(parameters)
+    run.__annotations__ = {p.name: p.annotation for p in parameters}
+    return run
+
+
+def add_to(app: typer.Typer) -> None:
+    """Add the verbs to the command line."""
+    group = typer.Typer(
+        no_args_is_help=True,
+        rich_markup_mode="markdown",
+        help="Federated learning on images that stay at their sites.",
+    )
+    for verb in (data, train, server, client):
+        group.command()(verb)
+    app.add_typer(group, name="fed", rich_help_panel="Images")
+
+
+def data(
+    path: Annotated[Path, typer.Argument(help="A folder, or a CSV, COCO or YAML label file.")],
+    task: Annotated[
+        str | None,
+        typer.Option(help="classification, detection or segmentation; default: by the labels."),
+    ] = None,
+    split: Annotated[
+        str | None,
+        typer.Option(metavar="RULE", help="iid, dirichlet:0.5, classes:2, column:NAME or folder."),
+    ] = None,
+    clients: Annotated[int | None, typer.Option(min=1, help="Clients to split among.")] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Of the split.")] = 0,
+    picture: Annotated[
+        Path | None, typer.Option(metavar="FILE.png", help="Draw samples and the split there.")
+    ] = None,
+    json_: Annotated[bool, typer.Option("--json", help="Print JSON, with every flaw.")] = False,
+) -> None:
+    """Check labelled images: layout, counts, flaws, and the split over clients.
+
+    Reads class folders, images beside masks, CSV, COCO, VOC and YOLO. Limit: 250 megapixels.
+
+    thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png
+    """
+    check_file("--picture", picture, ".png", ".jpg")
+    from thinwire.api import fed
+    from thinwire.vision.summary import summarize
+
+    images = _read_with_progress(path)
+    summary = summarize(images, task or images.tasks[0], split, clients, seed)
+    if json_:
+        print(json.dumps(summary))
+    else:
+        _print_summary(images, summary)
+    if picture:
+        fed.save_picture(images, summary, picture)
+        progress().print(f"Picture: {picture}")
+    elif not json_:
+        progress().print("\nAdd --picture FILE.png to see samples with their labels.")
+
+
+def _read_with_progress(path: Path) -> ImageSet:
+    """`read_images` with a progress bar on a terminal."""
+    from rich.progress import Progress
+
+    from thinwire.vision import read_images
+
+    console = progress()
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
+        job = bar.add_task("Checking images", total=None)
+        return read_images(path, progress=lambda done, n: bar.update(job, completed=done, total=n))
+
+
+def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
+    from thinwire.api import fed
+
+    console = page()
+    counted = ("images", "classes", "boxes", "masks", "backgrounds", "groups", "skipped")
+    console.print(Text(f"Layout: {images.layout}, for {' or '.join(images.tasks)}", "bold"))
+    console.print(", ".join(f"{key}: {summary[key]:,}" for key in counted if summary[key]))
+    console.print("", fed.classes_table(summary))
+    if summary["clients"]:
+        console.print("", fed.clients_table(summary))
+    if lines := images.warnings(fed.MAX_ROWS):
+        console.print(Text("\n".join(["", *lines])), soft_wrap=True)
+
+
+@_with_training_options
+def train(
+    path: Annotated[
+        Path | None, typer.Argument(help="Images in any layout that `thinwire fed data` reads.")
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(help="classification, segmentation or detection; default: by the labels."),
+    ] = None,
+    split: Annotated[
+        str,
+        typer.Option(
+            help="iid, `dirichlet:0.5`, `classes:2`, `column:NAME`, folder or a JSON file. "
+            "auto takes the clients that the data name, or else iid."
+        ),
+    ] = "auto",
+    clients: Annotated[int | None, typer.Option(help="How many to draw; default 4.")] = None,
+    cluster: Annotated[
+        str | None,
+        typer.Option(help="A cluster file or preset; default: 10 Mbit/s up and 50 down a client."),
+    ] = None,
+    baselines: Annotated[str, typer.Option(help="What else to train, or none.")] = "central,alone",
+    eval_every: Annotated[
+        int | None, typer.Option(min=0, help="Rounds between tests; default: a tenth of all.")
+    ] = None,
+    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+    out: Annotated[
+        Path | None, typer.Option(help="Folder for report and model; a run in it is resumed.")
+    ] = None,
+    *,
+    model: dict[str, Any],
+    rounds: dict[str, Any],
+) -> None:
+    """Simulate federated training, beside central training and each client alone.
+
+    The training is real, and its time comes from the cluster description. It leaves a report and
+    a model that loads without thinwire. Without PATH it trains on the digits that ship with it.
+
+    Example: `thinwire fed train photos --clients 8 --split dirichlet:0.5 --up topk:0.01`
+    """
+    from thinwire.api import fed
+    from thinwire.report import render
+
+    console = progress()
+    say = functools.partial(console.print, markup=False, highlight=False, soft_wrap=True)
+    try:
+        with _display(console) as show:
+            folder = fed.train(
+                path,
+                task=task,
+                model=model,
+                split=split,
+                clients=clients,
+                baselines=set(baselines.replace(",", " ").split()) - {"none"},
+                cluster=cluster,
+                device=device,
+                out=out,
+                eval_every=eval_every,
+                progress=show,
+                warn=say,
+                **rounds,
+            )
+    except Stopped as stopped:
+        say(f"To resume, repeat the command with --out {shlex.quote(str(stopped.folder))}")
+        raise
+    render(folder, console=page())
+    print(f"Model: {folder / 'model'}")
+
+
+@contextlib.contextmanager
+def _display(console: Console) -> Iterator[Callable[[str, int, int, str], None]]:
+    """A bar for each stage on a terminal; elsewhere a line at its end and every ten seconds."""
+    from rich import progress
+
+    bars = progress.Progress(
+        progress.TextColumn("{task.description}", markup=False),
+        progress.BarColumn(),
+        progress.MofNCompleteColumn(),
+        progress.TimeRemainingColumn(elapsed_when_finished=True),
+        progress.TextColumn("{task.fields[remark]}", markup=False),
+        console=console,
+        disable=not console.is_terminal,
+        speed_estimate_period=3600,
+    )
+    stages, printed = {}, time.monotonic()
+
+    def show(stage: str, done: int, total: int, remark: str) -> None:
+        nonlocal printed
+        if stage not in stages:
+            stages[stage] = bars.add_task(stage, total=total, remark="")
+        bars.update(stages[stage], completed=done, remark=remark)
+        if bars.disable and (done == total or time.monotonic() > printed + 10):
+            console.out(f"{stage}: {done}/{total} {remark}".rstrip(), highlight=False)
+            printed = time.monotonic()
+
+    with bars:
+        yield show
+
+
+@_with_training_options
+def server(
+    clients: Annotated[
+        int | None,
+        typer.Option(min=1, help="Sites to wait for; default: all that have keys, or 2."),
+    ] = None,
+    listen: Annotated[
+        str, typer.Option(metavar="HOST[:PORT]", help="Any address but loopback needs --keys.")
+    ] = f"127.0.0.1:{_PORT}",
+    keys: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="server.key: TLS, and only its sites may join."),
+    ] = None,
+    new_keys: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Write key files for --sites there, and exit."),
+    ] = None,
+    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="With --new-keys.")] = "",
+    out: Annotated[
+        Path, typer.Option(metavar="FOLDER", help="For the model. A run that is there resumes.")
+    ] = Path("runs/fed-server"),
+    task: Annotated[
+        str | None,
+        typer.Option(help="classification, detection or segmentation; default: by the labels."),
+    ] = None,
+    wait: Annotated[
+        float,
+        typer.Option(min=1, metavar="SECONDS", help="For sites to connect, prepare and score."),
+    ] = 3600,
+    app: Annotated[
+        str, typer.Option(help="vision, or skin for the model of `thinwire skin`.")
+    ] = "vision",
+    set_: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="With --app skin: ensemble or backbones."),
+    ] = None,
+    *,
+    model: dict[str, Any],
+    rounds: dict[str, Any],
+) -> None:
+    """Coordinate a real federated run over Flower. The server needs no images.
+
+    thinwire fed server --new-keys keys --sites north,south
+
+    thinwire fed server --listen 0.0.0.0 --keys keys/server.key --up topk:0.01
+    """
+    if new_keys or sites:
+        return _write_keys(new_keys, sites, alone=not (keys or model or rounds or task or clients))
+    if app not in _APPS:
+        raise InputError(f"--app {app}: {nearest(app, _APPS)}")
+    if (model or rounds or task) if app == "skin" else set_:
+        raise InputError("--app skin takes only --set, and --app vision only the other options")
+    from thinwire.api import fed
+
+    _silence_flower()
+    settings = {key: value for key, _, value in (each.partition("=") for each in set_ or ())}
+    scores = fed.serve(
+        Address.parse(listen, _PORT),
+        out,
+        keys=keys,
+        clients=clients,
+        wait=wait,
+        task=task,
+        model=model,
+        rounds=rounds,
+        skin=settings if app == "skin" else None,
+        say=_say,
+    )
+    if scores:
+        page().print(fed.scores_table(scores))
+        print(f"Model: {out / 'model'}\nRounds, and scores by class: {out / 'results.json'}")
+
+
+def client(
+    address: Annotated[str, typer.Argument(help="The server's HOST or HOST:PORT.")],
+    path: Annotated[Path, typer.Argument(help="This site's images, as for `fed data`.")],
+    keys: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="This site's key file; needed off loopback.")
+    ] = None,
+    name: Annotated[str | None, typer.Option(help="Without --keys; default: PATH's name.")] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="For state and model; default: runs/site-NAME."),
+    ] = None,
+    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+    model: Annotated[
+        str | None, typer.Option(help="A local folder or module:function with the server's model.")
+    ] = None,
+    wait: Annotated[
+        float, typer.Option(min=0, metavar="SECONDS", help="For a server that is away.")
+    ] = 3600,
+) -> None:
+    """Train for a `fed server` on this site's images, which never leave it.
+
+    thinwire fed client lab.example.org photos --keys north.key
+    """
+    if keys and name:
+        raise InputError("--name has no effect with --keys: the key file names the site")
+    from thinwire.api import fed
+
+    _silence_flower()
+    fed.join(
+        Address.parse(address, _PORT),
+        path,
+        keys=keys,
+        name=name,
+        out=out,
+        device=device,
+        model=model,
+        wait=wait,
+        read=_read_with_progress,
+        say=_say,
+    )
+    _say("The run has ended")
+
+
+def _write_keys(folder: Path | None, sites: str, *, alone: bool) -> None:
+    from thinwire.federated.flower.keys import new_keys
+
+    names = sites.replace(",", " ").split()
+    if not (folder and names and alone):
+        raise InputError("give --new-keys FOLDER and --sites NAME,NAME, and no other option")
+    new_keys(folder, names)
+    kept = shlex.quote(str(folder / "server.key"))
+    print(f"keep on the server: thinwire fed server --listen 0.0.0.0 --keys {kept}")
+    for name in names:
+        print(f"move to {name}: thinwire fed client HOST PATH --keys {name}.key")
+
+
+def _silence_flower() -> None:
+    logging.getLogger("flwr").disabled = "FLWR_LOG_LEVEL" not in os.environ
+
+
+def _say(text: str) -> None:
+    """Print a line. It may quote another machine, so control characters are removed."""
+    progress().print("".join(c for c in text if c.isprintable() or c == "\n"))
