@@ -195,17 +195,7 @@ def _prepare(request: Comparing) -> _Ready:
             )
         task.encode(request.prompt)
     jobs = [
-        Job(
-            run=f"{spec.label}/{seed}",
-            label=spec.label,
-            name=spec.name,
-            method=a.method,
-            cluster=cluster,
-            train=a.train,
-            wire=a.wire,
-            seed=seed,
-            timeline=seed == seeds[0],
-        )
+        replace(Job.of(spec, a, cluster, seed), timeline=seed == seeds[0])
         for seed in seeds
         for spec, a in zip(specs, assigned, strict=True)
     ]

@@ -18,7 +18,7 @@ from thinwire.planner.rule import Advice, Option
 from thinwire.planner.workload import workload_of_task
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
-from thinwire.run.settings import TrainSettings, WireSettings
+from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, WireSettings
 from thinwire.runtime import Runner
 from thinwire.wire.base import Comm
 from thinwire.wire.faults import FaultPlan
@@ -90,6 +90,20 @@ class Job:
             staying = [nodes[i] for i in ([0] if self.regroups else servers)]
             elastic = self.wire.losses == "elastic" and self.method.traits.elastic
             check_away([nodes[i] for i in self.placement], staying, may_leave=elastic)
+
+    @staticmethod
+    def of(spec: MethodSpec, assigned: Assigned, cluster: Cluster, seed: int) -> Job:
+        """The run of a method as it was named, with the settings that `assign` gave it."""
+        return Job(
+            run=f"{spec.label}/{seed}",
+            label=spec.label,
+            name=spec.name,
+            method=assigned.method,
+            cluster=cluster,
+            train=assigned.train,
+            wire=assigned.wire,
+            seed=seed,
+        )
 
     @property
     def regroups(self) -> bool:

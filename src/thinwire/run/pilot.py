@@ -80,7 +80,12 @@ class Piloting:
             value = getattr(self, key)
             if value is not None and value < least:
                 raise InputError(f"pilot {key} = {value}; allowed: a whole number, {least} or more")
-        check_given(self.given)
+        for key in self.given:
+            if "train." in key and key.rpartition(".")[2] in _SET_BY_PILOT:
+                raise InputError(f"{key} has no effect on a pilot, which takes it from the plan")
+        # Settings of all methods can be checked before it is known which methods are trained.
+        common = {k: value for k, value in self.given.items() if k.startswith(("train.", "wire."))}
+        assign([MethodSpec(name=BASELINE)], common, {})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,22 +111,6 @@ class Trained:
 
 class _OutOfTimeError(Exception):
     """Patience is at its end."""
-
-
-def check_given(given: Mapping[str, Any]) -> None:
-    """What can be said of flat settings before it is known which methods are trained.
-
-    Args:
-        given: as `--set` gives them.
-
-    Raises:
-        InputError: what a pilot sets itself; an unknown setting of all methods.
-    """
-    for key in given:
-        if "train." in key and key.rpartition(".")[2] in _SET_BY_PILOT:
-            raise InputError(f"{key} has no effect on a pilot, which takes it from the plan")
-    common = {key: value for key, value in given.items() if key.startswith(("train.", "wire."))}
-    assign([MethodSpec(name=BASELINE)], common, {})
 
 
 def own_settings(task: str) -> TrainSettings:
@@ -176,10 +165,10 @@ def train_pilot(
     flops, size = 3.0 * task.flops_per_sample, request.cluster.size
     steps = request.steps or pilot_steps(flops, batch, size, len(specs))
     make_task, tested, shortened = _shortened(request, task, steps * batch * size)
-    jobs = _jobs(request, task, tested, specs, assigned, steps, batch)
+    jobs = _jobs(request, task, tested, assigned, steps, batch)
     folder = claim_folder(folder, "pilot")
     with Recorder(folder) as recorder:
-        recorder.write(header(_settings(request, specs), cluster_to_toml(request.cluster)))
+        recorder.write(header(_settings(request), cluster_to_toml(request.cluster)))
     ended, failures = _run_all(request, jobs, make_task, task.num_train, folder, patience)
     curves = {run.start.label: _curve(run, jobs) for run in read_record(folder).runs}
     return Trained(
@@ -210,37 +199,17 @@ def _shortened(
 
 
 def _jobs(
-    request: Piloting,
-    task: Task,
-    tested: int,
-    specs: Sequence[MethodSpec],
-    assigned: Sequence[Assigned],
-    steps: int,
-    batch: int,
+    request: Piloting, task: Task, tested: int, assigned: Sequence[Assigned], steps: int, batch: int
 ) -> list[Job]:
     """A run of each method on as many samples."""
-    samples = steps * batch * request.cluster.size
-    epochs, evals = samples / task.num_train, _num_evals(tested, samples)
-    return [
-        Job(
-            run=f"{spec.label}/{request.seed}",
-            label=spec.label,
-            name=spec.name,
-            method=own.method,
-            cluster=request.cluster.always_there(),
-            train=replace(own.train, batch=batch, epochs=epochs, evals=evals, split="equal"),
-            wire=own.wire,
-            seed=request.seed,
-        )
-        for spec, own in zip(specs, assigned, strict=True)
-    ]
-
-
-def _num_evals(tested: int, samples: int) -> int:
-    """A test costs a forward pass of each test sample, a third of what a training sample does."""
-    fewest, most = _EVALS
-    affordable = 3 * samples // max(1, tested)
-    return max(fewest, min(most, affordable))
+    samples, (fewest, most) = steps * batch * request.cluster.size, _EVALS
+    # A test costs a forward pass of each test sample, a third of what a training sample does.
+    evals = max(fewest, min(most, 3 * samples // max(1, tested)))
+    cluster, epochs, jobs = request.cluster.always_there(), samples / task.num_train, []
+    for spec, own in zip(request.methods, assigned, strict=True):
+        train = replace(own.train, batch=batch, epochs=epochs, evals=evals, split="equal")
+        jobs.append(Job.of(spec, replace(own, train=train), cluster, request.seed))
+    return jobs
 
 
 def _run_all(
@@ -310,12 +279,12 @@ def _line_of(reason: str) -> str:
     return lines[-1 if lines[0].startswith("Traceback") else 0]
 
 
-def _settings(request: Piloting, specs: Sequence[MethodSpec]) -> dict[str, Any]:
+def _settings(request: Piloting) -> dict[str, Any]:
     return {
         "verb": "pilot",
         "task": request.task,
         "data": request.data,
-        "methods": [spec.label for spec in specs],
+        "methods": [spec.label for spec in request.methods],
         "seeds": [request.seed],
         "target": TARGETS.get(request.task),
         "given": dict(request.given),

@@ -138,22 +138,12 @@ def _job(request: Running, size: int) -> tuple[Job, Task]:
     _check_size(cluster, assigned.method.traits.workers, size)
     if request.resume is not None:
         refuse_unresumable_run(assigned.method)
-    limit = {"train_limit": assigned.train.train_limit}
-    job = Job(
-        run=f"{spec.label}/{request.seed}",
-        label=spec.label,
-        name=spec.name,
-        method=assigned.method,
-        cluster=cluster.select(range(size)),
-        train=assigned.train,
-        wire=assigned.wire,
-        seed=request.seed,
-    )
+    job = Job.of(spec, assigned, cluster.select(range(size)), request.seed)
     if job.regroups:  # the other machines may join
         job = replace(job, cluster=cluster)
     if job.wire.emulate:
         check_emulation(job.cluster, request.device)
-    task = load_task(request.task, request.data, **limit)
+    task = load_task(request.task, request.data, train_limit=job.train.train_limit)
     return resolve_auto(job, task), task
 
 
