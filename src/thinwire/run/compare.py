@@ -18,10 +18,14 @@ from thinwire.errors import InputError
 from thinwire.planner import predict
 from thinwire.planner.workload import workload_of_task
 from thinwire.report import (
+    Eval,
     Follower,
+    Line,
     LiveView,
     Recorder,
     Rendered,
+    RunRecord,
+    Sample,
     parse_target,
     read_record,
     render,
@@ -30,13 +34,13 @@ from thinwire.report.heading import header
 from thinwire.report.sample import print_samples
 from thinwire.report.target import target_meaning
 from thinwire.run import example
-from thinwire.run.experiment import Job, resolve_auto
+from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.folders import Stopped, claim_folder
-from thinwire.run.pool import Failure, run_jobs
+from thinwire.run.pool import Failure, run_jobs, threads_of
 from thinwire.run.recipes import DEFAULT_METHODS, TARGETS, recipes_for
 from thinwire.run.settings import Assigned, MethodSpec, assign
-from thinwire.run.train_on import MODEL_FILE, train_on
-from thinwire.run.weights import weights_file
+from thinwire.run.weights import KeptWeights, weights_file
+from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.text import AbstractText
 from thinwire.units import format_time
@@ -56,6 +60,12 @@ __all__ = [
 
 _MINUTE = 52.0
 """Seconds until the winner stops training; starting and the report take the rest of a minute."""
+
+_MODEL_FILE = "model.pt"
+
+_LEAST, _MOST = 0.5, 4.0
+"""How long the winner trains on, in lengths of its compared run. The schedule starts again, which
+a shorter run doesn't repay."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,7 +141,6 @@ class _Ready:
     """A request with everything looked up and checked."""
 
     request: Comparing
-    specs: tuple[MethodSpec, ...]
     jobs: tuple[Job, ...]
     task: Task
     make_task: Callable[[], Task]
@@ -204,7 +213,6 @@ def _prepare(request: Comparing) -> _Ready:
         parts_of(parts, task.train_data()[1], cluster.size, seeds[0])  # raises before any run
     return _Ready(
         request=replace(request, cluster=cluster_to_toml(cluster), seeds=seeds, target=target),
-        specs=tuple(specs),
         jobs=tuple(jobs),
         task=task,
         make_task=make_task,
@@ -215,12 +223,11 @@ def _prepare(request: Comparing) -> _Ready:
 def _run_all(ready: _Ready, folder: Path, done: frozenset[tuple[str, int]]) -> list[Failure]:
     request = ready.request
     jobs = [job for job in ready.jobs if (job.label, job.seed) not in done]
-    follower = Follower(folder, from_end=True)
+    follower, labels = Follower(folder, from_end=True), list(ready.steps)
     with Recorder(folder) as recorder:
-        recorder.write(header(_settings(request, ready.specs), request.cluster, request.command))
+        recorder.write(header(_settings(request, labels), request.cluster, request.command))
     if not jobs:
         return []
-    labels = [spec.label for spec in ready.specs]
     _introduce(ready)
     with LiveView(len(jobs), console=progress(), num_steps=ready.steps, labels=labels) as view:
         return run_jobs(
@@ -262,13 +269,37 @@ def _continue_prompt(ready: _Ready, found: Rendered, console: Console, seconds: 
         progress().print(f"The prompt is not continued: {file} is missing.")
         return found
     assert isinstance(ready.task, AbstractText)
-    sample = train_on(job, run, ready.task, folder, prompt=ready.request.prompt, seconds=seconds)
+    sample = _train_on(job, run, ready.task, folder, ready.request.prompt, seconds)
     with Recorder(folder) as recorder:
         recorder.write(sample)
     found = render(folder, target=ready.request.target, console=Console(quiet=True))
     print_samples(found.record, console)
-    console.print(f"\nModel: {folder / MODEL_FILE}", highlight=False, markup=False, soft_wrap=True)
+    console.print(f"\nModel: {folder / _MODEL_FILE}", highlight=False, markup=False, soft_wrap=True)
     return found
+
+
+def _train_on(
+    job: Job, run: RunRecord, task: AbstractText, folder: Path, prompt: str, seconds: float
+) -> Sample:
+    """Train on from a run's weights for about so many real seconds, save them, and write a text."""
+    assert run.end is not None
+    kept = KeptWeights(task, weights_file(folder, job.run))
+    steps, time, loss = run.end.steps, run.end.time, run.evals[-1].loss
+    length = min(seconds / run.end.wall, _MOST)
+    if length >= _LEAST:
+        progress().print(f"\n{job.label} trains on for about {length * run.end.wall:.0f} s ...")
+        train = replace(job.train, epochs=length * job.train.epochs, evals=1)
+        more = replace(job, train=train, seed=seed_for(job.seed, "train on"), timeline=False)
+        lines: list[Line] = []
+        with threads_of(more):
+            end = run_virtual(more, kept.as_task(), lines.append)
+        steps, time = steps + end.steps, time + end.time
+        loss = [line.loss for line in lines if isinstance(line, Eval)][-1]
+    kept.save(folder / _MODEL_FILE)
+    model = task.model()
+    model.load_state_dict(kept.last)
+    text = task.continue_text(model, prompt, 160, temperature=0.5, seed=job.seed)[len(prompt) :]
+    return Sample(run=job.run, prompt=prompt, text=text, steps=steps, time=time, loss=loss)
 
 
 def _train_limit(specs: Sequence[MethodSpec], assigned: Sequence[Assigned]) -> int | None:
@@ -330,12 +361,12 @@ def _seeds(seeds: Sequence[int]) -> tuple[int, ...]:
     return tuple(seeds)
 
 
-def _settings(request: Comparing, specs: Sequence[MethodSpec]) -> dict[str, Any]:
+def _settings(request: Comparing, labels: list[str]) -> dict[str, Any]:
     return {
         "verb": "compare",
         "task": request.task,
         "data": request.data,
-        "methods": [spec.label for spec in specs],
+        "methods": labels,
         "specs": list(request.methods),
         "seeds": list(request.seeds),
         "target": request.target,
