@@ -23,40 +23,34 @@ _AFTER_RANK_0 = 10.0
 def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, str]) -> int:
     """Run the command in `count` processes; rank 0's exit code. torchrun would end all of them when
     one dies."""
-    with tempfile.NamedTemporaryFile("w", prefix="thinwire-token-") as file:  # only ours to read
-        print(env[TOKEN], file=file, flush=True)
-        return _run_ranks(count, arguments, env, file.name)
-
-
-def _run_ranks(
-    count: int, arguments: Sequence[str], env: Mapping[str, str], token_file: str
-) -> int:
     port = str(free_port())
     place = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
-    place[TOKEN_FILE] = token_file
     command = [sys.executable, "-m", "thinwire", *arguments]
-    ranks = [
-        subprocess.Popen(command, env={**env, **place, "RANK": str(r), "LOCAL_RANK": str(r)})
-        for r in range(count)
-    ]
-    signal.signal(signal.SIGTERM, lambda *_: ranks[0].terminate())
-    try:
-        joining = place | {"WORLD_SIZE": str(max(count, 2))}
-        variables = " ".join(f"{key}={shlex.quote(value)}" for key, value in joining.items())
-        tell(
-            f"process ids by rank: {', '.join(str(each.pid) for each in ranks)}. Rank 1 "
-            f"{'rejoins' if count > 1 else 'joins'} by\n"
-            f"  RANK=1 {variables} thinwire {shlex.join(arguments)}"
-        )
-        code = ranks[0].wait()
-        return code if code >= 0 else 128 - code
-    finally:
-        with contextlib.suppress(subprocess.TimeoutExpired):
+    with tempfile.NamedTemporaryFile("w", prefix="thinwire-token-") as file:  # only ours to read
+        print(env[TOKEN], file=file, flush=True)
+        place[TOKEN_FILE] = file.name
+        ranks = [
+            subprocess.Popen(command, env={**env, **place, "RANK": str(r), "LOCAL_RANK": str(r)})
+            for r in range(count)
+        ]
+        signal.signal(signal.SIGTERM, lambda *_: ranks[0].terminate())
+        try:
+            joining = place | {"WORLD_SIZE": str(max(count, 2))}
+            variables = " ".join(f"{key}={shlex.quote(value)}" for key, value in joining.items())
+            tell(
+                f"process ids by rank: {', '.join(str(each.pid) for each in ranks)}. Rank 1 "
+                f"{'rejoins' if count > 1 else 'joins'} by\n"
+                f"  RANK=1 {variables} thinwire {shlex.join(arguments)}"
+            )
+            code = ranks[0].wait()
+            return code if code >= 0 else 128 - code
+        finally:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                for each in ranks:
+                    each.wait(_AFTER_RANK_0)
             for each in ranks:
-                each.wait(_AFTER_RANK_0)
-        for each in ranks:
-            each.kill()
-            each.wait()
+                each.kill()
+                each.wait()
 
 
 def quit_on_signal(roll: RollCall) -> None:

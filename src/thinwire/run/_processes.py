@@ -17,8 +17,8 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import FrameType, TracebackType
-from typing import BinaryIO, Protocol
+from types import FrameType
+from typing import BinaryIO
 
 import torch
 
@@ -30,14 +30,6 @@ _GRACE = 5.0
 
 
 _LARGE = ("PIL", "matplotlib", "numpy", "pandas", "scipy", "sklearn", "torchvision")
-
-
-class _Child(Protocol):
-    pid: int
-
-    def wait(self, timeout: float | None = None) -> int:
-        """The exit code, negative for a signal; raises subprocess.TimeoutExpired."""
-        ...
 
 
 class _Forked:
@@ -53,7 +45,7 @@ class _Forked:
         self._ends = os.pidfd_open(pid)
 
     def wait(self, timeout: float | None = None) -> int:
-        """See `_Child`."""
+        """As `Popen.wait`: the exit code, negative for a signal."""
         if self._code is None:
             poll = select.poll()
             poll.register(self._ends, select.POLLIN)
@@ -81,10 +73,10 @@ class Processes:
         self._command = command
         self._size = size
         self._folder = folder
-        self._children: list[_Child] = []
+        self._children: list[subprocess.Popen[bytes] | _Forked] = []
         self._outputs: list[int] = []
         self._printing = threading.Lock()
-        self._output: threading.Thread | None = None
+        self._output = threading.Thread(target=self._gather, name="thinwire-output", daemon=True)
 
     def __enter__(self) -> Processes:
         self._before = signal.signal(signal.SIGTERM, _stop)
@@ -102,7 +94,6 @@ class Processes:
         except BaseException:
             self._end_all()
             raise
-        self._output = threading.Thread(target=self._gather, name="thinwire-output", daemon=True)
         self._output.start()
         return self
 
@@ -112,24 +103,24 @@ class Processes:
         self.lines.append(ours)
         self._outputs.append(reading)
         place = _place(rank, self._size, theirs.fileno())
-        start = self._fork if fork else self._spawn
-        self._children.append(start(place, theirs, writing))
+        if fork:
+            child = self._fork(place, writing)
+        else:
+            guest = "from thinwire.run.guest import main; main()"
+            child = subprocess.Popen(
+                [sys.executable, "-c", guest, *self._command],
+                env={**os.environ, **place},
+                pass_fds=(theirs.fileno(),),
+                stdin=subprocess.DEVNULL,
+                stdout=writing,
+                stderr=writing,
+                process_group=0,
+            )
+        self._children.append(child)
         theirs.close()
         os.close(writing)
 
-    def _spawn(self, place: Mapping[str, str], line: socket.socket, output: int) -> _Child:
-        guest = "from thinwire.run.guest import main; main()"
-        return subprocess.Popen(
-            [sys.executable, "-c", guest, *self._command],
-            env={**os.environ, **place},
-            pass_fds=(line.fileno(),),
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            process_group=0,
-        )
-
-    def _fork(self, place: Mapping[str, str], line: socket.socket, output: int) -> _Child:
+    def _fork(self, place: Mapping[str, str], output: int) -> _Forked:
         sys.stdout.flush()
         sys.stderr.flush()
         pid = os.fork()
@@ -160,15 +151,11 @@ class Processes:
             return f"was killed by {signal.Signals(-code).name}"
         return f"ended with exit code {code}"
 
-    def _log(self, rank: int) -> Path:
-        return self._folder / f"rank-{rank}.log"
-
     def join(self) -> None:
         """Wait until every process has ended and its output has been shown."""
         for child in self._children:
             child.wait()
-        if self._output is not None:
-            self._output.join(_GRACE)
+        self._output.join(_GRACE)
 
     def say(self, text: str) -> None:
         """A line of our own between the ranks'."""
@@ -180,7 +167,7 @@ class Processes:
         selector = selectors.DefaultSelector()
         with contextlib.ExitStack() as stack:
             for rank, output in enumerate(self._outputs):
-                log = stack.enter_context(self._log(rank).open("wb"))
+                log = stack.enter_context((self._folder / f"rank-{rank}.log").open("wb"))
                 selector.register(output, selectors.EVENT_READ, _Lines(rank, log))
             while selector.get_map():
                 for key, _ in selector.select():
@@ -194,26 +181,17 @@ class Processes:
                         selector.unregister(key.fd)
                         os.close(key.fd)
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if isinstance(error, Exception):
-                self._let_end()
+                until = time.monotonic() + _GRACE
+                for child in self._children:
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        child.wait(max(0.0, until - time.monotonic()))
         finally:
             self._end_all()
-        if self._output is not None:
-            self._output.join(_GRACE)
+        self._output.join(_GRACE)
         signal.signal(signal.SIGTERM, self._before)
-
-    def _let_end(self) -> None:
-        until = time.monotonic() + _GRACE
-        for child in self._children:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                child.wait(max(0.0, until - time.monotonic()))
 
     def _end_all(self) -> None:
         """End every process and what it has started itself."""

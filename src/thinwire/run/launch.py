@@ -23,7 +23,6 @@ import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
 from typing import IO, TextIO
 
 from thinwire._base.interrupts import handling
@@ -186,22 +185,10 @@ def run_over_ssh(
     refuse_windows()
     limits = limits or Limits()
     printer = _Printer(hosts, out or sys.stdout, err or sys.stderr)
-    with _signals():
+    # A launcher that is asked to end ends its hosts first; nohup keeps its meaning.
+    heard = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
+    with handling(dict.fromkeys(heard, signal.default_int_handler)):
         return _Launch(hosts, command, limits, printer, elastic).run()
-
-
-class _Stopped(KeyboardInterrupt):
-    """SIGTERM or SIGHUP came."""
-
-
-def _signals() -> contextlib.AbstractContextManager[None]:
-    """A launcher that is asked to end ends its hosts first."""
-
-    def stop(number: int, _frame: FrameType | None) -> None:
-        raise _Stopped(number)
-
-    numbers = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
-    return handling(dict.fromkeys(numbers, stop))  # nohup keeps its meaning
 
 
 class _Printer:
@@ -309,15 +296,11 @@ class _Launch:
             process.stdin.write(program)
             process.stdin.flush()
         for file, error in ((process.stdout, False), (process.stderr, True)):
-            assert file is not None
-            self._thread(remote, self._pass_on, remote, file, error)
+            thread = threading.Thread(target=self._pass_on, args=(remote, file, error), daemon=True)
+            remote.threads.append(thread)
+            thread.start()
         threading.Thread(target=self._watch, args=(remote,), daemon=True).start()
         return remote
-
-    def _thread(self, remote: _Remote, target: object, *args: object) -> None:
-        thread = threading.Thread(target=target, args=args, daemon=True)  # pyright: ignore[reportArgumentType]
-        remote.threads.append(thread)
-        thread.start()
 
     def _watch(self, remote: _Remote) -> None:
         code = remote.process.wait()
@@ -350,7 +333,8 @@ class _Launch:
                 alive -= 1
                 if remote in self._needed:
                     self._note_end(remote)
-                    until = min(until, time.monotonic() + self._left())
+                    left = self._limits.settle if self._failed else self._limits.patience
+                    until = min(until, time.monotonic() + left)
                 elif remote.code:
                     self._note_absence(remote)
             except queue.Empty:
@@ -371,9 +355,6 @@ class _Launch:
             self._redials[self._remotes.index(remote)] = time.monotonic() + self._limits.redial
             then = f"trying again in {self._limits.redial:g} s"
         self._printer.say(f"{remote.machine.name} {_why(remote)}; {then}")
-
-    def _left(self) -> float:
-        return self._limits.settle if self._failed else self._limits.patience
 
     def _note_end(self, remote: _Remote) -> None:
         if remote.code and not self._failed:

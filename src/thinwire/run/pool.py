@@ -71,13 +71,13 @@ def run_jobs(
     Returns:
         The jobs that failed; the others are in the record.
     """
+    first = next(n for n in itertools.count(1) if not (folder / f"record-{n}.jsonl").exists())
     if b"__main__" in pickle.dumps((jobs, make_task)):
         # A class from a notebook or the user's script exists in this process only.
-        here = _Process(folder, _first_free_part(folder))
+        here = _Process(folder, first)
         return _failures((job, _run_in(here, job, make_task, keep_weights, watch)) for job in jobs)
     context = fork_context()
     numbers: SimpleQueue[int] = context.SimpleQueue()
-    first = _first_free_part(folder)
     workers = max(1, min(processes, len(jobs)))
     for part in range(first, first + workers):
         numbers.put(part)
@@ -85,7 +85,9 @@ def run_jobs(
     with without_interrupts(), without_main():
         futures = {pool.submit(_run, job, make_task, keep_weights): job for job in jobs}
     try:
-        for _ in _pending(futures):
+        pending = set(futures)
+        while pending:
+            _, pending = wait(pending, timeout=0.2)
             watch()
     except BaseException:
         for process in list((pool._processes or {}).values()):  # None once it has broken
@@ -101,25 +103,11 @@ def _failures(outcomes: Iterator[tuple[Job, str]]) -> list[Failure]:
     return [Failure(run=job.run, reason=reason) for job, reason in outcomes if reason]
 
 
-def _pending(futures: dict[Future[str], Job]) -> Iterator[None]:
-    todo = set(futures)
-    while todo:
-        _, todo = wait(todo, timeout=0.2)
-        yield
-
-
 def _outcome(future: Future[str]) -> str:
     try:
         return future.result()
     except BrokenProcessPool:
         return "its process was killed (out of memory?); run with --processes 1"
-
-
-def _first_free_part(folder: Path) -> int:
-    for part in itertools.count(1):
-        if not (folder / f"record-{part}.jsonl").exists():
-            return part
-    raise AssertionError
 
 
 def _begin(folder: Path, numbers: SimpleQueue[int]) -> None:

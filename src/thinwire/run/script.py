@@ -18,10 +18,11 @@ from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report import Recorder
+from thinwire.report.heading import header
 from thinwire.report.record import Run
 from thinwire.report.writer import MAX_SPANS, RunWriter, Totals
 from thinwire.run._processes import Processes
-from thinwire.run.compare import header, named_cluster
+from thinwire.run.compare import named_cluster
 from thinwire.run.experiment import joules_of
 from thinwire.run.folders import claim_folder, refuse_used
 from thinwire.run.settings import MethodSpec
@@ -125,10 +126,19 @@ def recorded_run(
             warn_after=max(request.warn_after, _QUIET if spec else 0.0),
             deadline=request.deadline,
         )
-        with _recorded(recorder, request, cluster, server, spec), _pointed_to(processes, logs):
+        began, failure = time.perf_counter(), None
+        try:
             server.run()
             processes.join()
             yield server
+        except BaseException as error:
+            failure = error
+            if isinstance(error, ThinwireError):
+                processes.say(f"what each rank printed is in {logs}")
+            raise
+        finally:
+            start = _run_line(request, cluster, server, spec)
+            _write_run(recorder, start, server, failure, began, compared=spec is not None)
 
 
 def _progress_of(label: str) -> Callable[[ClockServer], None]:
@@ -165,57 +175,40 @@ def cluster_for(request: Scripting) -> Cluster:
     return cluster
 
 
-@contextlib.contextmanager
-def _pointed_to(processes: Processes, folder: Path) -> Iterator[None]:
-    try:
-        yield
-    except ThinwireError:
-        processes.say(f"what each rank printed is in {folder}")
-        raise
-
-
 # The record.
 
 
-@contextlib.contextmanager
-def _recorded(
+def _write_run(
     recorder: Recorder,
-    request: Scripting,
-    cluster: Cluster,
+    start: Run,
     server: ClockServer,
-    spec: MethodSpec | None,
-) -> Iterator[None]:
-    """Write the run's lines, however it ends."""
-    began = time.perf_counter()
-    failure = None
-    try:
-        yield
-    except BaseException as error:
-        failure = error
-        raise
-    finally:
-        start = _run_line(request, cluster, server, spec)
-        writer = RunWriter(start.run, recorder.write)
-        writer.write(start)
-        _write_logged(writer, server.logged)
-        writer.timeline(server.spans, server.size)
-        for text, moment in server.notes.items():
-            writer.note(moment, text)
-        if len(server.spans) >= MAX_SPANS and spec is None:
-            end = server.spans[MAX_SPANS - 1][3] / 1e9
-            writer.note(end, f"the timeline has the first {MAX_SPANS} spans")
-        writer.end(
-            server.elapsed,
-            [Totals.of(meter) for meter in server.meters[: server.size]],
-            failure,
-            phases=[],
-            steps=server.steps,
-            server_sent=sum(meter.sent for meter in server.meters[server.size :]),
-            digest=server.digests[0] if server.digests else "",
-            agree=len(set(server.digests)) <= 1,
-            joules=joules_of(server.world, list(range(server.size))) if server.world else [],
-            wall=time.perf_counter() - began,
-        )
+    failure: BaseException | None,
+    began: float,
+    *,
+    compared: bool,
+) -> None:
+    """Write the lines of a run that has ended, well or not."""
+    writer = RunWriter(start.run, recorder.write)
+    writer.write(start)
+    _write_logged(writer, server.logged)
+    writer.timeline(server.spans, server.size)
+    for text, moment in server.notes.items():
+        writer.note(moment, text)
+    if len(server.spans) >= MAX_SPANS and not compared:
+        end = server.spans[MAX_SPANS - 1][3] / 1e9
+        writer.note(end, f"the timeline has the first {MAX_SPANS} spans")
+    writer.end(
+        server.elapsed,
+        [Totals.of(meter) for meter in server.meters[: server.size]],
+        failure,
+        phases=[],
+        steps=server.steps,
+        server_sent=sum(meter.sent for meter in server.meters[server.size :]),
+        digest=server.digests[0] if server.digests else "",
+        agree=len(set(server.digests)) <= 1,
+        joules=joules_of(server.world, list(range(server.size))) if server.world else [],
+        wall=time.perf_counter() - began,
+    )
 
 
 def _write_logged(writer: RunWriter, logged: Sequence[Logged]) -> None:
