@@ -8,8 +8,9 @@ the most where it matters: near the best clock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import itemgetter
 
 import numpy as np
 from numpy.typing import NDArray
@@ -89,8 +90,8 @@ def fit(curve: Curve, powers: tuple[float, ...] = POWERS) -> Fit:
     times = np.array([point.time for point in curve.points])
     powers_drawn = np.array([point.power for point in curve.points])
     f = clocks / clocks[-1]
-    _, q, time_terms = min(_time_fits(f, times, powers), key=_error)
-    _, (end, floor), power_terms = min(_power_fits(f, powers_drawn), key=_error)
+    _, q, time_terms = min(_time_fits(f, times, powers), key=itemgetter(0))
+    _, (end, floor), power_terms = min(_power_fits(f, powers_drawn), key=itemgetter(0))
     return Fit(
         curve=curve,
         q=q,
@@ -99,10 +100,6 @@ def fit(curve: Curve, powers: tuple[float, ...] = POWERS) -> Fit:
         floor=floor,
         power_terms=power_terms,
     )
-
-
-def _error(found: tuple[float, object, object]) -> float:
-    return found[0]
 
 
 def _time_fits(
@@ -131,8 +128,7 @@ def _volts(f: Array, end: float, floor: float) -> Array:
 
 def _two_terms(column: Array, wanted: Array) -> tuple[float, float]:
     """x and y, both 0 or more, that bring x * column + y nearest to what is wanted, relatively."""
-    rows: Callable[[Array], Array] = lambda each: each / wanted  # noqa: E731
-    both = np.stack([rows(column), rows(np.ones_like(column))], axis=1)
+    both = np.stack([column / wanted, np.ones_like(column) / wanted], axis=1)
     ones = np.ones_like(wanted)
     x, y = np.linalg.lstsq(both, ones, rcond=None)[0]
     if x >= 0 and y >= 0:

@@ -64,11 +64,14 @@ def restored(controls: Sequence[Control], file: Path) -> Iterator[None]:
         watchdog = _start_watchdog(file)
         stack.callback(watchdog.wait)
         stack.callback(handle.close)  # lets the watchdog go
-        stack.enter_context(_signals_raise())
+        # What is ignored stays so: nohup ignores the end of the terminal.
+        heard = [each for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
+        stack.enter_context(handling(dict.fromkeys(heard, _exit_at_signal)))
         try:
             yield
         finally:
-            with _signals_wait():
+            # Nothing interrupts this; what comes meanwhile is forgotten, for the end is near.
+            with handling(dict.fromkeys((signal.SIGINT, *_SIGNALS), signal.SIG_IGN)):
                 _put_back(handle)
 
 
@@ -154,21 +157,6 @@ def _boot() -> str:
     return _BOOT.read_text() if _BOOT.exists() else ""
 
 
-@contextmanager
-def _signals_raise() -> Iterator[None]:
+def _exit_at_signal(number: int, frame: FrameType | None) -> NoReturn:
     """What would end the process at once ends the block instead."""
-
-    def end(number: int, frame: FrameType | None) -> NoReturn:
-        raise SystemExit(128 + number)
-
-    # What is ignored stays so: nohup ignores the end of the terminal.
-    heard = [each for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
-    with handling(dict.fromkeys(heard, end)):
-        yield
-
-
-@contextmanager
-def _signals_wait() -> Iterator[None]:
-    """Nothing interrupts the block; what comes meanwhile is forgotten, for the end is near."""
-    with handling({each: signal.SIG_IGN for each in (signal.SIGINT, *_SIGNALS)}):
-        yield
+    raise SystemExit(128 + number)

@@ -21,7 +21,7 @@ _PROBES = 3
 """Further measurements that a bound on the slow-down may cost."""
 
 
-def spread(values: Sequence[float], count: int = SPREAD, lowest: float = _LOWEST) -> list[float]:
+def spread(values: Sequence[float], count: int = SPREAD) -> list[float]:
     """Settings at even distances, the highest and the lowest worth trying among them.
 
     >>> spread([1530, 1380, 1335, 1140, 952, 757, 405], 5)
@@ -30,7 +30,7 @@ def spread(values: Sequence[float], count: int = SPREAD, lowest: float = _LOWEST
     if count < 2:
         raise InputError(f"{count} settings: at least two are needed, including the highest")
     top = max(values)
-    valid = sorted(value for value in set(values) if value >= lowest * top)
+    valid = sorted(value for value in set(values) if value >= _LOWEST * top)
     step = (top - valid[0]) / (count - 1)
     wanted = [valid[0] + i * step for i in range(count)]
     return sorted({min(valid, key=lambda v, w=each: abs(v - w)) for each in wanted})
