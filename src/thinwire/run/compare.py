@@ -129,10 +129,9 @@ def with_defaults(
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What came of it: the report, and the runs that failed."""
+    """What came of it: the run folder, and the runs that failed."""
 
     folder: Path
-    rendered: Rendered
     failures: tuple[Failure, ...]
 
 
@@ -173,10 +172,10 @@ def compare(
         failures = _run_all(ready, folder, done)
         rendered = render(folder, target=ready.request.target, console=console)
         if request.prompt:
-            rendered = _continue_prompt(ready, rendered, console, until - time.monotonic())
+            _continue_prompt(ready, rendered, console, until - time.monotonic())
     except KeyboardInterrupt:
         raise Stopped(folder) from None
-    return Outcome(folder=folder, rendered=rendered, failures=tuple(failures))
+    return Outcome(folder=folder, failures=tuple(failures))
 
 
 def named_cluster(text: str) -> Cluster:
@@ -258,16 +257,16 @@ def _introduce(ready: _Ready) -> None:
         )
 
 
-def _continue_prompt(ready: _Ready, found: Rendered, console: Console, seconds: float) -> Rendered:
-    """The report with the winner's text; unchanged if there is no winner, or a text already."""
+def _continue_prompt(ready: _Ready, found: Rendered, console: Console, seconds: float) -> None:
+    """Add the winner's text to the report, unless there is no winner, or a text already."""
     record, chosen, folder = found.record, found.comparison.chosen, found.record.folder
     if chosen is None or any(run.samples for run in record.runs):
-        return found
+        return
     run = next(run for run in record.of(chosen.label) if run.status == "ok")
     job = next(job for job in ready.jobs if job.run == run.start.run)
     if not (file := weights_file(folder, job.run)).exists():
         progress().print(f"The prompt is not continued: {file} is missing.")
-        return found
+        return
     assert isinstance(ready.task, AbstractText)
     sample = _train_on(job, run, ready.task, folder, ready.request.prompt, seconds)
     with Recorder(folder) as recorder:
@@ -275,7 +274,6 @@ def _continue_prompt(ready: _Ready, found: Rendered, console: Console, seconds: 
     found = render(folder, target=ready.request.target, console=Console(quiet=True))
     print_samples(found.record, console)
     console.print(f"\nModel: {folder / _MODEL_FILE}", highlight=False, markup=False, soft_wrap=True)
-    return found
 
 
 def _train_on(

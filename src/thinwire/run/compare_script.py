@@ -79,10 +79,10 @@ def compare_script(
                     starts.append((logs / _START).read_text())
                     if new and starts[-1] != starts[0]:
                         recorder.write(Note(run=run, time=0.0, text=_OTHER_START))
-        rendered = render(folder, target=target, console=console)
+        render(folder, target=target, console=console)
     except KeyboardInterrupt:
         raise Stopped(folder) from None
-    return Outcome(folder=folder, rendered=rendered, failures=tuple(failures))
+    return Outcome(folder=folder, failures=tuple(failures))
 
 
 def resume_script(record: Record, console: Console) -> Outcome:

@@ -32,8 +32,8 @@ from thinwire.wire.virtual.clock_server import ClockServer, Logged
 
 _MAX_REPLAYED_SPANS = 300_000
 _PROGRESS_EVERY = 20.0
-_QUIET = 120.0
-"""Seconds before a comparison, which shows its progress, warns of a busy rank."""
+_WARN_AFTER, _QUIET = 10.0, 120.0
+"""Seconds before a run warns of a busy rank, and before a comparison, which shows its progress."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,6 @@ class Scripting:
         workers: use the cluster's first nodes only; 0 is all.
         link_model: of the network.
         seed: of the cluster's jitter; the script's own seeds are its own.
-        warn_after: see `ClockServer`.
         deadline: see `ClockServer`.
         out: run folder; None is a new one under `runs`.
     """
@@ -58,7 +57,6 @@ class Scripting:
     workers: int = 0
     link_model: str = "fair"
     seed: int = 0
-    warn_after: float = 10.0
     deadline: float = 1800.0
     out: Path | None = None
 
@@ -123,7 +121,7 @@ def recorded_run(
             seed=request.seed,
             trace=True,
             max_spans=_MAX_REPLAYED_SPANS,
-            warn_after=max(request.warn_after, _QUIET if spec else 0.0),
+            warn_after=_QUIET if spec else _WARN_AFTER,
             deadline=request.deadline,
         )
         began, failure = time.perf_counter(), None
