@@ -93,6 +93,7 @@ def test_a_command_that_fails_ends_the_sweep_and_restores(thinwire, nvml):
         (("measure", "no-such-command"), 1, "cannot be started"),
         (("slack", "--work", "abacus"), 2, "no such measurement; there are: A40,"),
         (("slack", "--out", "c.toml"), 2, "needs exactly one measurement"),
+        (("slack", "--work", "v100, resnet50 ", "--idle", "200 W", "--out", "c.toml"), 2, "idle ="),
     ],
 )
 def test_bad_input_is_named_and_nothing_is_set(thinwire, nvml, arguments, code, named):

@@ -19,7 +19,7 @@ from thinwire.energy import Energy, measured, meter_here
 from thinwire.energy.control import Control, controls_of
 from thinwire.energy.curve import Curve, Point, cheapest, read_curve, read_curves
 from thinwire.energy.search import spread
-from thinwire.energy.slack import measured_curves
+from thinwire.energy.slack import check_idle, measured_curves
 from thinwire.errors import InputError
 from thinwire.report.table import Table
 from thinwire.units import format_energy, format_power, format_time
@@ -127,6 +127,8 @@ def slack(
     if out is not None and len(chosen) > 1:
         names = "; ".join(curve.name for curve in chosen)
         raise InputError(f"--out needs exactly one measurement, but --work matches {names}")
+    if out is not None:
+        check_idle(idle, chosen)  # or there would be no cluster to write
     machines, results = load_cluster(cluster), []
     say(f"simulating {len(chosen)} clusters ...")
     for curve in chosen:
