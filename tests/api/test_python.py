@@ -98,10 +98,12 @@ def test_a_program_needs_no_main_guard():
     Path("program.py").write_text(
         "import thinwire as tw\nprint('begun')\n"
         "found = tw.compare(task='thinwire.testing.toys:Moons', methods='alone', seeds=[7],\n"
-        "                   settings={'train.epochs': 0.2})\nprint(found.record.done())"
+        "                   settings={'train.epochs': 0.2})\nprint(found.record.done())\n"
+        "assert '--seeds=7,' in found.record.header.command"
     )
     done = subprocess.run([sys.executable, "program.py"], capture_output=True, timeout=300)
     assert done.stdout == b"begun\n{('alone', 7)}\n", done.stderr
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow

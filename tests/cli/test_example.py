@@ -17,6 +17,7 @@ from thinwire.tasks import load_task
     [
         ("", ("shakespeare", "three-pcs", 1)),
         ("--seeds 3", ("shakespeare", "three-pcs", 3)),
+        ("--seeds 7,", ("shakespeare", "three-pcs", 1)),
         ("three-pcs-vpn --methods ddp", ("shakespeare", "three-pcs-vpn", 1)),
         ("office --task shakespeare", ("shakespeare", "office", 1)),
         ("--task digits", ("digits", "office", 3)),

@@ -29,14 +29,14 @@ def parse_methods(text: str) -> tuple[str, ...]:
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:
-    """The value of --seeds."""
+    """The value of --seeds: a count, or a list. "7," is the list of one seed."""
     try:
-        numbers = [int(part) for part in text.split(",")]
+        numbers = [int(part) for part in text.removesuffix(",").split(",")]
     except ValueError:
         raise InputError(
             f"--seeds {text!r}: give a count, such as 3, or a list, such as 7,8,9"
         ) from None
-    if len(numbers) == 1 and "," not in text:
+    if "," not in text:
         if numbers[0] < 1:
             raise InputError(f"--seeds {text}: at least 1 is needed")
         return tuple(range(numbers[0]))

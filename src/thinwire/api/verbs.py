@@ -73,7 +73,9 @@ def compare(
     if not isinstance(task, str):
         raise InputError(f"task = {task!r}: give its class, with the settings as defaults")
     given, folder = dict(settings or {}), None if out is None else Path(out)
-    listed = seeds if seeds is None or isinstance(seeds, int | str) else ",".join(map(str, seeds))
+    listed = seeds
+    if not (seeds is None or isinstance(seeds, int | str)):
+        listed = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)  # a bare number is a count
     words = _options(task=task or None, data=data, methods=",".join(names) or None, seeds=listed,
                      target=target, prompt=prompt, workers=workers or None,
                      processes=processes or None)  # fmt: skip
