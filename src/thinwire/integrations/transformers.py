@@ -15,7 +15,7 @@ from thinwire.integrations._paced_trainer import PacedTrainer, pacing_hint
 from thinwire.loop._ddp_base import AbstractHook
 from thinwire.loop._ddp_checkpoints import part_file, read_parts, write_part
 from thinwire.loop._ddp_loop import LoopHook
-from thinwire.loop._talk import talk_over
+from thinwire.loop._talk import Talk
 from thinwire.loop._wrappers import alive, ddp_in, replaced
 from thinwire.loop.ddp import HookSettings
 from thinwire.methods import Method
@@ -85,7 +85,7 @@ class ThinwireCallback(TrainerCallback):
         # Last, to see what the others have asked for.
         handler = trainer.callback_handler
         handler.callbacks = [*(each for each in handler.callbacks if each is not self), self]
-        steps = talk_over(hook.comm).share(state.global_step, "first step")
+        steps = Talk(hook.comm).share(state.global_step, "first step")
         if len(set(steps)) > 1:
             raise InputError(
                 f"the ranks resume at different steps, by rank: {steps}. Pass "

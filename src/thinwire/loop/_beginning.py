@@ -14,7 +14,7 @@ from thinwire._base.observing import tell
 from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop._talk import AbstractTalk
+from thinwire.loop._talk import Talk
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
 from thinwire.wire.among import Among
@@ -34,7 +34,7 @@ class Drift(UserWarning):
     """The ranks' copies of the model will not stay equal bit for bit."""
 
 
-def rounds_alike(talk: AbstractTalk, device: torch.device, warn: bool) -> bool:
+def rounds_alike(talk: Talk, device: torch.device, warn: bool) -> bool:
     """Whether the ranks' processors round alike. All ranks call. Blocks."""
     found = talk.share(rounding(device), "rounding")
     warning = rounding_warning(found)
@@ -43,7 +43,7 @@ def rounds_alike(talk: AbstractTalk, device: torch.device, warn: bool) -> bool:
     return round_alike(found)
 
 
-def compare_models(talk: AbstractTalk, model: nn.Module) -> Missing:
+def compare_models(talk: Talk, model: nn.Module) -> Missing:
     """Find the parameters and buffers that differ from rank 0's. All ranks call. Blocks.
 
     Raises:
@@ -58,10 +58,10 @@ def compare_models(talk: AbstractTalk, model: nn.Module) -> Missing:
     return missing
 
 
-def equalize(talk: AbstractTalk, comm: Comm, buffers: Mapping[str, torch.Tensor]) -> None:
+def equalize(talk: Talk, buffers: Mapping[str, torch.Tensor]) -> None:
     """Give all ranks rank 0's buffers, but for caches that grew unlike. All ranks call. Blocks."""
     marks = {name: fingerprint(x) for name, x in buffers.items() if x.layout is torch.strided}
-    send_missing(talk, comm, _compare(talk, buffers, marks, strict=False))
+    send_missing(talk, _compare(talk, buffers, marks, strict=False))
 
 
 def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -78,7 +78,7 @@ def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def _compare(
-    talk: AbstractTalk, tensors: Mapping[str, torch.Tensor], marks: Mapping[str, str], strict: bool
+    talk: Talk, tensors: Mapping[str, torch.Tensor], marks: Mapping[str, str], strict: bool
 ) -> Missing:
     summary = torch.frombuffer(bytearray(repr(marks).encode()), dtype=torch.uint8)
     if len(set(talk.share(fingerprint(summary), "model"))) == 1:
@@ -100,11 +100,12 @@ def _compare(
     return missing
 
 
-def send_missing(talk: AbstractTalk, comm: Comm, missing: Missing) -> None:
+def send_missing(talk: Talk, missing: Missing) -> None:
     """Send rank 0's tensors to the ranks that have others. All ranks call. Blocks."""
     total = sum(x.nbytes for group in missing.values() for x in group.values())
     if not total:
         return
+    comm = talk.comm
     speaks = comm.rank == 0 and total > _PIECE
     if speaks:
         names = [name for group in missing.values() for name in group]

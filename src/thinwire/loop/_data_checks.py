@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from thinwire._base.torch_internals import patch, tree_leaves
-from thinwire.loop._talk import AbstractFacts, LoopComm, talk_over
+from thinwire.loop._talk import AbstractFacts, LoopComm, Talk
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.virtual.remote import RemoteComm
@@ -203,11 +203,11 @@ class FirstBatches:
 
     def _share(self, value: Any) -> None:
         def share(comm: Comm) -> None:
-            self._told = talk_over(comm).share(value, "first batches")
+            self._told = Talk(comm).share(value, "first batches")
 
         # On the virtual cluster a task would divide the work of a step, and round its time twice.
         if self._lockstep or isinstance(self._comm, RemoteComm):
-            self._facts = talk_over(self._comm).facts("first batches")
+            self._facts = Talk(self._comm).facts("first batches")
             self._facts.tell(value)
         else:  # beside the loop, which waits for nobody
             self._task = self._comm.start(share, "first batches")

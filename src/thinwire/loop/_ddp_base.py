@@ -15,7 +15,7 @@ from thinwire.errors import InputError
 from thinwire.loop._exit import at_exit
 from thinwire.loop._journal import Values
 from thinwire.loop._loop import Loop
-from thinwire.loop._talk import LoopComm, talk_over
+from thinwire.loop._talk import LoopComm, Talk
 from thinwire.methods import Method
 from thinwire.methods.harm import Cautions
 
@@ -128,7 +128,7 @@ class AbstractHook(ABC):
         """
         if not self.stateful:
             return
-        rank, talk = self.comm.rank, talk_over(self.comm)
+        rank, talk = self.comm.rank, Talk(self.comm)
         first = parts[min(parts)] if parts else None
         if self.loops and self.loops[0].chooser is not None:
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]

@@ -32,7 +32,7 @@ from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
 from thinwire.loop._ddp_base import AbstractHook, open_hooks
 from thinwire.loop._journal import Journal, Values, VirtualSink
-from thinwire.loop._talk import talk_over
+from thinwire.loop._talk import Talk
 from thinwire.loop._wrappers import ranks_of
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
@@ -101,8 +101,8 @@ def bucket_hook(
     with contextlib.ExitStack() as failed:
         failed.push(hook)
         if compare:
-            talk = talk_over(comm)
-            send_missing(talk, comm, compare_models(talk, model))
+            talk = Talk(comm)
+            send_missing(talk, compare_models(talk, model))
         if ddp not in _hook_of:
             try:
                 ddp.register_comm_hook(weakref.ref(ddp), _send)

@@ -92,7 +92,7 @@ class LoopHook(AbstractHook):
             return
         with contextlib.ExitStack() as undo:
             with torch.inference_mode(False):
-                equalize(self.loops[0].talk, self.comm, dict(self.model.named_buffers()))
+                equalize(self.loops[0].talk, dict(self.model.named_buffers()))
                 # In other memory: a method may be writing the rank's own in the background.
                 for param, mean in (pair for loop in self.loops for pair in self._means(loop)):
                     undo.callback(setattr, param, "data", param.data)
@@ -207,7 +207,7 @@ class LoopHook(AbstractHook):
 
     def _settle(self, loop: Loop) -> None:
         """Leave one model on all ranks, as DDP would."""
-        equalize(loop.talk, loop.comm, dict(self.model.named_buffers()))
+        equalize(loop.talk, dict(self.model.named_buffers()))
         for param, mean in self._means(loop):
             param.data.copy_(mean)
 

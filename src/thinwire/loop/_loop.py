@@ -29,7 +29,7 @@ from thinwire.loop._rules import Rules
 from thinwire.loop._settings import adopt, settings_of
 from thinwire.loop._stats import Counts, Stats, own_grads
 from thinwire.loop._steps import Decisions
-from thinwire.loop._talk import AbstractEnds, LoopComm, talk_over
+from thinwire.loop._talk import AbstractEnds, LoopComm, Talk
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -117,7 +117,7 @@ class Loop:
         self.optimizer = optimizer
         self.flat = flat
         self.comm = comm
-        self.talk = talk_over(comm)
+        self.talk = Talk(comm)
         self.closed = False
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
@@ -150,7 +150,7 @@ class Loop:
         self._first_batches = FirstBatches(comm, method.traits.lockstep)
         self._ends: AbstractEnds | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
-        self.decisions = Decisions(self.talk, comm, flat, optimizer, rules, method)
+        self.decisions = Decisions(self.talk, flat, optimizer, rules, method)
         self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
 
@@ -167,7 +167,7 @@ class Loop:
         if self.comm.size > 1:
             missing = compare_models(self.talk, self.model)
             with self._counts.first_transfer():
-                send_missing(self.talk, self.comm, missing)
+                send_missing(self.talk, missing)
             self.flat.pull()
             warn = self.method.traits.agree and self.comm.rank == 0
             self.decisions.round_alike = rounds_alike(self.talk, self.flat.params_P.device, warn)
@@ -539,12 +539,13 @@ class Loop:
         A step that was begun by a forward pass but never taken is taken by all, in vain.
         """
         ends.leave(self.steps, self.steps + (self.body.wants is GRADIENT))
-        while ends.beyond(self.steps):
-            adopt(self.optimizer, ends.settings_at(self.steps + 1))
+        while True:
+            further, settings, begun = ends.beyond(self.steps)
+            adopt(self.optimizer, settings)  # also at the end: a method may still apply something
+            if not further:
+                break
             self._empty_step()
-        # A method may apply something after the last step.
-        adopt(self.optimizer, ends.last_settings)
-        if ends.begun > self.steps:
+        if begun > self.steps:
             self.body.in_vain = True
             self._empty_step()
 

@@ -24,7 +24,7 @@ from thinwire._base.observing import LastingStream, Observer
 from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
 from thinwire.loop._journal import Asked, Sink
-from thinwire.loop._talk import AbstractTalk
+from thinwire.loop._talk import Talk
 from thinwire.methods import METHODS, Method
 from thinwire.report import Line, Recorder, Run, RunView
 from thinwire.report.heading import header
@@ -117,14 +117,12 @@ class RankSink(Sink):
     Args:
         asked: what to tell; alike on all ranks as to whether there is a record.
         comm: this rank's.
-        talk: with the other ranks.
         flat: the parameters.
     """
 
-    def __init__(self, asked: Asked, comm: SocketComm, talk: AbstractTalk, flat: Flat):
+    def __init__(self, asked: Asked, comm: SocketComm, flat: Flat):
         self._asked = asked
         self._comm = comm
-        self._talk = talk
         self._flat = flat
         address = comm.local_address
         self._interface = interface_of(address) if address else None
@@ -144,7 +142,7 @@ class RankSink(Sink):
         """
         if self._asked.record is None:
             return []
-        return self._talk.share(socket.gethostname(), "hosts")
+        return Talk(self._comm).share(socket.gethostname(), "hosts")
 
     def start(self) -> None:
         """The training begins: nothing before is counted."""
@@ -228,7 +226,6 @@ class RootSink(RankSink):
     Args:
         asked: what to tell.
         comm: rank 0's.
-        talk: with the other ranks.
         flat: the parameters.
         about: the loop.
         part: of the record, see `Recorder`; a number where another loop has the main file.
@@ -238,12 +235,11 @@ class RootSink(RankSink):
         self,
         asked: Asked,
         comm: SocketComm,
-        talk: AbstractTalk,
         flat: Flat,
         about: About,
         part: int | None = None,
     ):
-        super().__init__(asked, comm, talk, flat)
+        super().__init__(asked, comm, flat)
         self._about = about
         self._record = RunWriter(f"{about.label}/{about.seed}")
         self._part = part

@@ -11,9 +11,8 @@ import torch
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError
 from thinwire.loop._rules import Rules
-from thinwire.loop._talk import AbstractFacts, AbstractTalk, OwnFacts
+from thinwire.loop._talk import AbstractFacts, OwnFacts, Talk
 from thinwire.methods import Method
-from thinwire.wire.base import Comm
 
 _ONLY = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
 """What some ranks may do and others not, by the kind of fact that comes of it."""
@@ -24,7 +23,6 @@ class Decisions:
 
     Args:
         talk: between the ranks.
-        comm: this rank's endpoint.
         flat: the parameters and gradients.
         optimizer: whose settings are to be equal.
         rules: for gradients that aren't finite.
@@ -39,20 +37,14 @@ class Decisions:
     """
 
     def __init__(
-        self,
-        talk: AbstractTalk,
-        comm: Comm,
-        flat: Flat,
-        optimizer: torch.optim.Optimizer,
-        rules: Rules,
-        method: Method,
+        self, talk: Talk, flat: Flat, optimizer: torch.optim.Optimizer, rules: Rules, method: Method
     ):
         self.void = self.own_overflow = False
         self.skipped = 0
         self.savers: AbstractFacts | None = None
         self.round_alike = True
         self._talk = talk
-        self._comm = comm
+        self._comm = talk.comm
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
@@ -61,7 +53,7 @@ class Decisions:
         self.follow(method)
         self._telling = False
         self._factor = 1.0
-        self._compared = comm.size == 1
+        self._compared = talk.comm.size == 1
         self._some_unused: bool | None = None
         self._sets_to_none = True
         self._never_used: set[int] | None = None

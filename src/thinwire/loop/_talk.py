@@ -18,7 +18,7 @@ import torch
 from thinwire import collectives
 from thinwire.errors import DeadlineError, InputError
 from thinwire.loop._settings import Settings, settings_of
-from thinwire.runtime.control import gather, packed, share, unpacked
+from thinwire.runtime.control import packed, share, unpacked
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm
@@ -37,7 +37,7 @@ LoopComm = SocketComm | RemoteComm
 """What a loop needs beyond `Comm`: servers beside it, and an end."""
 
 
-def facts_of(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+def _settings_by_name(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """What must be equal on all ranks, by its name in messages."""
     groups = settings_of(optimizer)
     return {
@@ -49,22 +49,6 @@ def facts_of(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
         },
         "the number of tensors with a state": len(optimizer.state),
     }
-
-
-def compare_settings(comm: Comm, optimizer: torch.optim.Optimizer) -> None:
-    """Hold the optimizers of all ranks to equal settings. Blocks.
-
-    Raises:
-        InputError: naming what differs, the ranks and their values.
-    """
-    first, *others = share(comm, facts_of(optimizer), "settings")
-    for rank, other in enumerate(others, start=1):
-        for what in {**first, **other}:
-            a, b = first.get(what), other.get(what)
-            if a != b:
-                raise InputError(
-                    DIFFER.format(key=what, a=repr(a), b=repr(b), rank_a=0, rank_b=rank)
-                )
 
 
 class _Word(msgspec.Struct, array_like=True):
@@ -92,25 +76,16 @@ class AbstractEnds(ABC):
         """This rank's loop has ended after so many steps."""
 
     @abstractmethod
-    def beyond(self, step: int) -> bool:
-        """Block until it is known whether some rank goes further than `step`."""
+    def beyond(self, step: int) -> tuple[bool, Settings, int]:
+        """Block until it is known whether some rank goes further than `step`.
 
-    @abstractmethod
-    def settings_at(self, step: int) -> Settings:
-        """The optimizer settings of a rank that went so far, for that step."""
-
-    @property
-    @abstractmethod
-    def last_settings(self) -> Settings:
-        """Those of the lowest rank of those that went furthest, as far as known."""
-
-    @property
-    @abstractmethod
-    def begun(self) -> int:
-        """Steps that some rank's method has begun, once all have ended."""
+        Returns:
+            Whether one does. The optimizer settings of its next step, or else the last ones of the
+            lowest rank that went furthest. The steps that some rank's method has begun.
+        """
 
 
-class Ends(AbstractEnds):
+class WireEnds(AbstractEnds):
     """As `AbstractEnds`, by messages.
 
     A rank whose loop has ended tells the others and goes on with empty steps for as long as any
@@ -170,35 +145,44 @@ class Ends(AbstractEnds):
         for rank in others:
             comm.post(rank, Packet((), kind="control"), "ended")
 
-    def beyond(self, step: int) -> bool:
+    def beyond(self, step: int) -> tuple[bool, Settings, int]:
         """See `AbstractEnds`."""
-        comm = self._inner
+        comm, known = self._inner, self._known
         assert comm is not None
-        while all(w.step <= step for w in self._known.values()):
-            if len(self._known) == comm.size and all(w.ended for w in self._known.values()):
-                return False
+        while all(w.step <= step for w in known.values()):
+            if len(known) == comm.size and all(w.ended for w in known.values()):
+                break
             arrival = comm.wait(ANY, "word")
             word = msgspec.convert(unpacked(arrival.packet), type=_Word)
             if not word.ended:
                 self._settings_at[word.step] = word.settings
-            before = self._known.get(arrival.src)
+            before = known.get(arrival.src)
             if before is None or not before.ended:
-                self._known[arrival.src] = word
-        return True
+                known[arrival.src] = word
+        furthest = max(sorted(known.items()), key=lambda item: item[1].step)[1]
+        settings = self._settings_at.get(step + 1) or furthest.settings
+        return furthest.step > step, settings, max(w.begun for w in known.values())
 
-    def settings_at(self, step: int) -> Settings:
-        """See `AbstractEnds`."""
-        return self._settings_at.get(step) or self.last_settings
 
-    @property
-    def last_settings(self) -> Settings:
-        """See `AbstractEnds`."""
-        return max(sorted(self._known.items()), key=lambda item: item[1].step)[1].settings
+class ServerEnds(AbstractEnds):
+    """As `WireEnds`, through the clock server."""
 
-    @property
-    def begun(self) -> int:
+    def __init__(self, comm: RemoteComm, settings: Callable[[], Settings]):
+        self._comm = comm
+        self._settings = settings
+
+    def begin(self, step: int) -> None:
         """See `AbstractEnds`."""
-        return max(w.begun for w in self._known.values())
+        self._comm.begin_step(step, self._settings())
+
+    def leave(self, step: int, begun: int) -> None:
+        """See `AbstractEnds`."""
+        self._comm.leave_steps(step, begun, self._settings())
+
+    def beyond(self, step: int) -> tuple[bool, Settings, int]:
+        """See `AbstractEnds`."""
+        further, coming, last, begun = self._comm.beyond(step)
+        return further, coming if further else last, begun
 
 
 class AbstractFacts(ABC):
@@ -305,130 +289,58 @@ class ServerFacts(AbstractFacts):
         self._comm.quit(self._name)
 
 
-class AbstractTalk(ABC):
-    """What the ranks tell each other beside the training."""
+class Talk:
+    """What the ranks tell each other beside the training, on either wire.
 
-    @abstractmethod
-    def share(self, value: Any, name: str) -> list[Any]:
-        """Every rank's value, by rank; all ranks call. Blocks."""
-
-    @abstractmethod
-    def gather(self, value: Any, name: str) -> list[Any]:
-        """Every rank's value, by rank, at rank 0 at least; all ranks call. May block."""
-
-    @abstractmethod
-    def broadcast(self, tensor: torch.Tensor, index: int, root: int = 0) -> None:
-        """Give all ranks one rank's tensor, in place. Blocks."""
-
-    @abstractmethod
-    def compare_settings(self, optimizer: torch.optim.Optimizer) -> None:
-        """Hold the optimizers of all ranks to equal settings. May block."""
-
-    @abstractmethod
-    def ends(self, settings: Callable[[], Settings]) -> AbstractEnds:
-        """For loops of unequal length."""
-
-    @abstractmethod
-    def facts(self, name: str) -> AbstractFacts:
-        """For what changes from step to step; one for each purpose."""
-
-
-class WireTalk(AbstractTalk):
-    """By messages of the run's own wire."""
+    Args:
+        comm: this rank's endpoint, or a task's.
+    """
 
     def __init__(self, comm: Comm):
-        self._comm = comm
+        self.comm = comm
+        self._server = comm if isinstance(comm, RemoteComm) else None
 
     def share(self, value: Any, name: str) -> list[Any]:
-        """See `AbstractTalk`."""
-        return share(self._comm, value, name)
-
-    def gather(self, value: Any, name: str) -> list[Any]:
-        """See `AbstractTalk`."""
-        return gather(self._comm, value, name)
+        """Every rank's value, by rank; all ranks call. Blocks."""
+        if self._server is None:
+            return share(self.comm, value, name)
+        return self._server.share(name, value).values
 
     def broadcast(self, tensor: torch.Tensor, index: int, root: int = 0) -> None:
-        """See `AbstractTalk`."""
-        collectives.broadcast(self._comm, tensor, root, tag=("loop", index))
-
-    def compare_settings(self, optimizer: torch.optim.Optimizer) -> None:
-        """See `AbstractTalk`."""
-        compare_settings(self._comm, optimizer)
-
-    def ends(self, settings: Callable[[], Settings]) -> AbstractEnds:
-        """See `AbstractTalk`."""
-        return Ends(self._comm, settings)
-
-    def facts(self, name: str) -> AbstractFacts:
-        """See `AbstractTalk`."""
-        return WireFacts(self._comm, name)
-
-
-class ServerTalk(AbstractTalk):
-    """Through the clock server, without virtual time or bytes."""
-
-    def __init__(self, comm: RemoteComm):
-        self._comm = comm
-
-    def share(self, value: Any, name: str) -> list[Any]:
-        """See `AbstractTalk`."""
-        return self._comm.share(name, value).values
-
-    def gather(self, value: Any, name: str) -> list[Any]:
-        """See `AbstractTalk`."""
-        return self.share(value, name)
-
-    def broadcast(self, tensor: torch.Tensor, index: int, root: int = 0) -> None:
-        """See `AbstractTalk`."""
-        own = self._comm.rank == root
+        """Give all ranks one rank's tensor, in place. Blocks."""
+        if self._server is None:
+            collectives.broadcast(self.comm, tensor, root, tag=("loop", index))
+            return
+        own = self.comm.rank == root
         frames = Packet((tensor.detach().reshape(-1),)).frames() if own else ()
-        found = self._comm.share(f"tensor {index}", None, frames).frames
+        found = self._server.share(f"tensor {index}", None, frames).frames
         if not own:
             tensor.copy_(Packet.from_frames(found).buffers[0].view(tensor.shape))
 
     def compare_settings(self, optimizer: torch.optim.Optimizer) -> None:
-        """See `AbstractTalk`. Doesn't block: the server ends the run where they differ."""
-        self._comm.compare("settings", facts_of(optimizer), DIFFER, InputError.__name__)
+        """Hold the optimizers of all ranks to equal settings. Blocks on the real wire; the clock
+        server compares them by itself.
+
+        Raises:
+            InputError: naming what differs, the ranks and their values.
+        """
+        own = _settings_by_name(optimizer)
+        if self._server is not None:
+            self._server.compare("settings", own, DIFFER, InputError.__name__)
+            return
+        first, *others = self.share(own, "settings")
+        for rank, other in enumerate(others, start=1):
+            for what in {**first, **other}:
+                a, b = first.get(what), other.get(what)
+                if a != b:
+                    raise InputError(
+                        DIFFER.format(key=what, a=repr(a), b=repr(b), rank_a=0, rank_b=rank)
+                    )
 
     def ends(self, settings: Callable[[], Settings]) -> AbstractEnds:
-        """See `AbstractTalk`."""
-        return _ServerEnds(self._comm, settings)
+        """For loops of unequal length."""
+        return ServerEnds(self._server, settings) if self._server else WireEnds(self.comm, settings)
 
     def facts(self, name: str) -> AbstractFacts:
-        """See `AbstractTalk`."""
-        return ServerFacts(self._comm, name)
-
-
-class _ServerEnds(AbstractEnds):
-    def __init__(self, comm: RemoteComm, settings: Callable[[], Settings]):
-        self._comm = comm
-        self._settings = settings
-        self._next: Settings = []
-        self._last: Settings = []
-        self._begun = 0
-
-    def begin(self, step: int) -> None:
-        self._comm.begin_step(step, self._settings())
-
-    def leave(self, step: int, begun: int) -> None:
-        self._comm.leave_steps(step, begun, self._settings())
-
-    def beyond(self, step: int) -> bool:
-        further, self._next, self._last, self._begun = self._comm.beyond(step)
-        return further
-
-    def settings_at(self, step: int) -> Settings:
-        return self._next
-
-    @property
-    def last_settings(self) -> Settings:
-        return self._last
-
-    @property
-    def begun(self) -> int:
-        return self._begun
-
-
-def talk_over(comm: Comm) -> AbstractTalk:
-    """The talk that goes with a communicator, a task's too."""
-    return ServerTalk(comm) if isinstance(comm, RemoteComm) else WireTalk(comm)
+        """For what changes from step to step; one for each purpose."""
+        return ServerFacts(self._server, name) if self._server else WireFacts(self.comm, name)

@@ -27,7 +27,7 @@ from thinwire.loop._ddp_checkpoints import KEY, ScriptCheckpoints
 from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._optimizer import optimized
-from thinwire.loop._talk import talk_over
+from thinwire.loop._talk import Talk
 from thinwire.loop._wrappers import (
     ddp_in,
     optimizers_of,
@@ -92,7 +92,7 @@ def ddp_hook(
     asked = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
     hook = asked.attach(model)
     if isinstance(hook, DDPHook) and hook.comm.size > 1:  # a loop compares at its first step
-        told = talk_over(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
+        told = Talk(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
         if not hook.comm.rank:
             warn_of_unequal(told)
     given = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []

@@ -258,10 +258,10 @@ def _tell(
     from thinwire.loop._recording import RankSink, RootSink, about
 
     if comm.rank:
-        sink = RankSink(wanted, comm, loop.talk, loop.flat)
+        sink = RankSink(wanted, comm, loop.flat)
     else:
         told = about(loop.method, method, settings, name, seed)
-        sink = RootSink(wanted, comm, loop.talk, loop.flat, told, part=len(running) or None)
+        sink = RootSink(wanted, comm, loop.flat, told, part=len(running) or None)
     loop.keep(Journal(sink, size, wanted.every))
     sink.begin(loop.servers)
     sink.start()

@@ -21,7 +21,7 @@ from thinwire.loop._data_checks import warn_of_unequal
 from thinwire.loop._generators import Generators
 from thinwire.loop._loaders import Division, check_undivided, is_plain, made_generators
 from thinwire.loop._running import running
-from thinwire.loop._talk import AbstractTalk
+from thinwire.loop._talk import Talk
 from thinwire.loop.public import rank, size
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.seeds import seed_for
@@ -132,7 +132,7 @@ def _checked(name: str, value: Any) -> Any:
     )
 
 
-def _talk() -> AbstractTalk | None:
+def _talk() -> Talk | None:
     """The way to the other ranks; None where there are none, or no loop."""
     return running[0].talk if running and running[0].comm.size > 1 else None
 
@@ -196,7 +196,7 @@ def _seeded(batches: Iterable[Any], first: int, step: int) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def _borrowed(model: nn.Module, talk: AbstractTalk | None) -> Iterator[None]:
+def _borrowed(model: nn.Module, talk: Talk | None) -> Iterator[None]:
     """Within: all ranks have rank 0's parameters and buffers. Only what differs is sent."""
     groups: dict[Any, list[torch.Tensor]] = {}
     for kind, tensors in enumerate((model.parameters(), model.buffers()) if talk else ()):
