@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -32,13 +32,12 @@ from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
 from thinwire.loop._ddp_base import AbstractHook, open_hooks
 from thinwire.loop._journal import Journal, Values, VirtualSink
-from thinwire.loop._talk import Talk
+from thinwire.loop._talk import LoopComm, Talk, connect_ranks, disconnect
 from thinwire.loop._wrappers import ranks_of
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
-from thinwire.wire.sockets import SocketComm, connect
 from thinwire.wire.staging import HostCopy, on_accelerator
-from thinwire.wire.virtual.remote import RemoteComm, session
+from thinwire.wire.virtual.remote import RemoteComm
 
 _hook_of: weakref.WeakKeyDictionary[nn.Module, DDPHook] = weakref.WeakKeyDictionary()
 """The last hook of each model: DDP takes one function, once."""
@@ -70,8 +69,7 @@ def bucket_hook(
     model: nn.Module,
     ddp: DistributedDataParallel | None,
     compare: bool,
-    deadline: float,
-    interface: str | None,
+    options: Mapping[str, Any],
 ) -> DDPHook:
     """Connect the ranks and register a hook. All ranks call. Blocks.
 
@@ -80,19 +78,12 @@ def bucket_hook(
         model: the module inside the wrappers.
         ddp: its wrapper; None in a world of one.
         compare: whether DDP may have left the ranks with different weights.
-        deadline: see `ddp_hook`.
-        interface: see `ddp_hook`.
+        options: `deadline` and `interface` of `ddp_hook`.
     """
-    expected = {"method inside DDP": repr(method)}
-    virtual = session()
-    if virtual is not None:
-        num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
-        comm = virtual.meet(0, expected, {"method": repr(method), "num_params": num_params})
-    else:
-        with ranks_of(ddp):
-            comm = connect(deadline=deadline, interface=interface, expected=expected)
-    hook = DDPHook(method, comm, model)
-    hook.open()
+    num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    with ranks_of(ddp):
+        comm = connect_ranks(method, num_params, {"method inside DDP": repr(method)}, options)
+    hook = open_hook(method, comm, model)
     if isinstance(comm, RemoteComm) and comm.rank == 0:
         hook.journal = Journal(VirtualSink(comm), comm.size, _LOG_EVERY)
         hook.journal.count(model)
@@ -113,9 +104,9 @@ def bucket_hook(
     return hook
 
 
-def open_hook(method: Method, comm: SocketComm | RemoteComm) -> DDPHook:
+def open_hook(method: Method, comm: LoopComm, model: nn.Module | None = None) -> DDPHook:
     """A hook on an endpoint of its own, which is closed with the program at the latest."""
-    hook = DDPHook(method, comm)
+    hook = DDPHook(method, comm, model)
     hook.open()
     return hook
 
@@ -152,9 +143,7 @@ class DDPHook(AbstractHook):
         journal: rank 0's, on the virtual cluster.
     """
 
-    def __init__(
-        self, method: Method, comm: SocketComm | RemoteComm, model: nn.Module | None = None
-    ):
+    def __init__(self, method: Method, comm: LoopComm, model: nn.Module | None = None):
         super().__init__(method, nn.Module() if model is None else model)
         self.comm = comm
         self.journal: Journal | None = None
@@ -306,12 +295,9 @@ class DDPHook(AbstractHook):
                 self._memories.of_param[id(param)] = own[0]["own"][name]
 
     def _end(self, error: BaseException | None) -> None:
-        if error is None:
-            if self.journal is not None:
-                self.journal.end()
-            self.comm.__exit__(None, None, None)
-        else:
-            self.comm.__exit__(type(error), error, error.__traceback__)
+        if error is None and self.journal is not None:
+            self.journal.end()
+        disconnect(self.comm, error)
 
 
 class _Memories:

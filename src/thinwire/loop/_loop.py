@@ -29,7 +29,7 @@ from thinwire.loop._rules import Rules
 from thinwire.loop._settings import adopt, settings_of
 from thinwire.loop._stats import Counts, Stats, own_grads
 from thinwire.loop._steps import Decisions
-from thinwire.loop._talk import AbstractEnds, LoopComm, Talk
+from thinwire.loop._talk import AbstractEnds, LoopComm, Talk, disconnect
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -567,6 +567,4 @@ class Loop:
                 self.journal.fail(error)
             with contextlib.suppress(Exception):
                 self.runner.kill()
-            self.comm.__exit__(type(error), error, error.__traceback__)
-        else:
-            self.comm.__exit__(None, None, None)
+        disconnect(self.comm, error)

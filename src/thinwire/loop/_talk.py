@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -18,11 +18,12 @@ import torch
 from thinwire import collectives
 from thinwire.errors import DeadlineError, InputError
 from thinwire.loop._settings import Settings, settings_of
+from thinwire.methods import Method
 from thinwire.runtime.control import packed, share, unpacked
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
-from thinwire.wire.sockets import SocketComm
-from thinwire.wire.virtual.remote import RemoteComm
+from thinwire.wire.sockets import SocketComm, connect
+from thinwire.wire.virtual.remote import RemoteComm, session
 
 DIFFER = (
     "the optimizers differ: {key} is {a} on rank {rank_a} and {b} on rank {rank_b}; load the same "
@@ -35,6 +36,31 @@ _START = 60.0
 
 LoopComm = SocketComm | RemoteComm
 """What a loop needs beyond `Comm`: servers beside it, and an end."""
+
+
+def connect_ranks(
+    method: Method, num_params: int, expected: Mapping[str, str], options: Mapping[str, Any]
+) -> LoopComm:
+    """Meet the other ranks, on the virtual cluster if this process is part of one. Blocks.
+
+    Args:
+        method: says how many servers there are.
+        num_params: for the virtual cluster's record.
+        expected: what must be equal on all ranks.
+        options: of `connect`, for the real wire.
+    """
+    if (virtual := session()) is None:
+        return connect(num_servers=method.servers, expected=expected, **options)
+    about = {"method": repr(method), "num_params": num_params}
+    return virtual.meet(method.servers(virtual.size), expected, about)
+
+
+def disconnect(comm: LoopComm, error: BaseException | None) -> None:
+    """Leave the run with a goodbye, or tell the other ranks of an error. May block."""
+    if error is None:
+        comm.__exit__(None, None, None)
+    else:
+        comm.__exit__(type(error), error, error.__traceback__)
 
 
 def _settings_by_name(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

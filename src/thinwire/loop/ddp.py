@@ -191,7 +191,7 @@ class HookSettings:
         if by_buckets(self.method):
             if any(model.get_parameter(name).requires_grad for name in kept):
                 raise InputError("a parameter was unfrozen after tw.keep_frozen(). Unfreeze first")
-            return bucket_hook(self.method, model, ddp, compare or bool(kept), **self.options)
+            return bucket_hook(self.method, model, ddp, compare or bool(kept), self.options)
         if ddp is not None and ddp.static_graph:
             raise InputError(
                 f"{type(self.method).__name__} doesn't support DDP's static_graph=True. Remove it"

@@ -34,11 +34,10 @@ from thinwire.loop._refuse import (
 from thinwire.loop._resume import load_method_state, method_state
 from thinwire.loop._rules import rules_for
 from thinwire.loop._running import Ended, ended, running, running_loop
-from thinwire.loop._talk import LoopComm
+from thinwire.loop._talk import connect_ranks
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
-from thinwire.wire.sockets import connect
 from thinwire.wire.virtual.remote import RemoteComm, session
 
 __all__ = [
@@ -223,7 +222,8 @@ def _begin(
     expected |= {f.name: str(getattr(rules, f.name)) for f in fields(rules)}
     if wanted.record is not None:
         expected["record"] = "yes"  # all ranks report at the end, or none
-    comm = _communicator(chosen, flat, expected, deadline, warn_after, interface)
+    options = {"deadline": deadline, "warn_after": warn_after, "interface": interface}
+    comm = connect_ranks(chosen, flat.params_P.numel(), expected, options)
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
     try:
         loop.begin()
@@ -310,28 +310,6 @@ def _expected(
         "parameters": f"{params_P.numel()} of {params_P.dtype} in {len(flat.layers)} tensors "
         f"(names and shapes: {mark})",
     }
-
-
-def _communicator(
-    method: Method,
-    flat: Flat,
-    expected: Mapping[str, str],
-    deadline: float,
-    warn_after: float,
-    interface: str | None,
-) -> LoopComm:
-    """The one place where a loop's communicator comes from."""
-    virtual = session()
-    if virtual is not None:
-        about = {"method": repr(method), "num_params": flat.params_P.numel()}
-        return virtual.meet(method.servers(virtual.size), expected, about)
-    return connect(
-        deadline=deadline,
-        warn_after=warn_after,
-        num_servers=method.servers,
-        interface=interface,
-        expected=expected,
-    )
 
 
 def finish() -> None:
