@@ -13,7 +13,7 @@ import torch
 import thinwire
 from thinwire._base import torch_internals as internals
 from thinwire.errors import InputError
-from thinwire.loop._gradients import watch_gradients
+from thinwire.loop.gradients import watch_gradients
 
 
 def test_this_torch_has_every_name_and_the_page_every_patch():

@@ -21,7 +21,7 @@ import torch
 from thinwire import collectives
 from thinwire._base.observing import tell
 from thinwire.loop._loop import Loop
-from thinwire.loop._rules import rules_for
+from thinwire.loop._steps import rules_for
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.methods import SSGD, Auto, Method, build_method, load_method
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise

@@ -12,9 +12,9 @@ from torch import nn
 
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop._exit import at_exit
 from thinwire.loop._journal import Values
 from thinwire.loop._loop import Loop
+from thinwire.loop._running import at_exit
 from thinwire.loop._talk import LoopComm, Talk
 from thinwire.methods import Method
 from thinwire.methods.harm import Cautions

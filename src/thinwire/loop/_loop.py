@@ -16,19 +16,16 @@ from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
 from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody
-from thinwire.loop._changes import Changes, follow_moves, refuse_wrapped
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._data_checks import FirstBatches, watch_samplers
-from thinwire.loop._gradients import watch_gradients
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover, optimized
 from thinwire.loop._overlap import overlap_of
-from thinwire.loop._refuse import refuse_outside_rounds
-from thinwire.loop._rules import Rules
+from thinwire.loop._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
 from thinwire.loop._settings import adopt, settings_of
 from thinwire.loop._stats import Counts, Stats, own_grads
-from thinwire.loop._steps import Decisions
+from thinwire.loop._steps import Decisions, Rules
 from thinwire.loop._talk import AbstractEnds, LoopComm, Talk, disconnect
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
@@ -231,7 +228,6 @@ class Loop:
         """Put ourselves before the forward pass, `step` and `zero_grad`."""
         self._takeover.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
         self.stops += [self._takeover.end, watch_samplers(self._training)]
-        self.stops.append(watch_gradients(self))
         if several or self._overlap is not None:
             self._watch_forward()
         if self._cost is not None:
@@ -407,7 +403,7 @@ class Loop:
         self._exchanged = False
 
     def before_clipping(self, grads: list[torch.Tensor]) -> None:
-        """See `Exchanging`."""
+        """Exchange first, if torch is about to clip these gradients and the rules say so."""
         choosing = self.chooser is not None and self.chooser.pending
         if (self._rules.clipping == "own" and not choosing) or self.decisions.void:
             return

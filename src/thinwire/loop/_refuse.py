@@ -1,17 +1,20 @@
-"""What cannot work, said before training begins."""
+"""Checks of model, optimizer and method: when a loop begins, and as the script changes them."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn
 
 import torch
 from torch import nn
 
+from thinwire._base.flat import Flat
+from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
 from thinwire.loop._optimizer import optimized
-from thinwire.loop._wrappers import advice
+from thinwire.loop._settings import note_settings
+from thinwire.loop._wrappers import advice, remedy
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 
@@ -37,13 +40,27 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             "take one, such as SGD and AdamW"
         )
     for name, module in model.named_modules():
-        _check_module(name or "the model", module)
+        kinds = [kind.__name__ for kind in type(module).__mro__]
+        for wrapper in _WRAPPERS:
+            if wrapper in kinds:
+                raise InputError(
+                    f"{name or 'the model'} is wrapped in {wrapper}, which exchanges gradients "
+                    "itself; give distribute() the model inside (model.module)"
+                )
     for name, param in model.named_parameters():
         if isinstance(param, nn.parameter.UninitializedParameter):
             raise InputError(
                 f"parameter {name!r} has no shape yet: run one forward pass before distribute()"
             )
-    _check_groups(model, optimizer)
+    own = {id(p) for p in model.parameters()}
+    for index, group in enumerate(optimizer.param_groups):
+        for param in group["params"]:
+            if id(param) not in own:
+                raise InputError(
+                    f"parameter group {index} of the optimizer holds a tensor of shape "
+                    f"{tuple(param.shape)} that is not a parameter of the model; build the "
+                    "optimizer from this model's parameters, and call distribute() for each pair"
+                )
 
 
 def refuse_prepared(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
@@ -54,28 +71,6 @@ def refuse_prepared(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             "DDP or a framework already synchronizes this model, so distribute() can't be "
             f"used: {instead}"
         )
-
-
-def _check_module(name: str, module: nn.Module) -> None:
-    kinds = [kind.__name__ for kind in type(module).__mro__]
-    for wrapper in _WRAPPERS:
-        if wrapper in kinds:
-            raise InputError(
-                f"{name} is wrapped in {wrapper}, which exchanges gradients itself; give "
-                "distribute() the model inside (model.module)"
-            )
-
-
-def _check_groups(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    own = {id(p) for p in model.parameters()}
-    for index, group in enumerate(optimizer.param_groups):
-        for param in group["params"]:
-            if id(param) not in own:
-                raise InputError(
-                    f"parameter group {index} of the optimizer holds a tensor of shape "
-                    f"{tuple(param.shape)} that is not a parameter of the model; build the "
-                    "optimizer from this model's parameters, and call distribute() for each pair"
-                )
 
 
 def check_method(method: Method, model: nn.Module, size: int) -> None:
@@ -162,3 +157,114 @@ def check_free(
             raise InputError(
                 f"parameter {name!r} has been given to distribute() already; call tw.finish() first"
             )
+
+
+class Changes:
+    """Notices what a script changes about a model and its optimizer during the training.
+
+    Args:
+        model: as it is when the loop begins.
+        optimizer: likewise.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer):
+        note_settings(optimizer)
+        self._optimizer = optimizer
+        self._num_groups = len(optimizer.param_groups)
+        self._frozen = [p for p in optimized(optimizer) if not p.requires_grad]
+        stepped = {id(p) for p in optimized(optimizer)}
+        self._owned = [
+            (own_parameters(module), key, param, f"{name}.{key}" if name else key)
+            for name, module in model.named_modules()
+            for key, param in own_parameters(module).items()
+            if param is not None and id(param) in stepped
+        ]
+
+    def check(self) -> None:
+        """See that the optimizer still steps what the model uses.
+
+        Raises:
+            InputError: naming what has changed.
+        """
+        if len(self._optimizer.param_groups) != self._num_groups:
+            raise InputError(
+                "a parameter group was added to the optimizer since distribute(); call "
+                "tw.finish() and distribute() again"
+            )
+        for own, key, param, name in self._owned:
+            now = own.get(key)
+            if now is not param and now is not None and now.requires_grad:
+                raise InputError(
+                    f"parameter {name!r} was replaced after distribute(), so the optimizer no "
+                    "longer updates it. Load checkpoints without assign=True, or call tw.finish(), "
+                    "rebuild the optimizer and call distribute() again"
+                )
+
+    @property
+    def thawed(self) -> bool:
+        """Whether a parameter that was frozen is not any more."""
+        return any(param.requires_grad for param in self._frozen)
+
+
+class Unexchanged:
+    """Warns of parameters that change although no loop exchanges them.
+
+    Their sums are compared at the 1st, 2nd, 4th, 8th ... step: version counters miss fused
+    optimizers, and reading a sum waits for the accelerator.
+
+    Args:
+        model: the loop's.
+        exchanged: gives the parameters of all loops.
+    """
+
+    def __init__(self, model: nn.Module, exchanged: Callable[[], Iterable[nn.Parameter]]):
+        self._model, self._exchanged = model, exchanged
+        self._sums: dict[str, str] | None = {}
+        self._steps = 0
+
+    def __call__(self) -> None:
+        """A step is done."""
+        self._steps += 1
+        if self._sums is None or self._steps.bit_count() > 1:
+            return
+        taken, before = {id(param) for param in self._exchanged()}, self._sums
+        self._sums = {
+            name: repr(param.detach().abs().sum(dtype=torch.float32).item())
+            for name, param in self._model.named_parameters()
+            if param.requires_grad and id(param) not in taken
+        }
+        moved = [name for name, now in self._sums.items() if before.get(name, now) != now]
+        if moved:
+            self._sums = None
+            warnings.warn(
+                f"{len(moved)} parameters ({', '.join(moved[:3])}) are trained but not exchanged, "
+                "so each rank ends with its own. Give thinwire all optimizers: "
+                "tw.distribute(model, [optimizer, other], ...)",
+                stacklevel=5,
+            )
+
+
+def refuse_wrapped(size: int) -> None:
+    """Called as a forward pass begins.
+
+    Raises:
+        InputError: it was begun by DistributedDataParallel, which exchanges gradients, too.
+    """
+    if size > 1 and in_ddp_forward():
+        raise InputError(
+            "the model was wrapped in DistributedDataParallel after distribute(): all gradients "
+            f"would be exchanged twice. Leave out distribute(), and {remedy()}; or leave out the "
+            "wrapper"
+        )
+
+
+def follow_moves(flat: Flat) -> None:
+    """Keep up with parameters that have left the flat vector, and warn of the cost."""
+    apart = flat.attach()
+    if apart:
+        warnings.warn(
+            f"the model was moved or shared since distribute(): {len(apart)} of its parameters "
+            f"({apart[0]} ...) are copied at every step from now on. To avoid that, move the model "
+            "before distribute()",
+            stacklevel=5,
+        )

@@ -1,8 +1,14 @@
-"""The loops between `distribute` and `finish`."""
+"""The loops between `distribute` and `finish`, and a process that ends among them."""
 
 from __future__ import annotations
 
+import atexit
+import os
+import sys
+import traceback
 import weakref
+from collections.abc import Callable
+from types import TracebackType
 from typing import NamedTuple
 
 import torch
@@ -26,6 +32,8 @@ running: list[Loop] = []
 
 ended: list[Ended] = []
 """Since the last `distribute` on its own."""
+
+_registered: set[tuple[int, object]] = set()
 
 
 def running_loop(what: str, optimizer: torch.optim.Optimizer | None = None) -> Loop:
@@ -52,3 +60,36 @@ def running_loops(what: str, optimizer: torch.optim.Optimizer | None = None) -> 
     if optimizer is None and len({(id(lo.model), repr(lo.method)) for lo in running}) == 1:
         return list(running)
     return [running_loop(what, optimizer)]
+
+
+def at_exit(leave: Callable[[BaseException | None], None]) -> None:
+    """Call `leave` with an uncaught exception, and with None at exit; not in forked children.
+
+    Each function is registered once. The one registered last is called first at exit.
+    """
+    pid, before = os.getpid(), sys.excepthook
+    if (pid, leave) in _registered:
+        return
+    _registered.add((pid, leave))
+
+    def failed(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        before(kind, error, trace)
+        if pid == os.getpid():
+            leave(error)
+
+    def ended() -> None:
+        if pid != os.getpid():
+            return
+        try:
+            leave(None)
+        except BaseException:
+            # An exception in an exit handler does not change the exit code.
+            traceback.print_exc()
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(1)
+
+    sys.excepthook = failed
+    atexit.register(ended)

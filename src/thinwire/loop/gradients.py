@@ -1,9 +1,26 @@
-"""Between `backward` and `optimizer.step()`: what a loop may want of gradients that ranks share."""
+"""Between `backward` and `optimizer.step()`: `exchange`, `weigh`, `stats`, clipping, GradScaler.
+
+Under DistributedDataParallel `grad` holds the ranks' mean after the backward pass. Here the
+exchange comes later, so clipping triggers it. Every clipping function groups the gradients by
+device first, however a script has imported it, and that grouping is patched. A scaler's overflow is
+handled in one of three ways:
+
+* Exact methods that send during backward sum the scaled gradients, so all scalers see it.
+* With local steps, the rank leaves out its own update and the step counts.
+* Otherwise the ranks tell each other before the exchange, and all skip the step.
+"""
 
 from __future__ import annotations
 
-import torch
+import warnings
+from collections.abc import Callable
+from typing import Any
 
+import torch
+from torch.optim import Optimizer
+
+from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
+from thinwire.loop._loop import Loop
 from thinwire.loop._running import ended, running, running_loops
 from thinwire.loop._stats import Stats, together
 
@@ -69,3 +86,96 @@ def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
         if found:
             return together(found)
     return together([loop.stats() for loop in running_loops("stats()", optimizer)])
+
+
+# The patches of torch.
+
+_watching: list[Loop] = []
+_undo: list[Callable[[], None]] = []
+
+
+def watch_gradients(loop: Loop) -> Callable[[], None]:
+    """Tell a loop when its gradients are clipped or unscaled; returns how to stop. In a world of
+    one, only its unused layers are kept unused."""
+    if not _watching:
+        if not find(CLIP):
+            warnings.warn(lacks(CLIP, OWN_CLIPPING), stacklevel=2)
+        _undo.extend(patch(path, around) for path, around in _PATCHES.items() if find(path))
+    _watching.append(loop)
+
+    def stop() -> None:
+        _watching.remove(loop)
+        while _undo and not _watching:
+            _undo.pop()()
+
+    return stop
+
+
+def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+    for loop in list(_watching):
+        loop.body.flat.keep_unused()
+        if loop.body.comm.size > 1:
+            loop.before_clipping(tensors[0])
+    return plain(tensors, *args, **kwargs)
+
+
+def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+    for loop in _watching:
+        if scaler.is_enabled() and loop.body.comm.size > 1:
+            require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
+            if loop.body.overlap is not None:
+                loop.body.overlap.scaled = True
+    return plain(scaler, outputs)
+
+
+def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any) -> Any:
+    loop = next((each for each in _watching if each.optimizer is optimizer), None)
+    if loop is not None:
+        loop.body.flat.keep_unused()
+    if loop is None or loop.body.comm.size == 1:
+        return plain(scaler, optimizer, *args)
+    loop.choose()
+    overlap = loop.body.overlap
+    if overlap is not None and overlap.exact:
+        loop.decisions.compare_scales(scaler.get_scale)
+        loop.exchange()
+    found = plain(scaler, optimizer, *args)
+    overflow = any(bool(each) for each in found.values())
+    if overlap is not None and overlap.exact:
+        overlap.overflowed = overflow
+        loop.decisions.skipped += overflow
+    elif loop.decisions.overflow(overflow):
+        for each in found.values():
+            each.fill_(1.0)
+    return found
+
+
+def _step(plain: Any, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+    result = plain(scaler, optimizer, *args, **kwargs)
+    for loop in list(_watching):
+        if loop.optimizer is optimizer:
+            _count_skipped_step(loop)
+    return result
+
+
+def _update(plain: Any, *args: Any, **kwargs: Any) -> None:
+    plain(*args, **kwargs)
+    for loop in list(_watching):  # a script may leave out `scaler.step` after an infinite norm
+        _count_skipped_step(loop)
+
+
+def _count_skipped_step(loop: Loop) -> None:
+    if loop.decisions.own_overflow:
+        # Accelerate holds back the scheduler unless it sees this call, and the rates would drift.
+        loop.optimizer.step()
+    elif loop.body.overlap is not None and loop.body.overlap.overflowed:
+        loop.on_step(None)
+
+
+_PATCHES: dict[str, Callable[..., Any]] = {
+    CLIP: _group,
+    UNSCALE: _unscale,
+    "GradScaler.scale": _scale,
+    "GradScaler.step": _step,
+    "GradScaler.update": _update,
+}

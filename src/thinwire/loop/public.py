@@ -17,12 +17,11 @@ from torch import nn
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop._auto import Chooser
-from thinwire.loop._changes import Unexchanged
 from thinwire.loop._ddp_base import close_hooks, open_hooks
-from thinwire.loop._exit import at_exit
 from thinwire.loop._journal import Asked, Journal, VirtualSink, asked
 from thinwire.loop._loop import Loop
 from thinwire.loop._refuse import (
+    Unexchanged,
     check,
     check_free,
     check_method,
@@ -32,9 +31,10 @@ from thinwire.loop._refuse import (
     warn_of_lora,
 )
 from thinwire.loop._resume import load_method_state, method_state
-from thinwire.loop._rules import rules_for
-from thinwire.loop._running import Ended, ended, running, running_loop
+from thinwire.loop._running import Ended, at_exit, ended, running, running_loop
+from thinwire.loop._steps import rules_for
 from thinwire.loop._talk import connect_ranks
+from thinwire.loop.gradients import watch_gradients
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
@@ -227,6 +227,7 @@ def _begin(
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
     try:
         loop.begin()
+        loop.stops.append(watch_gradients(loop))
         _tell(loop, wanted, name, seed, method, settings)
     except BaseException as error:
         loop.close(error)
