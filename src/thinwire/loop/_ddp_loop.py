@@ -16,7 +16,6 @@ from thinwire import collectives
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.errors import InputError
 from thinwire.loop._beginning import equalize
 from thinwire.loop._ddp_base import AbstractHook
 from thinwire.loop._hooks import add_forward_pre_hook, add_state_dict_hook
@@ -176,13 +175,7 @@ class LoopHook(AbstractHook):
             saved = (own or first)[index] if first else {}
             rng, shared_rng = loop.worker.rng.get_state(), loop.worker.shared_rng.get_state()
             memory, done = {}, saved.get("steps", steps)
-            if (
-                len(set(told := loop.talk.share(done, "resumed steps"))) > 1
-                and self.method.traits.synchronous
-            ):
-                raise InputError(
-                    f"the ranks' checkpoints are from different steps, by rank: {told}"
-                )
+            loop.compare_steps(done)
             loop.flat.pull()
             if own:
                 rng, shared_rng = saved["generators"]

@@ -24,7 +24,7 @@ from thinwire.loop._optimizer import Takeover, optimized
 from thinwire.loop._overlap import overlap_of
 from thinwire.loop._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
 from thinwire.loop._settings import adopt, settings_of
-from thinwire.loop._stats import Counts, Stats, own_grads
+from thinwire.loop._stats import Counts, Stats
 from thinwire.loop._steps import Decisions, Rules
 from thinwire.loop._talk import AbstractEnds, LoopComm, Talk, disconnect
 from thinwire.methods import Auto, Method
@@ -440,12 +440,11 @@ class Loop:
         """Whether the method is anywhere but before its next batch."""
         return self.body.wants is not BATCH
 
-    @property
-    def between_steps(self) -> bool:
-        """Whether no forward or backward pass of a step has begun."""
-        if self.inside_step or (self.method.paced and self.stride is not None):
-            return False
-        return not self.flat.has_news() or not any(bool(x.any()) for x in own_grads(self.flat))
+    def compare_steps(self, steps: int) -> None:
+        """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
+        told = self.talk.share(steps, "resumed steps")
+        if len(set(told)) > 1 and self.method.traits.synchronous:
+            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {told}")
 
     def go_on(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
         """Restart the method from a state; see `MethodState`. May block."""

@@ -1,31 +1,41 @@
-"""`save` and `load`: resume an interrupted training."""
+"""Resuming a loop: by `save` and `load`, or by `state_dict` in a script's own checkpoint."""
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from thinwire._base.observing import tell
+from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
+from thinwire.loop._body import GRADIENT
 from thinwire.loop._data_checks import warn_of_unequal
 from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
 from thinwire.loop._loop import Loop
-from thinwire.loop._resume import can_save, match_layers, trained_layers
-from thinwire.loop._running import running
+from thinwire.loop._running import running, running_loop
 from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings, settings_of
+from thinwire.loop._stats import own_grads
 from thinwire.loop.public import finish
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
+from thinwire.runtime.frozen import listed, unwrapped
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm
 
 _PATIENCE = 60.0
 """Seconds for which a checkpoint that was asked for waits for the one before it."""
+
+_FORMAT = 1
+"""Of `state_dict`."""
 
 
 class Start:
@@ -110,6 +120,66 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
         InputError: on all ranks: no checkpoint is whole, or it is another training's.
     """
     return _under_way("load()").load(folder, values)
+
+
+def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]:
+    """This rank's part of the method's state, for a checkpoint beside the model's and the
+    optimizer's: error memories, steps done, generators. Each rank saves its own, after a step.
+
+    Args:
+        optimizer: of the pair that is meant, where there are several.
+
+    Raises:
+        InputError: a method that can't be resumed, or no such pair, or inside a step.
+    """
+    loop = running_loop("state_dict()", optimizer)
+    refuse_unresumable(loop.method, "state_dict()")
+    if loop.method.num_servers:
+        raise InputError(
+            f"state_dict(): {type(loop.method).__name__} keeps the model on a server, whose state "
+            "this doesn't save; use tw.save() and tw.load()"
+        )
+    if not _can_save(loop):
+        raise InputError(
+            "state_dict() inside a step: call it after optimizer.step() and before the next "
+            "forward pass, and before tw.finish()"
+        )
+    state = vars(copy.deepcopy(loop.runner.method_state()))
+    return {**_identity(loop), **state, "layers": _trained_layers(loop)}
+
+
+def load_state_dict(
+    state: Mapping[str, Any], optimizer: torch.optim.Optimizer | None = None
+) -> None:
+    """Restore the method state saved by `state_dict`, right after `distribute`. Load the
+    model's and the optimizer's state after `distribute`, too. All ranks call. Blocks.
+
+    The run then ends with the bits of one that was never interrupted, if its data go on where they
+    were.
+
+    Args:
+        state: of this rank, of a run with the same method and as many ranks.
+        optimizer: of the pair that is meant, where there are several.
+
+    Raises:
+        InputError: another run's, method's or rank's state, or after a step.
+    """
+    loop = running_loop("load_state_dict()", optimizer)
+    _check_can_load(loop, "load_state_dict()")
+    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0))
+    for key, value in _identity(loop).items():
+        if state.get(key) != value:
+            raise InputError(
+                f"the checkpoint has {key} {state.get(key)}, but this process has {key} {value}. "
+                "Each rank must load its own state, saved with the same method and world size "
+                "(tw.save() and tw.load() allow another world size)"
+            )
+    steps = int(state["steps"])
+    if loop.comm.size > 1 and loop.method.traits.synchronous:
+        loop.compare_steps(steps)
+    _match_layers(loop, state.get("layers"))
+    mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
+    loop.go_on(steps, state["state"], state["rng"], state["shared_rng"])
 
 
 class _Training:
@@ -204,7 +274,7 @@ class _Training:
     def _check_place(self) -> None:
         for loop in running:
             refuse_unresumable(loop.method, "save()")
-            if not can_save(loop):
+            if not _can_save(loop):
                 raise InputError(
                     "save() inside a step: call it after optimizer.step() and before the next "
                     "forward pass; with tw.rounds(), in the outer loop"
@@ -214,7 +284,7 @@ class _Training:
         extras = {
             "settings": [note_settings(loop.optimizer) for loop in running],
             "classes": {name: type(value).__name__ for name, value in values.items()},
-            "layers": [trained_layers(loop) for loop in running],
+            "layers": [_trained_layers(loop) for loop in running],
             "places": places,
             "randomness": self._randomness.state_dict(),
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
@@ -232,9 +302,7 @@ class _Training:
 
     def load(self, folder: str | os.PathLike[str], values: Mapping[str, Any]) -> Start:
         for loop in running:
-            refuse_unresumable(loop.method, "load()")
-            if loop.steps or loop.inside_step:
-                raise InputError("load() after a step: call it right after distribute()")
+            _check_can_load(loop, "load()")
         given, values = values, self._others(values)
         for each in values.values():
             if isinstance(each, ShardedLoader):
@@ -297,7 +365,7 @@ class _Training:
                 f"{left[0]}={left[0]}, or {left[0]}=None to start it from scratch"
             )
         for loop, layers in zip(running, found.own.get("layers", ()), strict=False):
-            match_layers(loop, layers)
+            _match_layers(loop, layers)
         if absent := [
             k for k, v in self._others(values).items() if has_state(v) and k not in objects
         ]:
@@ -333,3 +401,63 @@ def _under_way(what: str) -> _Training:
     if _training is None or _training.first is not running[0]:
         _training = _Training(running[0])
     return _training
+
+
+def _check_can_load(loop: Loop, what: str) -> None:
+    refuse_unresumable(loop.method, what)
+    if loop.steps or loop.inside_step:
+        raise InputError(f"{what} after a step: call it right after distribute()")
+
+
+def _can_save(loop: Loop) -> bool:
+    """Whether the loop is between two steps, of which the first may have been skipped."""
+    begun = loop.inside_step or (loop.method.paced and loop.stride is not None)
+    if not (begun or (loop.flat.has_news() and any(bool(x.any()) for x in own_grads(loop.flat)))):
+        return True
+    if loop.method.paced:
+        return False
+    if loop.inside_step and not (
+        loop.body.wants is GRADIENT and (loop.decisions.skipped or loop.comm.size == 1)
+    ):
+        return False
+    sizes = [grad.abs().sum() for grad in own_grads(loop.flat)]
+    return loop.decisions.void or not any(sizes) or not all(size.isfinite() for size in sizes)
+
+
+def _trained_layers(loop: Loop) -> list[str]:
+    """The parameters that the method's state is laid out for."""
+    return list(unwrapped({layer.name: layer for layer in loop.flat.layers}))
+
+
+def _match_layers(loop: Loop, saved: Sequence[str] | None) -> None:
+    """Lay the loop out as the saved one, which may have frozen or unfrozen layers on its way.
+
+    Raises:
+        InputError: the method can't change its layers.
+    """
+    params, own = unwrapped(dict(loop.model.named_parameters())), _trained_layers(loop)
+    differ = sorted(set(saved or own) ^ set(own))
+    matters = vars(loop.worker.state) or not loop.method.traits.lockstep
+    if not (saved and differ and matters and params.keys() >= set(saved)):
+        return
+    vars(loop.worker.state).clear()  # the checkpoint's follows
+    words = f"the checkpoint and this model differ in what is frozen: {listed(differ)}"
+    flags = {name: params[name].requires_grad for name in (*saved, *own)}
+    try:
+        for name in flags:
+            params[name].requires_grad_(name in saved)
+        with contextlib.suppress(InputError):
+            loop._thaw()
+    finally:
+        for name, flag in flags.items():
+            params[name].requires_grad_(flag)
+    if set(_trained_layers(loop)) != set(saved):
+        raise InputError(f"{words}. Freeze the same parameters before distribute()")
+    if not loop.comm.rank:
+        tell(f"{words}. The script's requires_grad is used")
+
+
+def _identity(loop: Loop) -> dict[str, Any]:
+    """What a checkpoint and the run that it is loaded into must have in common."""
+    comm = loop.comm
+    return {"format": _FORMAT, "method": repr(loop.method), "rank": comm.rank, "size": comm.size}

@@ -30,7 +30,6 @@ from thinwire.loop._refuse import (
     sparse_parameters,
     warn_of_lora,
 )
-from thinwire.loop._resume import load_method_state, method_state
 from thinwire.loop._running import Ended, at_exit, ended, running, running_loop
 from thinwire.loop._steps import rules_for
 from thinwire.loop._talk import connect_ranks
@@ -48,11 +47,9 @@ __all__ = [
     "distribute",
     "end_loops",
     "finish",
-    "load_state_dict",
     "log",
     "rank",
     "size",
-    "state_dict",
 ]
 
 M = TypeVar("M", bound=nn.Module)
@@ -382,38 +379,6 @@ def digests(optimizer: torch.optim.Optimizer | None = None) -> list[str]:
     """
     loop = running_loop("digests()", optimizer)
     return loop.talk.share(digest(loop.flat.params_P), "digests")
-
-
-def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]:
-    """This rank's part of the method's state, for a checkpoint beside the model's and the
-    optimizer's: error memories, steps done, generators. Each rank saves its own, after a step.
-
-    Args:
-        optimizer: of the pair that is meant, where there are several.
-
-    Raises:
-        InputError: a method that can't be resumed, or no such pair, or inside a step.
-    """
-    return method_state(running_loop("state_dict()", optimizer))
-
-
-def load_state_dict(
-    state: Mapping[str, Any], optimizer: torch.optim.Optimizer | None = None
-) -> None:
-    """Restore the method state saved by `state_dict`, right after `distribute`. Load the
-    model's and the optimizer's state after `distribute`, too. All ranks call. Blocks.
-
-    The run then ends with the bits of one that was never interrupted, if its data go on where they
-    were.
-
-    Args:
-        state: of this rank, of a run with the same method and as many ranks.
-        optimizer: of the pair that is meant, where there are several.
-
-    Raises:
-        InputError: another run's, method's or rank's state, or after a step.
-    """
-    load_method_state(running_loop("load_state_dict()", optimizer), state)
 
 
 # The end, however it comes.
