@@ -164,7 +164,7 @@ class Journal:
 
     def __init__(self, sink: Sink, size: int, every: int):
         self._sink = sink
-        self.note = sink.note
+        self.note, self.served = sink.note, sink.served
         self._size = size
         self._every = every
         self.steps = 0
@@ -174,11 +174,6 @@ class Journal:
         self._pending: dict[str, Any] = {}
         self._unhook: Callable[[], None] | None = None
         self._left_out: list[str] = []
-
-    @property
-    def samples(self) -> int:
-        """This rank's training samples so far: the first dimension of the model's first input."""
-        return self._samples
 
     def count(self, model: nn.Module) -> None:
         """From now on count the samples of its training forward passes."""
@@ -229,10 +224,6 @@ class Journal:
             self._held.update(found)
         else:
             self._pending.update(found)
-
-    def served(self, rank: int, step: int, values: dict[str, float]) -> None:
-        """A server's numbers."""
-        self._sink.served(rank, step, values)
 
     def _leave_out(self, key: str, error: InputError) -> None:
         if key not in self._left_out:

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from rich.console import Console
 
 from thinwire._base.flat import Flat, digest
@@ -24,6 +25,7 @@ from thinwire._base.observing import LastingStream, Observer
 from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
 from thinwire.loop._journal import Asked, Sink
+from thinwire.loop._loop import Loop
 from thinwire.loop._talk import Talk
 from thinwire.methods import METHODS, Method
 from thinwire.report import Line, Recorder, Run, RunView
@@ -33,7 +35,6 @@ from thinwire.report.words import size_words, time_words
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.runtime.results import RankResult, gather_results
 from thinwire.wire._address import host_id, interface_of
-from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm
 
 _SYSTEM = Path("/sys/class/net")
@@ -74,41 +75,35 @@ def event_writer(folder: Path) -> Any:
     return SummaryWriter(str(folder))
 
 
-def about(
-    built: Method, method: str | Method, settings: Mapping[str, Any], name: str, seed: int
-) -> About:
-    """A loop in words: a method's runs with other settings, or of other pairs, are other rows.
+def run_line(
+    loop: Loop, method: str | Method, settings: Mapping[str, Any], name: str, seed: int
+) -> Run:
+    """The line that begins a loop in its record, still without the hosts. Runs of one method with
+    other settings, or of other pairs, get other labels.
 
     Args:
-        built: the method at work.
+        loop: that has just begun.
         method: as the script gave it.
         settings: as the script gave them.
         name: of the pair.
         seed: of the method.
     """
-    known = {cls: key for key, cls in METHODS.items()}
-    short = method if isinstance(method, str) else known.get(type(built), type(built).__name__)
+    known, built = {cls: key for key, cls in METHODS.items()}, type(loop.method)
+    short = method if isinstance(method, str) else known.get(built, built.__name__)
     given = ",".join(f"{key}={value}" for key, value in settings.items())
-    label = f"{short}:{given}" if given else short
+    label = short + (f":{given}" if given else "") + (f" ({name})" if name else "")
     if isinstance(method, Method) and is_dataclass(method):
         settings = asdict(method)
-    return About(
-        label=f"{label} ({name})" if name else label,
+    return Run(
+        run=f"{label}/{seed}",
+        label=label,
         method=short,
         seed=seed,
+        mode="real",
         settings=dict(settings),
-        agree=built.traits.agree,
+        nodes=[],
+        num_params=loop.flat.params_P.numel(),
     )
-
-
-class About(NamedTuple):
-    """What a record says of a loop at its beginning."""
-
-    label: str
-    method: str
-    seed: int
-    settings: dict[str, Any]
-    agree: bool
 
 
 class RankSink(Sink):
@@ -134,18 +129,10 @@ class RankSink(Sink):
         self._record = RunWriter("", self._own.collect)
         self._energy = RankMeter(flat.params_P.device, host_id()) if asked.record else None
 
-    def begin(self, servers: Sequence[Meter] = ()) -> list[str]:
-        """Meet the other ranks' sinks; the hosts, by rank. All ranks call. Blocks.
-
-        Args:
-            servers: meters of those that run here.
-        """
-        if self._asked.record is None:
-            return []
-        return Talk(self._comm).share(socket.gethostname(), "hosts")
-
     def start(self) -> None:
-        """The training begins: nothing before is counted."""
+        """Meet the other ranks' sinks, and count from now on. All ranks call. Blocks."""
+        if self._asked.record is not None:
+            self._open(self._asked.record, Talk(self._comm).share(socket.gethostname(), "hosts"))
         if self._energy is not None:
             self._energy.start()
         meter = self._comm.meter
@@ -153,6 +140,9 @@ class RankSink(Sink):
         self._start = self._measured(0)
         self._messages_before = meter.messages_sent
         self._carried = counters(self._interface) if self._interface else None
+
+    def _open(self, folder: Path, hosts: list[str]) -> None:
+        """Begin the record; only rank 0 has one."""
 
     def _measured(self, step: int) -> Measured:
         meter = self._comm.meter
@@ -226,87 +216,62 @@ class RootSink(RankSink):
     Args:
         asked: what to tell.
         comm: rank 0's.
-        flat: the parameters.
-        about: the loop.
+        loop: that is told of.
+        run: see `run_line`.
         part: of the record, see `Recorder`; a number where another loop has the main file.
     """
 
-    def __init__(
-        self,
-        asked: Asked,
-        comm: SocketComm,
-        flat: Flat,
-        about: About,
-        part: int | None = None,
-    ):
-        super().__init__(asked, comm, flat)
-        self._about = about
-        self._record = RunWriter(f"{about.label}/{about.seed}")
+    def __init__(self, asked: Asked, comm: SocketComm, loop: Loop, run: Run, part: int | None):
+        super().__init__(asked, comm, loop.flat)
+        self._run = run
+        self._should_agree = loop.method.traits.agree
+        self._record = RunWriter(run.run)
         self._part = part
         self._view: RunView | None = None
         self._show = Observer("the progress display")
         self._draw = Observer("TensorBoard")
         self._end_time: float | None = None
         self._events = event_writer(asked.tensorboard) if asked.tensorboard else None
-        self._servers: Sequence[Meter] = ()
+        self._servers = loop.servers
         self._began = time.perf_counter()
         self._last = self._now = self._start
-
-    def begin(self, servers: Sequence[Meter] = ()) -> list[str]:
-        """See `RankSink`."""
-        self._servers = servers
-        hosts = super().begin()
-        if self._asked.record is not None:
-            self._record = self._open(self._asked.record, hosts)
-        if self._asked.progress:
-            stream: Any = LastingStream()
-            console = Console(file=stream, force_terminal=False)
-            self._view = RunView(
-                self._about.label,
-                None,
-                0,
-                whose="rank 0" if self._comm.size > 1 else "",
-                console=console,
-                interval=_INTERVAL,
-            )
-            self._record.sinks.append(partial(self._show, self._view.feed))
-        return hosts
 
     def start(self) -> None:
         """See `RankSink`."""
         super().start()
         self._last = self._now = self._start
         self._began = time.perf_counter()
+        if not self._asked.progress:
+            return
         comm, before = self._comm, self._start.sent
-        if self._view is not None:
-            self._show(self._view.__enter__)
-            self._show(
-                self._view.begin,
-                lambda: (comm.step, comm.meter.sent - before, comm.meter.phases.seconds()),
-            )
+        stream: Any = LastingStream()
+        self._view = RunView(
+            self._run.label,
+            None,
+            0,
+            whose="rank 0" if comm.size > 1 else "",
+            console=Console(file=stream, force_terminal=False),
+            interval=_INTERVAL,
+        )
+        self._record.sinks.append(partial(self._show, self._view.feed))
+        self._show(self._view.__enter__)
+        self._show(
+            self._view.begin,
+            lambda: (comm.step, comm.meter.sent - before, comm.meter.phases.seconds()),
+        )
 
-    def _open(self, folder: Path, hosts: list[str]) -> RunWriter:
-        about = self._about
+    def _open(self, folder: Path, hosts: list[str]) -> None:
         script = sys.argv[0] if sys.argv else ""
         settings = {
             "verb": "script",
             "script": script,
             "arguments": sys.argv[1:],
-            "methods": [about.label],
-            **about.settings,
+            "methods": [self._run.label],
+            **self._run.settings,
         }
         first = header(settings, "", command=[os.path.basename(script), *sys.argv[1:]])
-        start = Run(
-            run=self._record.run,
-            label=about.label,
-            method=about.method,
-            seed=about.seed,
-            mode="real",
-            settings=about.settings,
-            nodes=hosts,
-            num_params=self._flat.params_P.numel(),
-        )
-        return RunWriter.open(folder, first, start, self._part)
+        run = msgspec.structs.replace(self._run, nodes=hosts)
+        self._record = RunWriter.open(folder, first, run, self._part)
 
     def _append(self, folder: Path, line: Line) -> None:
         (folder / part_name(self._part)).stat()  # what has been deleted isn't begun again
@@ -369,13 +334,13 @@ class RootSink(RankSink):
             results,
             samples=sum(each.samples for each in results),
             digest=results[0].digest,
-            agree=not self._about.agree or len({each.digest for each in results} - {""}) <= 1,
+            agree=not self._should_agree or len({each.digest for each in results} - {""}) <= 1,
             **(energy_fields(readings) if len(readings) == self._comm.size else {}),
         )
         if self._view is not None:
             took = time_words(time.perf_counter() - self._began)
             more = f"; rank 0: {text}" if text else ""
-            self._show(self._view.tell, f"{self._about.label}: {steps} steps in {took}{more}")
+            self._show(self._view.tell, f"{self._run.label}: {steps} steps in {took}{more}")
         self._close()
 
     def _write_end(self, results: Sequence[RankResult], **fields: Any) -> None:

@@ -253,15 +253,14 @@ def _tell(
     if not wanted.anything:
         return
     # What reports are made of takes half a second to load.
-    from thinwire.loop._recording import RankSink, RootSink, about
+    from thinwire.loop._recording import RankSink, RootSink, run_line
 
     if comm.rank:
         sink = RankSink(wanted, comm, loop.flat)
     else:
-        told = about(loop.method, method, settings, name, seed)
-        sink = RootSink(wanted, comm, loop.flat, told, part=len(running) or None)
+        run = run_line(loop, method, settings, name, seed)
+        sink = RootSink(wanted, comm, loop, run, part=len(running) or None)
     loop.keep(Journal(sink, size, wanted.every))
-    sink.begin(loop.servers)
     sink.start()
 
 
