@@ -13,14 +13,15 @@ import functools
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
-from thinwire._base.first_use import before_first_use
-from thinwire._base.torch_internals import version
+from thinwire._base.torch_internals import may_be_compiled, version
 from thinwire.errors import InputError
 
 PIECE = 1 << 20
@@ -377,6 +378,11 @@ class Flat:
         """A layer's part of `grad_P`, in the tensor's shape: what `bind_grad` binds."""
         return self._pairs[index][1]
 
+    def layer_grad(self, index: int) -> torch.Tensor:
+        """A layer's part of `grad_P`, as a vector."""
+        layer = self.layers[index]
+        return self.grad_P[layer.start : layer.stop]
+
     def non_finite_layer(self) -> str | None:
         """The first layer whose gradient is NaN or infinite somewhere; None if all are finite."""
         if math.isfinite(float(self.grad_P.sum())):
@@ -386,9 +392,8 @@ class Flat:
                 return layer.name
         return None  # the sum alone has overflowed
 
-    def before_use(
-        self, model: nn.Module, before: Callable[[int], None]
-    ) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def before_use(self, model: nn.Module, before: Callable[[int], None]) -> Iterator[None]:
         """Within: call `before(index)` when a layer is first given to one of torch's functions.
 
         For those that were not, and for all of a model with compiled or scripted parts, into which
@@ -398,7 +403,13 @@ class Flat:
             model: whose forward pass is to come.
             before: may block, and may write the layer's parameters; called once for each.
         """
-        return before_first_use(model, self._params, before)
+        left = {id(param): index for index, param in enumerate(self._params)}
+        mode = _BeforeUse(left, before)
+        if any(map(may_be_compiled, model.modules())):
+            mode.call_rest()
+        with mode:
+            yield
+        mode.call_rest()
 
     def watch(self, on_layer: Callable[[int], None]) -> Callable[[], None]:
         """Call `on_layer(index)` as each layer's gradient is complete; returns how to stop.
@@ -458,6 +469,45 @@ class FiniteLayers:
             if not (finite or is_finite(grad)):
                 raise self._error(self._flat.layers[index].name)
             self._on_layer(index)
+
+
+class _BeforeUse(TorchFunctionMode):
+    """Looks at what torch's functions are given. Modules can't tell: some use the parameters of
+    another without calling it, as attention does with its output projection.
+
+    Args:
+        left: indices by the identity of the parameter; taken out as they are called for.
+        before: called with an index.
+    """
+
+    def __init__(self, left: dict[int, int], before: Callable[[int], None]):
+        super().__init__()
+        self._left = left
+        self._before = before
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Called for each function; within, no others are looked at."""
+        given = kwargs or {}
+        if self._left:
+            self._look(args)
+            self._look(given.values())
+        return func(*args, **given)
+
+    def _look(self, values: Iterable[Any]) -> None:
+        for value in values:
+            if isinstance(value, torch.Tensor):
+                index = self._left.pop(id(value), None)
+                if index is not None:
+                    self._before(index)
+            elif isinstance(value, list | tuple):
+                self._look(value)
+
+    def call_rest(self) -> None:
+        """Call for the parameters that no function has been given."""
+        for param in list(self._left):
+            self._before(self._left.pop(param))
 
 
 def _best_shift(sizes: Sequence[int], unit: int) -> int:

@@ -8,11 +8,12 @@ by calculating the same few things everywhere, since the names of processors tel
 
 from __future__ import annotations
 
-import hashlib
 import platform
 from collections.abc import Mapping, Sequence
 
 import torch
+
+from thinwire._base.flat import digest
 
 REMEDY = "ATEN_CPU_CAPABILITY=default"
 """The variable by which torch uses the kernels that every processor of an architecture has."""
@@ -44,8 +45,8 @@ def rounding(device: torch.device | str = "cpu") -> dict[str, str]:
     return {
         "architecture": platform.machine() if x.is_cpu else x.device.type,
         "kernels": _kernels(torch.device(device)),
-        "elementwise": _digest(update),
-        "other": _digest(other),
+        "elementwise": digest(update),
+        "other": digest(other),
     }
 
 
@@ -53,10 +54,6 @@ def _kernels(device: torch.device) -> str:
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
-
-
-def _digest(x: torch.Tensor) -> str:
-    return hashlib.blake2b(x.cpu().numpy().tobytes(), digest_size=8).hexdigest()
 
 
 def round_alike(found: Sequence[Mapping[str, str]]) -> bool:

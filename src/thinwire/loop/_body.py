@@ -178,8 +178,8 @@ class LoopBody:
                 "finite. Lower the learning rate, or clip the gradient before optimizer.step()"
             )
         if on_layer is not None:
-            for index, layer in reversed(list(enumerate(self.layers))):
-                on_layer(index, self.flat.grad_P[layer.start : layer.stop])
+            for index in reversed(range(len(self.layers))):
+                on_layer(index, self.flat.layer_grad(index))
         return self.flat.grad_P
 
     def apply(self, direction: torch.Tensor) -> None:

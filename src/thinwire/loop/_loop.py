@@ -21,7 +21,7 @@ from thinwire.loop._data_checks import FirstBatches, watch_samplers
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover, optimized
-from thinwire.loop._overlap import overlap_of
+from thinwire.loop._overlap import Overlap
 from thinwire.loop._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
 from thinwire.loop._settings import adopt, settings_of
 from thinwire.loop._stats import Counts, Stats
@@ -132,7 +132,6 @@ class Loop:
         self._changes = Changes(model, optimizer)
         self._exchanged = False
         self._takeover = Takeover(optimizer)
-        self._plain_step = self._takeover.plain_step
         self._plan = Plan(
             shares=(1,) * comm.size,
             steps=float("inf"),  # pyright: ignore[reportArgumentType]
@@ -141,7 +140,9 @@ class Loop:
             seed=seed,
             evaluate_at="call",
         )
-        self._overlap = overlap_of(method, model, flat, comm, rules.accumulate)
+        self._overlap: Overlap | None = None
+        if method.traits.kind == "overlapped":
+            self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
         self.body = LoopBody(model, flat, self._plan, comm, self._takeover, self._overlap)
         self.runner = Runner(method, self.body)
         self._first_batches = FirstBatches(comm, method.traits.lockstep)
@@ -234,7 +235,7 @@ class Loop:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
         if self._overlap is not None:
-            self.stops.append(self._overlap.watch(self._on_ready))
+            self.stops.append(self.flat.watch(self._on_ready))
         self.flat.mark_unused()
 
     def _training(self) -> int | None:
@@ -297,7 +298,7 @@ class Loop:
             What the closure returned, or None.
         """
         if self.closed:
-            return self._plain_step(closure)
+            return self._takeover.plain_step(closure)
         refuse_in_backward("optimizer.step()")
         loss = None
         if closure is not None:

@@ -22,7 +22,6 @@ from thinwire._base.flat import FiniteLayers, Flat
 from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.torch_internals import version
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.methods import Method
 from thinwire.wire.base import Comm, Work
 
 OnLayer: TypeAlias = Callable[[int, torch.Tensor], None]
@@ -67,10 +66,6 @@ class Overlap:
         self._shares: tuple[float, ...] = ()
 
     # In the loop.
-
-    def watch(self, ready: Callable[[int], None]) -> Callable[[], None]:
-        """Have `ready`, which is to call ours, called for each gradient; returns how to stop."""
-        return self._flat.watch(ready)
 
     @property
     def _waits(self) -> bool:
@@ -120,7 +115,7 @@ class Overlap:
     def _send(self, layer: int) -> None:
         if self._at_once and self._on_layer is not None and layer in self._given:
             self._sent[layer] = None
-            self._on_layer(layer, self._part(layer))
+            self._on_layer(layer, self._flat.layer_grad(layer))
 
     def _non_finite(self, name: str) -> NonFiniteError:
         return NonFiniteError(
@@ -189,7 +184,7 @@ class Overlap:
             for layer in layers:
                 if work.flops:
                     self._comm.spend(Work(flops=work.flops * self._shares[layer]))
-                on_layer(layer, self._part(layer))
+                on_layer(layer, self._flat.layer_grad(layer))
         finally:
             self._comm.in_hook = False
 
@@ -216,21 +211,8 @@ class Overlap:
         self.refuse_given("tw.finish() was called")
         self._given, self._work, self._ended = {}, _NO_WORK, True
 
-    def _part(self, layer: int) -> torch.Tensor:
-        place = self._flat.layers[layer]
-        return self._flat.grad_P[place.start : place.stop]
-
     def _name(self, layer: int) -> str:
         return self._flat.layers[layer].name
 
     def _where(self) -> str:
         return f"rank {self._comm.rank}, step {self._comm.step}"
-
-
-def overlap_of(
-    method: Method, model: nn.Module, flat: Flat, comm: Comm, accumulate: int
-) -> Overlap | None:
-    """For a method that sends during backward; None for the others."""
-    if method.traits.kind != "overlapped":
-        return None
-    return Overlap(model, flat, comm, accumulate, method.exact)

@@ -328,7 +328,7 @@ class Replica:
         elif on_layer is not None and finite is not None:
             finite.finish()
             for layer in sorted(set(range(num_layers)) - set(order), reverse=True):
-                on_layer(layer, self._layer_grad(layer))  # unused: its gradient is zero
+                on_layer(layer, self.flat.layer_grad(layer))  # unused: its gradient is zero
         due = self.comm.step % self.plan.log_every == 0 or self.comm.step == 1
         if due and not self.learner.timing_only:
             self._log("step", {"loss": self.loss})
@@ -375,15 +375,13 @@ class Replica:
 
     def _checked(self, on_layer: Callable[[int, torch.Tensor], None]) -> FiniteLayers:
         return FiniteLayers(
-            self.flat, lambda layer: on_layer(layer, self._layer_grad(layer)), self._bad_gradient
+            self.flat,
+            lambda layer: on_layer(layer, self.flat.layer_grad(layer)),
+            self._bad_gradient,
         )
 
     def _bad_gradient(self, name: str) -> NonFiniteError:
         return self._non_finite(f"the gradient of {name!r} is not finite")
-
-    def _layer_grad(self, layer: int) -> torch.Tensor:
-        place = self.flat.layers[layer]
-        return self.flat.grad_P[place.start : place.stop]
 
     def _begin_layer(
         self, total: float, before_layer: Callable[[int], None] | None
@@ -424,7 +422,7 @@ class Replica:
             self.comm.spend(Work(flops=total * self._shares[layer]))
             self.comm.in_hook = True
             try:
-                on_layer(layer, self._layer_grad(layer))
+                on_layer(layer, self.flat.layer_grad(layer))
             finally:
                 self.comm.in_hook = False
 
