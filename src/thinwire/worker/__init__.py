@@ -1,21 +1,11 @@
 """What a method is given: a worker or a server, with its replica of the model and its batches."""
 
-from thinwire.worker.worker import (
-    Batch,
-    Body,
-    Group,
-    Layered,
-    Learner,
-    Optimizer,
-    OverRanks,
-    Plan,
-    Received,
-    Replica,
-    Server,
-    Trainee,
-    Worker,
-    step_work,
-)
+from thinwire.worker.plan import Batch, Optimizer, Plan
+from thinwire.worker.replica import Learner, Replica
+from thinwire.worker.server import Server
+from thinwire.worker.stepping import step_work
+from thinwire.worker.trainee import OverRanks, Received, Trainee
+from thinwire.worker.worker import Body, Group, Layered, Worker
 
 __all__ = [
     "Batch",

@@ -98,26 +98,11 @@ class _Generators:
         self._device = DeviceGenerator(device if "torch" in uses else None)
         self.on_device: dict[str, torch.Tensor] = {}
         self._uses = tuple(uses)
-        self._torch: Any = None
-        self._numpy: Any = None
-        self._python: Any = None
-        if "torch" in uses:
-            self._torch = torch.Generator().manual_seed(seed).get_state()
-        if "numpy" in uses:
-            self._numpy = np.random.RandomState(seed & 0xFFFFFFFF).get_state()
-        if "random" in uses:
-            self._python = random.Random(seed).getstate()
-
-    @property
-    def states(self) -> tuple[Any, Any, Any]:
-        """Of torch's, numpy's and Python's; None for those that the task doesn't use."""
-        return self._torch, self._numpy, self._python
-
-    @states.setter
-    def states(self, states: tuple[Any, Any, Any]) -> None:
-        self._torch, numpy, self._python = states
-        # As a tensor it comes out of a checkpoint.
-        self._numpy = numpy and tuple(np.asarray(x) if torch.is_tensor(x) else x for x in numpy)
+        self.states: tuple[Any, Any, Any] = (
+            torch.Generator().manual_seed(seed).get_state() if "torch" in uses else None,
+            np.random.RandomState(seed & 0xFFFFFFFF).get_state() if "numpy" in uses else None,
+            random.Random(seed).getstate() if "random" in uses else None,
+        )
 
     def active(self) -> contextlib.AbstractContextManager[None]:
         """Within: the global generators are this replica's."""
@@ -125,7 +110,7 @@ class _Generators:
 
     @contextlib.contextmanager
     def _swapped(self) -> Iterator[None]:
-        outer = self._swap((self._torch, self._numpy, self._python))
+        outer = self._swap(self.states)
         outer_device = self._device.state_dict()
         if self.on_device.keys() == outer_device.keys():
             self._device.load_state_dict(self.on_device)
@@ -136,7 +121,7 @@ class _Generators:
         finally:
             self.on_device = self._device.state_dict()
             self._device.load_state_dict(outer_device)
-            self._torch, self._numpy, self._python = self._swap(outer)
+            self.states = self._swap(outer)
 
     def _swap(self, new: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
         old = list(new)
@@ -457,20 +442,18 @@ class Replica:
                 "apply() after wait_and_apply(): a method must use only one of the two"
             )
         with self.comm.phase("apply"):
-            self._apply(direction)
+            self._set_rate([self.optimizer])
+            self.updates += 1
+            self._step(self.flat.params_P, self.optimizer, direction)
 
-    def _apply(self, direction: torch.Tensor) -> None:
-        params_P = self.flat.params_P
-        self._set_rate([self.optimizer])
+    def _step(
+        self, param: nn.Parameter, optimizer: torch.optim.Optimizer, direction: torch.Tensor
+    ) -> None:
         if not self.learner.timing_only:
-            params_P.grad = direction
-            self.optimizer.step()
-            params_P.grad = None
-        self.updates += 1
-        self._spend_step(params_P, self.optimizer)
-
-    def _spend_step(self, params: torch.Tensor, optimizer: torch.optim.Optimizer) -> None:
-        self.comm.spend(step_work(params))
+            param.grad = direction
+            optimizer.step()
+            param.grad = None
+        self.comm.spend(step_work(param))
         if isinstance(optimizer, FlatMuon):
             self.comm.spend(Work(flops=optimizer.flops))
 
@@ -521,11 +504,7 @@ class Replica:
         late.wait(layer)
         place, (param, optimizer) = self.flat.layers[layer], self._by_layer[layer]
         with self.comm.phase("apply"):
-            if not self.learner.timing_only:
-                param.grad = late.direction[place.start : place.stop]
-                optimizer.step()
-                param.grad = None
-            self._spend_step(param.data, optimizer)
+            self._step(param, optimizer, late.direction[place.start : place.stop])
         del late.left[layer]
         if not late.left:
             self._late = None
@@ -604,5 +583,8 @@ class Replica:
         self._last_eval, self._tested = own["evaluated"]
         for name, buffer in self._model.named_buffers():
             buffer.copy_(own["buffers"][name])
-        self._generators.states = own["draws"]
+        of_torch, of_numpy, of_python = own["draws"]
+        # A checkpoint has made a tensor of numpy's array.
+        of_numpy = of_numpy and tuple(np.asarray(x) if torch.is_tensor(x) else x for x in of_numpy)
+        self._generators.states = of_torch, of_numpy, of_python
         self._generators.on_device = own.get("device_draws", {})

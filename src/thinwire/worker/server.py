@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import torch
 
 from thinwire.wire.base import Comm, Tag, Work
-from thinwire.worker.messages import Received
-from thinwire.worker.trainee import Trainee, Training
+from thinwire.worker.trainee import Received, Trainee, Training
 
 
 class Taken:
@@ -87,7 +86,7 @@ class Server(Training):
         *more: torch.Tensor,
         **numbers: float,
     ) -> None:
-        """See `Talking`."""
+        """See `Training`."""
         if x.numel():
             self.taken.gave(endpoint)
         super().send(endpoint, x, tag, *more, **numbers)

@@ -1,23 +1,23 @@
-"""What workers and servers do with the model that they train.
+"""What workers and servers have in common: they step a model, and send and receive tensors.
 
 Shape suffixes: P all parameters.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol, TypeAlias, overload
 
 import torch
 
-from thinwire.errors import InputError
-from thinwire.worker.messages import Talking
+from thinwire.errors import DeadlineError, InputError
+from thinwire.wire.base import ANY, Comm, Tag
+from thinwire.wire.packet import Packet
 from thinwire.worker.plan import Optimizer, Plan
 from thinwire.worker.stepping import OwnOptimizer
-
-__all__ = ["OverRanks", "Trainee", "Training"]
-
 
 OverRanks: TypeAlias = Literal["sum", "alike", "own"]
 """What tensors of one name are, one on each rank: parts of a sum, equal, or each rank's own."""
@@ -60,14 +60,35 @@ class Trainee(Protocol):
         ...
 
 
-class Training(Talking):
-    """What a worker and a server do with their model.
+class Received(tuple[int, torch.Tensor]):
+    """A message: who has sent it, and its first tensor.
 
     Attributes:
+        tensors: all that it has.
+        numbers: by name.
+    """
+
+    tensors: tuple[torch.Tensor, ...]
+    numbers: Mapping[str, float]
+
+    def __new__(
+        cls, src: int, tensors: tuple[torch.Tensor, ...], numbers: Mapping[str, float]
+    ) -> Received:
+        self = super().__new__(cls, (src, tensors[0] if tensors else torch.empty(0, device="cpu")))
+        self.tensors, self.numbers = tensors, numbers
+        return self
+
+
+class Training:
+    """The base of `Worker` and `Server`: their model, their state and their messages.
+
+    Attributes:
+        comm: this endpoint's communicator.
         replica: the model, with the run's optimizer.
         state: where a method keeps what must outlive a step.
     """
 
+    comm: Comm
     replica: Trainee
     state: SimpleNamespace
 
@@ -147,6 +168,58 @@ class Training(Talking):
         """Put numbers into the run record: the report draws them, by worker and server."""
         self.replica.log({key: float(value) for key, value in values.items()})
 
+    def phase(self, name: str) -> contextlib.AbstractContextManager[None]:
+        """A block whose time the record counts as a phase's ("select", "encode", "merge" ...), see
+        `Comm.phase`. Gradients, collectives, sending, waiting and `apply` are counted by
+        themselves."""
+        return self.comm.phase(name)
+
+    def send(
+        self,
+        endpoint: int,
+        x: torch.Tensor,
+        tag: Tag = "send",
+        *more: torch.Tensor,
+        **numbers: float,
+    ) -> None:
+        """Post a copy of a tensor, of more tensors and of numbers, in one message; never blocks."""
+        with self.phase("send"):
+            self.comm.post(endpoint, _message(self.comm.step, (x, *more), numbers), tag)
+
+    @overload
+    def receive(self, endpoint: int = ANY, tag: Tag = "send") -> Received: ...
+
+    @overload
+    def receive(
+        self, endpoint: int = ANY, tag: Tag = "send", *, until: float
+    ) -> Received | None: ...
+
+    def receive(
+        self, endpoint: int = ANY, tag: Tag = "send", *, until: float | None = None
+    ) -> Received | None:
+        """Who has sent the next message with this tag, and its tensor (1-D). Blocks.
+
+            rank, gradient = s.receive(tag="gradient")
+
+        Args:
+            endpoint: from whom; `ANY` for whoever comes first.
+            tag: that it was sent with.
+            until: a moment of `comm.now()` at which the wait ends, with None.
+        """
+        try:
+            left = None if until is None else max(0.0, until - self.comm.now())
+            arrival = self.comm.wait(endpoint, tag, left)
+        except DeadlineError:
+            if until is None:
+                raise
+            return None
+        found = _received(arrival.src, arrival.packet)
+        self._came(found)
+        return found
+
+    def _came(self, found: Received) -> None:
+        """A message has been received; a server counts it."""
+
 
 def check_direction(direction: torch.Tensor, wanted: torch.Tensor) -> None:
     """Raise an InputError if the vector given to `apply` has another shape than the model's."""
@@ -155,3 +228,23 @@ def check_direction(direction: torch.Tensor, wanted: torch.Tensor) -> None:
             f"apply() was given a vector of {tuple(direction.shape)}; "
             f"the model has {tuple(wanted.shape)}"
         )
+
+
+def _message(step: int, tensors: Sequence[torch.Tensor], numbers: Mapping[str, float]) -> Packet:
+    """Numbers go last: their values, then their names."""
+    if not numbers:
+        return Packet.of(*tensors, step=step)
+    names = torch.frombuffer(bytearray("\0".join(numbers).encode()), dtype=torch.uint8)
+    values = torch.tensor(list(numbers.values()), dtype=torch.float64, device="cpu")
+    return Packet.of(*tensors, values, names, kind="named", step=step)
+
+
+def _received(src: int, packet: Packet | None) -> Received:
+    """What `_message` was given; nothing from an endpoint that has left."""
+    if packet is None:
+        return Received(src, (), {})
+    if packet.kind != "named":
+        return Received(src, packet.buffers, {})
+    *tensors, values, names = packet.buffers
+    keys = names.numpy().tobytes().decode().split("\0")
+    return Received(src, tuple(tensors), dict(zip(keys, values.tolist(), strict=True)))

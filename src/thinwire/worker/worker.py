@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
-from typing import Literal, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
 
@@ -17,32 +17,12 @@ from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
 from thinwire.wire.base import Comm
+from thinwire.wire.packet import Packet
 from thinwire.wire.staging import on_accelerator, to_host
-from thinwire.worker.means import Means
-from thinwire.worker.messages import Received
 from thinwire.worker.parts import OwnSamples, Samples
-from thinwire.worker.plan import Batch, Optimizer, Plan
-from thinwire.worker.replica import Learner, Replica
-from thinwire.worker.server import Server
-from thinwire.worker.stepping import step_work
+from thinwire.worker.plan import Batch, Plan
+from thinwire.worker.replica import Replica
 from thinwire.worker.trainee import OverRanks, Trainee, Training
-
-__all__ = [
-    "Batch",
-    "Body",
-    "Group",
-    "Layered",
-    "Learner",
-    "Optimizer",
-    "OverRanks",
-    "Plan",
-    "Received",
-    "Replica",
-    "Server",
-    "Trainee",
-    "Worker",
-    "step_work",
-]
 
 
 class Group(Protocol):
@@ -149,8 +129,7 @@ class Worker(Training):
         self.begun = self._steps = 0
         self.ahead = 0, 0
         self._said = 0, 0
-        self._last_mean = 0
-        self._means = Means()
+        self._last_mean = self._num_means = 0
 
     @property
     def loss(self) -> float:
@@ -399,7 +378,33 @@ class Worker(Training):
                 self.replica.evaluate(steps, samples, final=final)
         elif final or not steps or steps - self._last_mean >= self.plan.eval_every:
             self._last_mean = steps
-            self._means.test(self.comm, self.replica, steps, samples)
+            if not self.replica.learner.timing_only:
+                self._evaluate_mean(self.replica, steps, samples)
+
+    def _evaluate_mean(self, replica: Replica, steps: int, samples: int) -> None:
+        """Have rank 0's replica test the mean of all, outside of time and traffic. On the virtual
+        cluster nobody waits: the last that comes tests. On real processes rank 0 blocks."""
+        comm, tag = self.comm, ("replicas' mean", self._num_means)
+        self._num_means += 1
+        if comm.meetings is not None:
+            meeting: dict[int, Any] = comm.meetings.setdefault(tag, {})
+            meeting[comm.rank] = replica, replica.params.clone()
+            if len(meeting) == comm.size:
+                del comm.meetings[tag]
+                mean_P = _mean([meeting[rank][1] for rank in range(comm.size)])
+                meeting[0][0].evaluate(steps, samples, final=True, of=mean_P)
+        elif comm.rank:
+            packet = Packet.of(replica.params)
+            comm.post(0, packet, tag)
+            comm.meter.left_out.sent += packet.nbytes
+            comm.meter.left_out.messages_sent += 1
+        else:
+            with comm.phase("evaluate"):
+                others = [comm.wait(rank, tag).packet for rank in range(1, comm.size)]
+            packets, own = [packet for packet in others if packet is not None], replica.params
+            comm.meter.left_out.received += sum(packet.nbytes for packet in packets)
+            mean_P = _mean([own, *(packet.buffers[0].to(own.device) for packet in packets)])
+            replica.evaluate(steps, samples, final=True, of=mean_P)
 
     def all_reduce(self, x: torch.Tensor) -> torch.Tensor:
         """The sum over all workers, bit for bit alike on each; `x` is left alone. Blocks."""
@@ -450,3 +455,11 @@ class Worker(Training):
         """Swap tensors of one shape with a peer that does the same. Blocks."""
         self.send(rank, x, "exchange")
         return self.receive(rank, "exchange")[1].view(x.shape)
+
+
+def _mean(params: list[torch.Tensor]) -> torch.Tensor:
+    """Summed by rank: the same bits on both wires."""
+    total_P = params[0].clone()
+    for part in params[1:]:
+        total_P.add_(part)
+    return total_P.div_(len(params))
