@@ -38,11 +38,6 @@ def partial(name: str) -> str:
     return f"{name}.partial"
 
 
-def announce(path: Path) -> None:
-    """Let everybody see that a file is going to be written."""
-    path.with_name(partial(path.name)).touch()
-
-
 def as_state_dict(weights: Mapping[str, Any]) -> dict[str, Any]:
     """Weights for a file that `load_state_dict` takes: the format goes into torch's metadata."""
     state = OrderedDict(weights)
@@ -62,12 +57,9 @@ def write_file(path: Path, value: Mapping[str, Any]) -> None:
     """
     unfinished = path.with_name(partial(path.name))
     with contextlib.closing(DirectFile(unfinished)) as file:
-        sink = _Sink(file)
         try:
             marked = value if _marker(value) else {"format": FORMAT, **value}
-            torch.save(marked, cast(IO[bytes], sink))
-            if sink.error is not None:
-                raise sink.error
+            torch.save(marked, cast(IO[bytes], file))
             file.sync()
         except BaseException:
             with contextlib.suppress(OSError):
@@ -90,26 +82,6 @@ def save_model(path: Path, weights: Mapping[str, Any]) -> None:
         write_file(path, state)
     except OSError as error:
         raise ThinwireError(f"{path} cannot be written: {error.strerror}") from None
-
-
-class _Sink:
-    """A file whose errors wait until torch has done: raised in its writer, they would be covered by
-    those that it raises itself in ending the archive."""
-
-    def __init__(self, file: DirectFile):
-        self.error: OSError | None = None
-        self._file = file
-
-    def write(self, data: memoryview) -> int:
-        if self.error is None:
-            try:
-                self._file.write(data)
-            except OSError as error:
-                self.error = error
-        return len(data)
-
-    def flush(self) -> None:
-        """Nothing: the file is flushed once, at its end."""
 
 
 def sync_folder(folder: Path) -> None:
@@ -163,29 +135,43 @@ def read_file(source: Path | IO[bytes], name: str = "") -> dict[str, Any]:
 
 
 class DirectFile:
-    """A file that is written from its beginning to its end, through the cache where need be."""
+    """A file that is written from its beginning to its end, through the cache where need be.
+
+    An error waits until `sync`: raised in torch's writer, it would be covered by those that torch
+    raises itself in ending the archive.
+    """
 
     def __init__(self, path: str | os.PathLike[str]):
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o666)
         self._direct(True)
         self._piece = memoryview(mmap.mmap(-1, _PIECE))  # begins with a page, as the disk demands
         self._filled = 0
+        self._error: OSError | None = None
 
-    def write(self, data: memoryview | bytes) -> None:
+    def write(self, data: memoryview | bytes) -> int:
         """Add to the end."""
-        data = memoryview(data).cast("B")
-        while data:
-            taken = min(len(data), _PIECE - self._filled)
-            self._piece[self._filled : self._filled + taken] = data[:taken]
+        rest = memoryview(data).cast("B")
+        while rest and self._error is None:
+            taken = min(len(rest), _PIECE - self._filled)
+            self._piece[self._filled : self._filled + taken] = rest[:taken]
             self._filled += taken
-            data = data[taken:]
+            rest = rest[taken:]
             if self._filled == _PIECE:
-                self._flush()
+                try:
+                    self._write_piece()
+                except OSError as error:
+                    self._error = error
+        return len(data)
+
+    def flush(self) -> None:
+        """Nothing: the file is flushed once, at its end."""
 
     def sync(self) -> None:
         """Have all that was written be on the disk. Nothing can be added after it."""
+        if self._error is not None:
+            raise self._error
         self._direct(False)  # the last piece is no whole number of blocks
-        self._flush()
+        self._write_piece()
         os.fsync(self._file)
 
     def clear(self) -> None:
@@ -196,7 +182,7 @@ class DirectFile:
         """What wasn't synced may be lost."""
         os.close(self._file)
 
-    def _flush(self) -> None:
+    def _write_piece(self) -> None:
         rest, self._filled = self._piece[: self._filled], 0
         while rest:
             try:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.checkpoints._files import announce, partial, sync_folder, write_file
+from thinwire.checkpoints._files import partial, sync_folder, write_file
 
 _NICENESS = 10
 """Of the thread: training goes first."""
@@ -63,7 +63,7 @@ class Writing(threading.Thread):
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             for file in files:
-                announce(file)
+                file.with_name(partial(file.name)).touch()
         except OSError as error:
             self._problem = error
         self._announced.set()

@@ -24,8 +24,7 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.methods import Method
 from thinwire.runtime.frozen import parameters_of, unwrapped
-from thinwire.runtime.runner import Runner
-from thinwire.runtime.snapshot import MethodState, Snapshot
+from thinwire.runtime.runner import MethodState, Runner, Snapshot
 
 IMPLEMENTATION = ("fused", "foreach", "capturable")
 """Optimizer settings that depend on the device: each rank keeps its own."""
