@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections import UserDict
 from collections.abc import Iterator
 from typing import Any
 
@@ -194,3 +195,8 @@ def test_an_evaluation_that_cannot_be_right_is_refused():
     ):
         with pytest.raises(InputError, match=told):
             tw.evaluate(model, data, measure, metric)
+
+
+def test_a_mean_loss_counts_by_the_samples_of_a_tokenizers_batch():
+    batches = [UserDict(x=torch.ones(3)), UserDict(x=torch.zeros(1))]
+    assert tw.evaluate(network(), batches, lambda batch: batch["x"].mean()) == 0.75

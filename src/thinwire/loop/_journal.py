@@ -180,11 +180,7 @@ class Journal:
 
         def forward(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
             if module.training and torch.is_grad_enabled():
-                inputs = tree_leaves(
-                    [dict(a) if isinstance(a, Mapping) else a for a in (*args, kwargs)]
-                )
-                first = next((a for a in inputs if isinstance(a, torch.Tensor) and a.dim()), None)
-                self._samples += 0 if first is None else len(first)
+                self._samples += num_samples([*args, kwargs])
 
         self._unhook = add_forward_pre_hook(model, forward, with_kwargs=True)
 
@@ -252,6 +248,14 @@ class Journal:
             self._unhook()
             self._unhook = None
         self._write()
+
+
+def num_samples(batch: Any) -> int:
+    """The length of the first tensor in a batch; 0 without one."""
+    parts = batch if isinstance(batch, list | tuple) else [batch]
+    # torch looks into dicts, but not into other mappings, such as a tokenizer's output.
+    leaves = tree_leaves([dict(part) if isinstance(part, Mapping) else part for part in parts])
+    return len(next((x for x in leaves if isinstance(x, torch.Tensor) and x.dim()), ()))
 
 
 def _checked(key: str, value: Any) -> Any:

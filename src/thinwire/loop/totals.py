@@ -15,10 +15,10 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.flat import digest
-from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.loop._data_checks import warn_of_unequal
 from thinwire.loop._generators import Generators
+from thinwire.loop._journal import num_samples
 from thinwire.loop._loaders import Division, check_undivided, is_plain, made_generators
 from thinwire.loop._running import running
 from thinwire.loop._talk import Talk
@@ -248,7 +248,7 @@ class Values:
             InputError: one number where that is not enough.
         """
         value = torch.as_tensor(value).detach().cpu()
-        count = value.numel() if value.dim() else _num_samples(batch)
+        count = value.numel() if value.dim() else num_samples(batch)
         if not value.dim() and (self._keep or not count):
             raise InputError(
                 "measure returned one number for a batch, but a value for each sample is needed: "
@@ -264,12 +264,6 @@ class Values:
     def packed(self) -> list[Any]:
         """For `mean` or `joined`, as numbers, texts and lists."""
         return self._kept if self._keep else [str(self._sum), self._count]
-
-
-def _num_samples(batch: Any) -> int:
-    """The length of the first tensor in it; 0 without one."""
-    leaves = (leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and leaf.dim())
-    return len(next(leaves, ()))
 
 
 def _exact(number: Any) -> Fraction | float:
