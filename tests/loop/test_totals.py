@@ -200,3 +200,9 @@ def test_an_evaluation_that_cannot_be_right_is_refused():
 def test_a_mean_loss_counts_by_the_samples_of_a_tokenizers_batch():
     batches = [UserDict(x=torch.ones(3)), UserDict(x=torch.zeros(1))]
     assert tw.evaluate(network(), batches, lambda batch: batch["x"].mean()) == 0.75
+
+
+def test_the_mean_over_a_class_without_samples_is_nan():
+    found = tw.evaluate(network(), [(X, Y)], lambda x, y: {"2": y[y == 2], "3": y[y == 3]})
+    assert found["2"] == 2
+    assert math.isnan(found["3"])

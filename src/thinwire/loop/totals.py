@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
@@ -275,9 +276,9 @@ def _exact(number: Any) -> Fraction | float:
 
 
 def mean(parts: Sequence[list[Any]]) -> float:
-    """Of what all ranks have measured."""
+    """Of what all ranks have measured; NaN of no values, as in torch."""
     count = sum(part[1] for part in parts)
-    return float(sum(_exact(part[0]) for part in parts) / count)
+    return float(sum(_exact(part[0]) for part in parts) / count) if count else math.nan
 
 
 def joined(parts: Sequence[list[Any]]) -> torch.Tensor:
