@@ -13,6 +13,7 @@ import torch
 import thinwire as tw
 from thinwire.loop import _auto, pacing
 from thinwire.loop._running import running
+from thinwire.measure.host import memory_facts
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
@@ -154,3 +155,20 @@ def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
     assert found[0] == found[size - 1]
     assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
     assert world.elapsed < 1
+
+
+def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):
+    files = {
+        "proc/meminfo": "MemTotal: 64000000 kB\nMemAvailable: 60000000 kB\n",
+        "proc/self/cgroup": "0::/job\n",
+        "sys/fs/cgroup/job/memory.max": "3000",
+        "sys/fs/cgroup/job/memory.current": "1000",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    monkeypatch.setattr(_auto, "memory_facts", lambda: memory_facts(tmp_path))
+    assert _auto._spare_memory() == 800
+    monkeypatch.setattr(_auto, "memory_facts", lambda: memory_facts(tmp_path / "no such system"))
+    assert _auto._spare_memory() == float("inf")

@@ -7,14 +7,12 @@ become exact again, so no optimizer state has to be merged and a slow link carri
 from __future__ import annotations
 
 import ast
-import contextlib
 import math
 import os
 import re
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 
@@ -23,6 +21,7 @@ from thinwire._base.observing import tell
 from thinwire.loop._loop import Loop
 from thinwire.loop._steps import rules_for
 from thinwire.loop.pacing import _schedulers_of
+from thinwire.measure.host import memory_facts
 from thinwire.methods import SSGD, Auto, Method, build_method, load_method
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise
 from thinwire.wire.base import Comm, Work
@@ -244,15 +243,8 @@ def _slowest(comm: Comm, seconds: float) -> float:
 
 def _spare_memory() -> float:
     """Bytes of host memory that this rank may take; infinite where the system doesn't say."""
-
-    def number(file: str, key: str = "") -> int:
-        return int(re.findall(rf"(?m)^{key}\s*(\d+)", Path(file).read_text())[0])
-
-    free, group = math.inf, "/sys/fs/cgroup/memory"
-    with contextlib.suppress(OSError, IndexError):
-        free = 1024 * number("/proc/meminfo", "MemAvailable:")
-        free = min(free, number(f"{group}.max") - number(f"{group}.stat", "anon"))
-    return 0.8 * max(free, 0) / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    total, available = memory_facts()
+    return 0.8 * available / int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if total else math.inf
 
 
 def _parse(text: str) -> Method | None:
