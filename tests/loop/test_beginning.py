@@ -15,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop import _beginning
+from thinwire.loop import _beginning, _loop
+from thinwire.loop._talk import Talk, disconnect
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -28,6 +29,12 @@ def network(width=100):
 
 def marks(model):
     return [fingerprint(x) for x in model.state_dict().values()]
+
+
+def disconnect_together(comm, error):
+    """The first rank's error could overtake what another still needs to find its own."""
+    Talk(comm).share(None, "all have failed")
+    disconnect(comm, error)
 
 
 def started(rank, size):
@@ -44,6 +51,7 @@ def started(rank, size):
         assert stats.predicted == stats.sent
         found.append((stats.sent // 10_000, "sent 40 kB of 40 kB" in said.getvalue()))
     model = network(100 + rank // 2)
+    _loop.disconnect = disconnect_together
     with pytest.raises(InputError, match=r"'0.weight' is .*\(100, 101\) on rank 2"):
         tw.distribute(model, torch.optim.SGD(model[1].parameters()))
     return found
