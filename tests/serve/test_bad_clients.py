@@ -95,7 +95,7 @@ def test_a_message_that_trickles_in(lab, guarded, monkeypatch):
 
     monkeypatch.setattr(Connection, "_read_into", a_second_for_each_byte)
     bad.send(Commit(1, 1), (NONE, torch.ones(350)))
-    lab.wait_for_line(f"came below {connection.MIN_RATE} bytes/s")
+    lab.wait_for_line(f"fell below {connection.MIN_RATE} bytes/s")
 
 
 def test_a_silent_connection_is_closed(lab):
@@ -148,7 +148,7 @@ def test_idle_strangers_neither_lock_workers_out_nor_flood_the_log(lab, guarded)
 
 def test_one_worker_too_many(lab, guarded, monkeypatch):
     monkeypatch.setattr(shard, "MAX_WORKERS", 1)
-    with pytest.raises(InputError, match="which is the limit"):
+    with pytest.raises(InputError, match="the server is full"):
         lab.link()
 
 

@@ -36,9 +36,9 @@ class ShardCenter:
     def __init__(self, setup: AbstractSetup, shard: int, num_shards: int):
         self._setup, plan = setup, setup.plan
         if num_shards > 1 and not setup.method.shardable:
-            raise InputError(f"--method {setup.job.method} needs the whole model; drop --shards")
-        if num_shards > 1 and plan.optimizer.name in ("lars", "lamb", "muon"):
-            raise InputError(f"{plan.optimizer.name} needs whole layers; drop --shards")
+            raise InputError(f"--method {setup.job.method} can't be sharded; drop --shards")
+        if num_shards > 1 and (name := plan.optimizer.name) in ("lars", "lamb", "muon"):
+            raise InputError(f"the optimizer {name} needs whole layers; drop --shards")
         first = setup.params[setup.part(shard, num_shards)]
         memory = torch.from_numpy(np.empty(first.nbytes, np.uint8))  # numpy asks for huge pages
         self.params = memory.view(first.dtype).copy_(first)

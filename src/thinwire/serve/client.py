@@ -100,7 +100,9 @@ class Client:
         ]
         self._offer = offer = self._dialers[0].offer()
         if bool(offer.job.train) == bool(build):
-            remedy = "join without a script" if build else "name your copy after the address"
+            remedy = (
+                "join without a script" if build else "give your copy: thinwire join HOST SCRIPT"
+            )
             raise InputError(f"the server trains {printable(offer.job.task)}: {remedy}")
         if build is None:
             job = trusted(offer.job, settings.task, settings.method)
@@ -125,13 +127,13 @@ class Client:
             return f"{differ} the model's or adapter's shape: {theirs.model} against {own.model}"
         if theirs.base != own.base:
             return (
-                f"{differ} the frozen weights, which are never sent: load the same base model in "
-                "the same dtype, and frozen random layers from one file"
+                f"{differ} the frozen weights, which are never sent. Load the same base model in "
+                "the same dtype, and load any frozen random layers from one file"
             )
         difference = data_difference({"data": theirs.data}, {"data": own.data})
         difference = difference or data_difference(theirs.facts, own.facts)
         if difference and not self.settings.own_data:
-            return f"{differ} {difference}. Give both the same data, or this worker --own-data"
+            return f"{differ} {difference}. Give both the same data, or join with --own-data"
         return ""
 
     def run(self) -> int:

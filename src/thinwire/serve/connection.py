@@ -134,7 +134,7 @@ class Connection:
         try:
             return self._frame(first, kinds)
         except TimeoutError:
-            raise TimeoutError(f"a message stalled or came below {MIN_RATE} bytes/s") from None
+            raise TimeoutError(f"a message stalled or fell below {MIN_RATE} bytes/s") from None
 
     def _wait_for_frame(self) -> bytes:
         self._due = time.monotonic() + self.timeout + self._last_sent / MIN_RATE
@@ -157,7 +157,8 @@ class Connection:
             raise ProtocolError(f"not thinwire's protocol: a message begins with {magic!r}")
         if version != _VERSION:
             raise ProtocolError(
-                f"protocol version {version} met version {_VERSION}; install the same thinwire"
+                f"the two sides use protocol versions {version} and {_VERSION}; install the same "
+                "version of thinwire on both"
             )
         try:
             message = _DECODER.decode(self._read(length))
@@ -173,7 +174,9 @@ class Connection:
         table = self._read(8 * count + header_nbytes(count))
         sizes = struct.unpack_from(f"<{count}Q", table)
         if sum(sizes) > self.max_bytes:
-            raise ProtocolError(f"{sum(sizes)} bytes of tensors; the limit is {self.max_bytes}")
+            raise ProtocolError(
+                f"a message has {sum(sizes)} bytes of tensors; the limit is {self.max_bytes}"
+            )
         buffers = [self.buffers.take(size) for size in sizes]
         try:
             packet = Packet.from_frames([table[8 * count :], *buffers])

@@ -26,7 +26,7 @@ def accept(connection: Connection, keys: Keys, tls: ssl.SSLContext | None) -> No
         connection.socket = tls.wrap_socket(connection.socket, server_side=True)
     proof, _ = connection.receive(Proof)
     if not (answer := answer_proof(keys, nonce, proof.nonce, proof.signature)):
-        raise ProtocolError("wrong token; give --keys the file that the server names at its start")
+        raise ProtocolError("wrong token; give --keys the file that the server prints at startup")
     connection.send(Proof(nonce=nonce, signature=answer))
     connection.deadline = math.inf
 
@@ -44,7 +44,7 @@ def dial(address: Address, keys: Keys, timeout: float) -> tuple[Connection, Offe
         connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         challenge, _ = connection.receive(Challenge)
         if challenge.tls and tls is None:
-            raise RefusedError("the server uses TLS; give --keys its worker.key")
+            raise RefusedError("the server uses TLS; join with --keys worker.key")
         if tls is not None:
             if not challenge.tls:
                 raise RefusedError("the server does not use TLS; start it with --keys server.key")

@@ -47,7 +47,7 @@ def describe(task: str, method: str, given: Mapping[str, Any], seed: int = 0) ->
     for key, value in given.items():
         *groups, name = key.split(".")
         if "wire" in groups or ("train" in groups and name in _NEED_RANKS):
-            raise InputError(f"{key} = {value!r} has no effect on workers that come and go")
+            raise InputError(f"{key} = {value!r} has no effect under thinwire serve")
     recipes = recipes_for(task, "localsgd" if spec.name == "auto" else spec.name)
     if spec.name in ROUNDS:
         tuned = {**recipes["*"], **recipes.get(spec.name, {})}
@@ -101,10 +101,10 @@ def trusted(job: Job, task: str | None, method: str | None) -> Job:
         if own is None and named not in table:
             raise InputError(
                 f"the server's {kind} is {printable(named)!r}, which is not built in; a worker "
-                f"runs only code that you name, so give --{kind} with your copy of it"
+                f"imports only code named on its command line, so give --{kind} with your copy"
             )
         if own is not None and own.rpartition(":")[2] != named.rpartition(":")[2]:
-            raise InputError(f"--{kind} {own}: the server's is {printable(named)!r}")
+            raise InputError(f"--{kind} {own} differs from the server's, {printable(named)!r}")
     for key, value in (*job.settings.items(), *job.train.items()):
         if not key.isidentifier() or (isinstance(value, str) and re.search(r"[^\w-]", value)):
             raise InputError(

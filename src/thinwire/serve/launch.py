@@ -114,7 +114,7 @@ def serve(request: Serving, job: Job) -> None:
             _serve(request, Setup(job, request.data), None)
         return
     if not settings.listen.port or settings.shard:
-        raise InputError("under torchrun, --listen needs a fixed port, and rank 0 is --shard 0")
+        raise InputError("under torchrun, --listen needs a fixed port and --shard must be 0")
     host = settings.listen.host
     first = Address(
         os.environ["MASTER_ADDR"] if host in _EVERYWHERE else host, settings.listen.port
@@ -148,8 +148,8 @@ def _keys(path: Path | None) -> Keys:
         return read_keys(path)
     if (keys := keys_from_environment()) is None:
         raise InputError(
-            f"a token is needed: give --keys FILE or set {_TOKEN}. A running server names its file "
-            "at its start; thinwire serve --new-keys FOLDER makes new ones"
+            f"a token is needed: give --keys FILE or set {_TOKEN}. A server prints its key file "
+            "at startup; thinwire serve --new-keys FOLDER makes new keys"
         )
     return keys
 

@@ -59,11 +59,12 @@ def check_shard(offer: Offer, first: Offer, shard: int, count: int, run: str | N
             "list the addresses of all shards in order, with commas"
         )
     if run not in (None, offer.run):
-        raise RefusedError("the server has started a new run; it resumes only with its old --out")
+        raise RefusedError("the server has started a new run; restart it with its earlier --out")
     job = replace(offer.job, task=first.job.task)  # a task's file may lie elsewhere there
     if (job, offer.fingerprint) != (first.job, first.fingerprint):
         raise RefusedError(
-            "the server has other settings; give all shards the same, and join again after a change"
+            "the server's settings have changed, or differ between shards; give all shards the "
+            "same settings, and join again"
         )
 
 
@@ -276,7 +277,7 @@ class Link:
         self.applied = max(self.applied, welcome.reached)
         if welcome.outdated:
             self._outdated = True
-            self._dialer.say("away for longer than the timeout; discarding outdated work")
+            self._dialer.say("disconnected for longer than --timeout; discarding stale updates")
             while self._held and self._held[-1][0].sequence > welcome.applied:
                 self._room += _size(self._held.pop()[1])
         resent = self._resend()

@@ -103,7 +103,10 @@ class Pacing:
     def rounds(self, steps: int) -> Iterator[Iterator[int]]:
         """See `thinwire.rounds`."""
         if self._calls or steps < 1:
-            raise InputError("a served script needs one tw.rounds() of 1 or more, around all steps")
+            raise InputError(
+                f"tw.rounds({steps}): a served script must call it once, before its first "
+                "optimizer.step(), with 1 or more steps"
+            )
         self._length = steps
         while not self.over:
             yield (self.place for _ in range(self._client.setup.method.period) if not self.over)
@@ -115,8 +118,8 @@ class Pacing:
             self._loader = None
             if not self._client.settings.own_data:
                 raise InputError(
-                    "a streamed data set can't be dealt out: give each worker a stream of its own "
-                    "and --own-data, or use a data set with a length"
+                    "an IterableDataset can't be split among workers: give each worker its own "
+                    "stream and join with --own-data, or use a data set with a length"
                 )
         self._prepare()
         self._per_step = Counter(list(self._schedulers))
@@ -129,7 +132,7 @@ class Pacing:
     def _on_any_step(self, optimizer: Any, *_: Any) -> None:
         own = self.loop.optimizer
         if optimizer is not own and set(optimized(optimizer)) - set(optimized(own)):
-            raise InputError("a second optimizer would train this worker's copy only: use one")
+            raise InputError("a second optimizer would only train this worker: use one optimizer")
 
     def _step(self, closure: Any) -> Any:
         self._calls += 1
@@ -153,7 +156,10 @@ class Pacing:
         if any(
             {"exp_avg", "momentum_buffer"} & x.keys() for x in self.loop.optimizer.state.values()
         ):
-            raise InputError("the script resumes a checkpoint: leave that out, the server resumes")
+            raise InputError(
+                "the optimizer already has state, as if loaded from a checkpoint. Don't load one: "
+                "a served run resumes from the server's --out"
+            )
         _reseed()
         for scheduler, _ in _schedulers_of([self.loop]):
             self._schedulers[scheduler] = scheduler.step
@@ -217,8 +223,8 @@ class Pacing:
             self.over, self._ended = True, min(self._ended, time.monotonic())
             if time.monotonic() - self._ended > _IDLE:
                 self._say(
-                    f"stopping the script, whose loop has outlasted the run by {_IDLE:g} s; the "
-                    "server has the model. With tw.rounds() the loop ends with the run"
+                    f"stopping the script: its loop is still running {_IDLE:g} s after the run "
+                    "ended. The server has the model. Use tw.rounds() to end the loop with the run"
                 )
                 sys.exit()
         for scheduler, done in self._done.items():
@@ -233,10 +239,13 @@ class Pacing:
 
     def _check(self) -> None:
         if self._trained != [p.requires_grad for p in optimized(self.loop.optimizer)]:
-            raise InputError("a served training can't freeze or unfreeze layers: serve each stage")
+            raise InputError(
+                "layers can't be frozen or unfrozen during a served run: serve each stage as a "
+                "separate run"
+            )
         if self._length == ENDLESS:
             if self._rates not in (None, self._learning_rates()):
-                _refuse_schedule("the loop sets its learning rate by its own count")
+                _refuse_schedule("the loop sets its learning rate from this worker's step count")
             self._unfed += self._loader is not None
             if self._unfed > _TRIALS:
                 raise InputError(
@@ -247,14 +256,14 @@ class Pacing:
     def _schedule(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Takes the place of `scheduler.step`."""
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-            _refuse_schedule("ReduceLROnPlateau sees one worker's history")
+            _refuse_schedule("ReduceLROnPlateau would see only this worker's metrics")
         if args or kwargs or (self._calls >= _TRIALS and self._rates is None):
             if not self._per_step[scheduler]:
                 self._schedulers[scheduler](*args, **kwargs)
         elif self._calls < _TRIALS:
             self._seen[-1][scheduler] += 1
         elif not self._per_step[scheduler]:
-            _refuse_schedule(f"{type(scheduler).__name__} is stepped by the loop's own count")
+            _refuse_schedule(f"{type(scheduler).__name__} is stepped by this worker's step count")
 
     def _epoch_steps(self) -> float:
         return len(self._loader) / self._per_step[self._loader]
@@ -322,7 +331,7 @@ class Pacing:
         if error is not None and not isinstance(error, SystemExit):  # tw.finish() in a `finally`
             return
         if not client.links:
-            raise InputError(f"the loop has ended within {_TRIALS} steps, before it could join")
+            raise InputError(f"the loop ended before it could join, which takes {_TRIALS} steps")
         (link,) = client.links
         with contextlib.suppress(RunOver):
             for polls in itertools.count():
@@ -332,7 +341,7 @@ class Pacing:
         if not self.over:
             client.setup.load(*link.final)
         if client.setup.base() != client.setup.fingerprint.base:
-            self._say("warning: weights outside the optimizer have changed, on this worker only")
+            self._say("warning: weights outside the optimizer changed and are not synchronized")
         self._say(f"the run is over; this worker made {link.applied} commits and has the model")
 
     def _close(self) -> None:
@@ -348,8 +357,9 @@ def _undivided(loader: ShardedLoader[Any]) -> Iterator[Any]:
 
 def _refuse_schedule(cause: str) -> NoReturn:
     raise InputError(
-        f"{cause}, which is not the run's. Step a scheduler after every optimizer.step() or after "
-        "each pass over a DataLoader, or compute the rate from the step that tw.rounds() gives"
+        f"{cause}, so the workers' learning rates would differ. Step a scheduler after every "
+        "optimizer.step() or after each pass over a DataLoader, or compute the rate from the step "
+        "that tw.rounds() yields"
     )
 
 

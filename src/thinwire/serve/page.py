@@ -52,7 +52,7 @@ class _Request(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if not hmac.compare_digest(self.path.encode(), self.server.path.encode()):
-            self.send_error(404, explain="Open the whole address that thinwire serve has printed")
+            self.send_error(404, explain="Open the full URL that thinwire serve printed")
             return
         body = _html(self.server.status()).encode()
         self.send_response(200)

@@ -128,7 +128,7 @@ class Roster:
     def admit(self, join: Join) -> Member:
         """The member with that session, or a new one."""
         if join.session not in self.members and len(self.members) >= MAX_MEMBERS:
-            raise ProtocolError(f"{MAX_MEMBERS} workers have joined this run, which is the limit")
+            raise ProtocolError(f"the server is full: at most {MAX_MEMBERS} workers can join a run")
         return self._member(join.session, join.name)
 
     def _member(self, session: str, name: str) -> Member:

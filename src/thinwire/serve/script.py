@@ -46,8 +46,8 @@ from thinwire.tasks.fingerprint import VOCABULARY, data_fingerprint
 _OPTIONS = inspect.signature(tw.distribute).parameters
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _NEEDED = (
-    "serve and join need tw.distribute(model, optimizer) with one optimizer before the first step, "
-    "or the Trainer of transformers with ThinwireCallback"
+    "serve and join need one call of tw.distribute(model, optimizer) before the first step, "
+    "or a transformers Trainer with ThinwireCallback"
 )
 
 
@@ -142,7 +142,8 @@ def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) 
     """
     if tw.size() > 1:
         raise InputError(
-            "start serve and join for a script without torchrun, one join for each GPU"
+            "a script can't be served or joined under torchrun: start thinwire serve directly, "
+            "and one thinwire join for each GPU"
         )
     path = Path(command[0])
     lines = _Lines(path.name, role)
@@ -154,7 +155,7 @@ def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) 
         end_loops(lines.loops, None if isinstance(error, SystemExit) and not error.code else error)
         raise
     if not lines.loops:
-        raise InputError(f"{path} has ended without a training: {_NEEDED}")
+        raise InputError(f"{path} ended without training: {_NEEDED}")
     end_loops(lines.loops)
 
 
@@ -177,7 +178,7 @@ class _Lines:
         when_imported("transformers.tokenization_utils_base", self._watch_tokenizers)
 
     def _refuse_step(self, *_: Any) -> NoReturn:
-        raise InputError(f"{self._name} trains by itself: {_NEEDED}")
+        raise InputError(f"{self._name} calls optimizer.step() without thinwire: {_NEEDED}")
 
     def _replace_callback(self, module: Any) -> None:
         from thinwire.serve.trainer import ServedCallback
@@ -200,7 +201,7 @@ class _Lines:
         self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any], training: Training
     ) -> Pacing | None:
         if self.loops or isinstance(optimizer, list | tuple):
-            raise InputError(f"{self._name} has a second training or optimizer: {_NEEDED}")
+            raise InputError(f"{self._name} trains twice or has several optimizers: {_NEEDED}")
         self._guard.remove()
         gc.collect()
         data = [vars(each).get("dataset") for each in alive("torch.utils.data", "DataLoader")]

@@ -232,7 +232,7 @@ class ElasticServer:
             if state["job"].get(key, value) != value:
                 raise InputError(
                     f"--out {self._folder} holds a run with {key} {state['job'][key]}, not "
-                    f"{value}; repeat its settings or give another folder"
+                    f"{value}; use the same settings to resume, or give another folder"
                 )
         return state
 
@@ -254,7 +254,7 @@ class ElasticServer:
                 self.save()
             except Exception as error:
                 if isinstance(error.__cause__, OSError):
-                    self.log.note(f"{error}; training continues unsaved")
+                    self.log.note(f"{error}; training continues without checkpoints")
                     self._interval = 10.0
                 else:
                     self.shard.fail(error)

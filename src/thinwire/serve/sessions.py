@@ -75,7 +75,7 @@ class Sessions:
         self._listener.trust()
         if isinstance(request, Collect):
             if not self._offer.shard:
-                raise ProtocolError("only shard 0 collects")
+                raise ProtocolError("only shard 0 may ask other shards for their parameters")
             connection.send(State(), () if request.stop else self._shard.model(request.samples))
             if request.stop:
                 self._shard.complete.set()

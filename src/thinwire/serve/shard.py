@@ -146,7 +146,7 @@ class Shard:
             if known is not None and known.present:
                 self.leave(self._sessions[known.number])
             if len(self._sessions) >= MAX_WORKERS:
-                raise ProtocolError(f"{MAX_WORKERS} workers are connected, which is the limit")
+                raise ProtocolError(f"the server is full: {MAX_WORKERS} workers are connected")
             if not self._setup.job.train:
                 self._admit_script(join)
             member = self.roster.admit(join)
@@ -169,12 +169,12 @@ class Shard:
             if difference := data_difference(facts, join.facts):
                 raise ProtocolError(
                     f"the other workers and this one differ in {printable(difference)}; give all "
-                    "the same arguments and data (other samples need --own-data)"
+                    "the same arguments and data (for different samples, join with --own-data)"
                 )
         if join.first_batch and any(join.first_batch == other.first_batch for other in others):
             raise ProtocolError(
-                "this worker draws the same batches as another, as tw.rank() is 0 on all: iterate "
-                "over a DataLoader after tw.distribute(), or don't seed inside the loop"
+                "this worker draws the same batches as another, because tw.rank() is 0 on every "
+                "worker: iterate over a DataLoader after tw.distribute(), or don't seed in the loop"
             )
         self._vocabulary |= {key: x for key, x in join.facts.items() if key == VOCABULARY}
         self._setup.plan = replace(self._setup.plan, shares=(join.batch or 1,), steps=join.steps)
@@ -305,7 +305,9 @@ class Shard:
         if not tensors or (tensors[0].shape, tensors[0].dtype) != (own.shape, own.dtype):
             raise ProtocolError(f"a commit must begin with {len(own)} buffer values of {own.dtype}")
         if len(commit.rates) != self._num_rates:
-            raise ProtocolError("the worker's optimizer has other parameter groups")
+            raise ProtocolError(
+                "the worker's and the server's optimizers differ in parameter groups"
+            )
         message = Message(tensors[1:], unpack_numbers(commit.numbers), commit.samples)
         try:
             self._rule.check(message)
@@ -390,7 +392,7 @@ class Shard:
         if self._closed:
             raise ConnectionError("the server is stopping")
         if self._sessions.get(session.member.number) is not session:
-            raise ConnectionError("it has opened a new connection")
+            raise ConnectionError("the worker has reconnected")
 
     @contextlib.contextmanager
     def _calling_rule(self) -> Iterator[None]:

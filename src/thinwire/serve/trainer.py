@@ -90,7 +90,7 @@ class ServedCallback(TrainerCallback):
         """Take the run's step for the Trainer's."""
         pacing, before = self._pacing, state.global_step - 1
         if pacing is None:
-            raise InputError("this version of transformers can't skip its training: upgrade it")
+            raise InputError("this version of transformers is too old for a server: upgrade it")
         stopped = control.should_training_stop and state.global_step < state.max_steps
         self._jump(state, state.max_steps if pacing.over else pacing.place)
         state.epoch = state.global_step / self._epoch_steps
@@ -124,4 +124,4 @@ def _check(trainer: Any, checkpoint: Any) -> None:
         "this lr_scheduler_type": args.lr_scheduler_type in ("reduce_lr_on_plateau", "greedy"),
     }.items():
         if used:
-            raise InputError(f"workers of a server don't evaluate, so leave out {name}")
+            raise InputError(f"{name} needs evaluation, which only the server runs: remove it")
