@@ -7,6 +7,7 @@ from collections import deque
 
 import pytest
 import torch
+from check_comm import all_checks, check_comm
 
 from thinwire.errors import (
     DeadlineError,
@@ -30,6 +31,15 @@ def packet(*values):
 
 def values(arrival):
     return arrival.packet.buffers[0].tolist()
+
+
+def conformant(rank, size):
+    with connect(deadline=20) as comm:
+        return all_checks(comm)
+
+
+def test_the_socket_comm_keeps_the_promises_of_the_seam():
+    check_comm(lambda _, size: run_processes(conformant, size))
 
 
 def ordered(rank, size):

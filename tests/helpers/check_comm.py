@@ -177,6 +177,8 @@ def a_task_raises_where_it_is_waited_for(comm: Comm) -> None:
     def fail(task_comm: Comm) -> None:
         task_comm.post((comm.rank + 1) % comm.size, _number(0.0), "go")
         _value(task_comm, (comm.rank - 1) % comm.size, "go")
+        # Time for the starter to begin its wait: a failure that nobody awaits ends the run.
+        _raised(DeadlineError, lambda: task_comm.wait(ANY, "never", deadline=1.0))
         raise KeyError("on purpose")
 
     task = comm.start(fail, "failing")
@@ -189,11 +191,19 @@ def the_meter_counts_what_packets_occupy(comm: Comm) -> None:
     packet = Packet((torch.zeros(10), torch.zeros(3, dtype=torch.int64)))
     sent, received = comm.meter.peer(after).sent, comm.meter.peer(before).received
     messages = comm.meter.peer(after).messages_sent
+    _release(comm, "counters read")
     comm.post(after, packet, "metered")
     comm.wait(before, "metered", deadline=30.0)
     assert comm.meter.peer(after).sent - sent == packet.nbytes == 16 + 2 * 8 + 40 + 24
     assert comm.meter.peer(after).messages_sent - messages == 1
     assert comm.meter.peer(before).received - received == packet.nbytes
+    _release(comm, "counters read again")
+
+
+def _release(comm: Comm, tag: str) -> None:
+    """Hold each rank until the next has come here: a real wire counts a packet when it arrives."""
+    comm.post((comm.rank - 1) % comm.size, _number(0.0), tag)
+    _value(comm, (comm.rank + 1) % comm.size, tag)
 
 
 def a_wrong_destination_is_refused(comm: Comm) -> None:
@@ -249,6 +259,7 @@ def time_goes_forward(comm: Comm) -> None:
     before_spend = comm.now()
     comm.spend(Work(flops=1e6, memory_bytes=1e6, elapsed=1e-6))
     assert comm.now() >= before_spend >= 0.0
+    _meet(comm, "clocks read")
     if comm.rank == 0:
         comm.spend(Work(elapsed=0.01))
         for rank in _others(comm):
