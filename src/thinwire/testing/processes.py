@@ -34,8 +34,6 @@ from thinwire.wire.store import host_store
 
 __all__ = ["Ended", "run_processes"]
 
-_modules: dict[str, Any] = {}
-
 
 @dataclass(frozen=True)
 class Ended:
@@ -162,13 +160,10 @@ def _unpack(data: bytes) -> Any:
 
 def _load(file: str) -> Any:
     """The module of a file, which need not be importable by name."""
-    found = _modules.get(file)
-    if found is None:
-        name = f"_program_{Path(file).stem}"
-        spec = importlib.util.spec_from_file_location(name, file)
-        assert spec is not None
-        assert spec.loader is not None
-        found = _modules[file] = importlib.util.module_from_spec(spec)
-        sys.modules[name] = found
-        spec.loader.exec_module(found)
-    return found
+    name = f"_program_{Path(file).stem}"
+    spec = importlib.util.spec_from_file_location(name, file)
+    assert spec is not None
+    assert spec.loader is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

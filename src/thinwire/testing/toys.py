@@ -138,11 +138,8 @@ def two_moons(num_samples: int, seed: int, noise: float = 0.1) -> Split:
 _TRAIN, _TEST = two_moons(256, seed=0), two_moons(128, seed=1)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Moons(AbstractClassification):
-    """Two moons by a small network, 354 parameters in three layers; 256 to train, 128 to test."""
-
-    name: ClassVar[str] = "moons"
+class _AbstractMoons(AbstractClassification):
+    """The data of the tasks that differ only in their model."""
 
     def train_data(self) -> Split:
         """As `Task.train_data`."""
@@ -152,13 +149,20 @@ class Moons(AbstractClassification):
         """As `Task.test_data`."""
         return _TEST
 
+
+@dataclass(frozen=True, kw_only=True)
+class Moons(_AbstractMoons):
+    """Two moons by a small network, 354 parameters in three layers; 256 to train, 128 to test."""
+
+    name: ClassVar[str] = "moons"
+
     def model(self) -> nn.Module:
         """As `Task.model`."""
         return _moons_network(nn.Identity())
 
 
 @dataclass(frozen=True, kw_only=True)
-class DropoutMoons(AbstractClassification):
+class DropoutMoons(_AbstractMoons):
     """`Moons` with dropout: every forward pass in training draws from torch's global generator.
 
     Workers that share a process must not share its state, or they end elsewhere than on machines
@@ -167,21 +171,13 @@ class DropoutMoons(AbstractClassification):
 
     name: ClassVar[str] = "dropout-moons"
 
-    def train_data(self) -> Split:
-        """As `Task.train_data`."""
-        return _TRAIN
-
-    def test_data(self) -> Split:
-        """As `Task.test_data`."""
-        return _TEST
-
     def model(self) -> nn.Module:
         """As `Task.model`."""
         return _moons_network(nn.Dropout(0.2))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exploding(AbstractClassification):
+class Exploding(_AbstractMoons):
     """`Moons` whose loss is NaN from one training step on, on every worker.
 
     Args:
@@ -195,14 +191,6 @@ class Exploding(AbstractClassification):
     def __post_init__(self) -> None:
         if self.at < 1:
             raise InputError(f"at = {self.at}; allowed: 1 or more")
-
-    def train_data(self) -> Split:
-        """As `Task.train_data`."""
-        return _TRAIN
-
-    def test_data(self) -> Split:
-        """As `Task.test_data`."""
-        return _TEST
 
     def model(self) -> nn.Module:
         """As `Task.model`."""
