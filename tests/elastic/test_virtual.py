@@ -18,7 +18,7 @@ from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import MethodSpec, TrainSettings, WireSettings, assign
 from thinwire.testing.toys import Quadratic
 from thinwire.wire.faults import Crash, FaultPlan, InjectedCrash
-from thinwire.wire.virtual.comm import VirtualComm
+from thinwire.wire.virtual.world import VirtualComm
 
 STEPS = 40
 TRAIN = TrainSettings(batch=4, epochs=10, lr=0.1, momentum=0.5, evals=4, decay="linear", warmup=6)

@@ -1,6 +1,6 @@
 """A parameter server that workers join and leave: `thinwire serve` and `thinwire join`.
 
-transport   address keys protocol connection handshake listener
+transport   address protocol connection handshake listener
 server      center roster shard sessions peers log server status page
 worker      link client
 both        job rounds launch

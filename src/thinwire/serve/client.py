@@ -20,7 +20,6 @@ from thinwire.runtime import Runner
 from thinwire.seeds import seed_for
 from thinwire.serve.address import Address
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
-from thinwire.serve.keys import Keys
 from thinwire.serve.link import Dialer, Link, RunOver
 from thinwire.serve.protocol import (
     DIVERGED,
@@ -34,6 +33,7 @@ from thinwire.serve.protocol import (
 )
 from thinwire.serve.rounds import Rounds
 from thinwire.tasks.fingerprint import VOCABULARY, data_difference
+from thinwire.wire.keys import Keys
 from thinwire.worker import Worker
 from thinwire.worker.batches import SampleStream
 

@@ -28,7 +28,6 @@ from thinwire.run.folders import claim_folder
 from thinwire.serve.address import DEFAULT_PORT, Address
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import AbstractSetup, Setup, trusted
-from thinwire.serve.keys import Keys, new_token, read_keys
 from thinwire.serve.pacing import Pacing
 from thinwire.serve.page import LivePage
 from thinwire.serve.protocol import ENDLESS, MAX_NAME, Job
@@ -36,7 +35,7 @@ from thinwire.serve.rounds import Rounds
 from thinwire.serve.script import Script, run_script
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.serve.status import terminal_view
-from thinwire.wire.keys import keys_from_environment
+from thinwire.wire.keys import Keys, keys_from_environment, new_token, read_keys
 
 _TOKEN = "THINWIRE_TOKEN"
 _EVERYWHERE = ("0.0.0.0", "::")

@@ -17,7 +17,6 @@ from thinwire.errors import DeadlineError, InputError, ThinwireError
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Buffers, Connection
 from thinwire.serve.handshake import dial
-from thinwire.serve.keys import Keys
 from thinwire.serve.listener import hang_up
 from thinwire.serve.protocol import (
     Commit,
@@ -32,6 +31,7 @@ from thinwire.serve.protocol import (
     State,
     Welcome,
 )
+from thinwire.wire.keys import Keys
 
 T = TypeVar("T")
 _Tensors = tuple[torch.Tensor, ...]

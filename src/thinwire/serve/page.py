@@ -16,10 +16,10 @@ from thinwire.report.curves import Curve
 from thinwire.report.pages import fill
 from thinwire.report.table import Table
 from thinwire.serve.address import Address
-from thinwire.serve.keys import Keys
 from thinwire.serve.listener import Listener
 from thinwire.serve.status import COLUMNS, Status
 from thinwire.units import format_time
+from thinwire.wire.keys import Keys
 
 
 class LivePage:

@@ -11,9 +11,9 @@ from thinwire.errors import InputError
 from thinwire.serve.address import Address
 from thinwire.serve.handshake import dial
 from thinwire.serve.job import AbstractSetup
-from thinwire.serve.keys import Keys
 from thinwire.serve.link import check_shard
 from thinwire.serve.protocol import Collect, Offer, ProtocolError, RefusedError, State
+from thinwire.wire.keys import Keys
 
 
 class Peers:

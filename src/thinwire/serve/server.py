@@ -25,7 +25,6 @@ from thinwire.run.experiment import MAX_STEP_LINES
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter
 from thinwire.serve.job import AbstractSetup
-from thinwire.serve.keys import Keys
 from thinwire.serve.listener import Listener
 from thinwire.serve.log import RunLog
 from thinwire.serve.peers import Peers
@@ -33,6 +32,7 @@ from thinwire.serve.protocol import ENDLESS, Offer
 from thinwire.serve.sessions import Sessions
 from thinwire.serve.shard import MAX_WORKERS, Shard
 from thinwire.serve.status import Status
+from thinwire.wire.keys import Keys
 
 _MAY_CHANGE = ("epochs", "lr", "evals", "threads", "steps")
 """Training settings that may differ when a run is resumed."""

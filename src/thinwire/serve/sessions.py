@@ -8,7 +8,6 @@ import socket
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Connection
 from thinwire.serve.handshake import accept
-from thinwire.serve.keys import Keys
 from thinwire.serve.listener import Listener, hang_up
 from thinwire.serve.log import RunLog
 from thinwire.serve.protocol import (
@@ -27,6 +26,7 @@ from thinwire.serve.protocol import (
     printable,
 )
 from thinwire.serve.shard import Session, Shard
+from thinwire.wire.keys import Keys
 
 
 class Sessions:
