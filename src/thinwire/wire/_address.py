@@ -144,7 +144,8 @@ def _own_address(wanted: str) -> str:
             f"{_listed()}"
         )
     if wanted.startswith("fe80:") and "%" not in wanted:
-        wanted = next((a for a in _all_addresses() if a.partition("%")[0] == wanted), wanted)
+        own = (address for found in _addresses().values() for address in found)
+        wanted = next((a for a in own if a.partition("%")[0] == wanted), wanted)
     try:
         _bound(wanted, 0).close()
     except OSError as error:
@@ -206,10 +207,6 @@ def _addresses() -> dict[str, list[str]]:
     for _, _, name, address in sorted(six):
         found.setdefault(name, []).append(address)
     return found
-
-
-def _all_addresses() -> list[str]:
-    return [address for addresses in _addresses().values() for address in addresses]
 
 
 def _listed() -> str:

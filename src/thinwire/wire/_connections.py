@@ -84,8 +84,6 @@ def connect_all(
                 raise RendezvousError(
                     f"rank {rank}: no connection came from rank {listed}; {FIREWALL}"
                 )
-        for sock in sockets.values():
-            tune(sock)
     except BaseException:
         for sock in sockets.values():
             sock.close()
@@ -110,6 +108,7 @@ def call(
             f"rank {own.rank} ({own.address}) cannot reach rank {contact.rank} at "
             f"{contact.address}:{contact.port} ({error}); {FIREWALL}"
         ) from error
+    tune(sock)
     return sock
 
 
@@ -122,4 +121,7 @@ def accept(listener: socket.socket, ticket: bytes) -> tuple[int, socket.socket] 
     except TimeoutError:
         return None
     number = admit(sock, ticket, _PROVING)
-    return None if number is None else (number, sock)
+    if number is None:
+        return None
+    tune(sock)
+    return number, sock

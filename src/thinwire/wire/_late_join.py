@@ -14,11 +14,8 @@ import msgspec
 
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, source_address
-from thinwire.wire._channel import tune
 from thinwire.wire._connections import FIREWALL, Contact, accept, call
 from thinwire.wire._generation import Generation, Notes
-
-__all__ = ["Contact", "LateJoin"]
 
 _CALLING, _ACCEPTING = 5.0, 20.0
 """Seconds that one call may take, and all of them."""
@@ -66,10 +63,7 @@ class LateJoin:
         if refusal is not None:
             raise RendezvousError(f"rank {self._own.rank} can't join: {refusal.decode()}")
         found = accept(self._listener, self._own.token)
-        if found is None:
-            return None
-        tune(found[1])
-        return found[1]
+        return None if found is None else found[1]
 
     def callers(self, ranks: Collection[int]) -> Iterator[tuple[int, socket.socket]]:
         """A connection from each of these ranks; then nobody can call any more. Blocks.
@@ -81,7 +75,6 @@ class LateJoin:
         with self._listener:
             while missing:
                 if found := accept(self._listener, self._own.token):
-                    tune(found[1])
                     missing.discard(found[0])
                     yield found
                 elif time.monotonic() > until:
@@ -125,6 +118,4 @@ class LateJoin:
                 own = msgspec.structs.replace(own, address=source_address(contact.address))
             except OSError as error:
                 raise RendezvousError(f"no route to {contact.address} ({error})") from error
-        sock = call(contact, own, 0, time.monotonic() + _CALLING, _BUILDING if own.rank else 0.0)
-        tune(sock)
-        return sock
+        return call(contact, own, 0, time.monotonic() + _CALLING, _BUILDING if own.rank else 0.0)

@@ -80,14 +80,10 @@ class Liveness:
 
     def end(self) -> None:
         """Say no more."""
-        self.forget()
+        for line in self._lines.values():
+            line.close()
+        self._lines = {}
         if self._helper is not None and os.getpid() == self._owner:  # and no forked child
             self._helper.kill()
             self._helper.communicate()
             self._helper = None
-
-    def forget(self) -> None:
-        """Close this process's copies of the connections."""
-        for line in self._lines.values():
-            line.close()
-        self._lines = {}

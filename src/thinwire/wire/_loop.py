@@ -78,10 +78,9 @@ class Waiter:
 class Timer:
     """An action at a time, which may be cancelled."""
 
-    __slots__ = ("action", "at")
+    __slots__ = ("action",)
 
-    def __init__(self, at: float, action: Callable[[], None] | None):
-        self.at = at
+    def __init__(self, action: Callable[[], None] | None):
         self.action = action
 
     def cancel(self) -> None:
@@ -168,14 +167,14 @@ class Loop:
 
     def after(self, seconds: float, action: Callable[[], None]) -> Timer:
         """Run `action` under the lock in `seconds` from now."""
-        timer = Timer(time.monotonic() + seconds, action)
+        at, timer = time.monotonic() + seconds, Timer(action)
         self._serial += 1
-        heapq.heappush(self._timers, (timer.at, self._serial, timer))
+        heapq.heappush(self._timers, (at, self._serial, timer))
         # Whoever sleeps at the wheel sleeps until the earliest timer it knew of.
         if self._driving:
-            if timer.at < self._program_until:
+            if at < self._program_until:
                 self.wake_program()
-        elif timer.at < self._comm_until:
+        elif at < self._comm_until:
             self.wake_comm()
         return timer
 

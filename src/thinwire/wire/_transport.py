@@ -28,7 +28,7 @@ from thinwire.wire._channel import ABORT, ACK, ALIVE, FINISHED, LEAVE, Channel, 
 from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
 from thinwire.wire._outbox import Outbox, Soon
-from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag
+from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag, as_tag
 from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet
 from thinwire.wire.rendezvous import Meeting
@@ -145,27 +145,22 @@ class Transport:
         self.forgotten = False
         here = [self.rank, *(range(self.size, self.num_endpoints) if self.rank == 0 else ())]
         self.endpoints = {rank: Endpoint(rank) for rank in here}
-        soon = self._soon = Soon()
-        self._local = {rank: Outbox(self._emit_local, self.loop, soon) for rank in here}
+        self._soon = Soon()
+        self._local = {rank: Outbox(self._emit_local, self.loop, self._soon) for rank in here}
         self._names = meeting.names
-        self.channels = {
-            peer: Channel(peer, sock, self._came, self._told, self.lose, self.loop, soon)
-            for peer, sock in meeting.sockets.items()
-        }
+        self.channels = {peer: self._open(peer, sock) for peer, sock in meeting.sockets.items()}
         self.away = {
             dst: self.channels[dst if dst < self.size else 0]
             for dst in range(self.num_endpoints)
             if dst not in self.endpoints and dst not in self.gone
         }
         self.address = next((s.getsockname()[0] for s in meeting.sockets.values()), None)
-        for channel in self.channels.values():
-            self.loop.register(channel.sock.fileno(), channel.handle)
         self.heartbeat = Heartbeat(
             self, deadline, meeting.lines, drops=meeting.late_join is not None
         )
         if self.num_endpoints > 1:
             self.heartbeat.begin()
-        _stations.add(self)
+        _transports.add(self)
 
     def attach(self, peer: int, sock: socket.socket) -> None:
         """Take in a process that has come late, in the place of any earlier one of its rank."""
@@ -174,10 +169,13 @@ class Transport:
         self.endpoints[self.rank].forget(peer)
         self.gone.pop(peer, None)
         self._names.pop(peer, None)
-        channel = Channel(peer, sock, self._came, self._told, self.lose, self.loop, self._soon)
-        self.channels[peer] = self.away[peer] = channel
-        self.loop.register(sock.fileno(), channel.handle)
+        self.channels[peer] = self.away[peer] = self._open(peer, sock)
         self.loop.wake_comm()
+
+    def _open(self, peer: int, sock: socket.socket) -> Channel:
+        channel = Channel(peer, sock, self._came, self._told, self.lose, self.loop, self._soon)
+        self.loop.register(sock.fileno(), channel.handle)
+        return channel
 
     def name(self, endpoint: int) -> str:
         """How messages call an endpoint."""
@@ -200,49 +198,35 @@ class Transport:
         self,
         src: Endpoint,
         dst: int,
-        pieces: list[bytes | memoryview],
+        item: Any,
         packet: Packet,
         posted: Posted,
         after: Posted | None,
         delay: float,
     ) -> None:
-        """Send a packet, whose pieces these are, on its way to another process."""
-        if dst in self.gone:
-            posted.mark_left()
-            return
-        channel = self.away[dst]
-        if channel.queued > self.max_queued:
-            self._refuse_flood(src, dst, channel)
-        channel.send(pieces, posted, after, time.monotonic() + delay if delay else 0.0)
-        counter = src.meter.peers[dst]
-        counter.sent += packet.nbytes
-        counter.messages_sent += 1
+        """Send a packet and count its bytes.
 
-    def post_here(
-        self,
-        src: Endpoint,
-        dst: int,
-        key: bytes,
-        packet: Packet,
-        posted: Posted,
-        after: Posted | None,
-        delay: float,
-    ) -> None:
-        """Hand a packet to another endpoint of this process."""
+        `item` is the pieces of its frame for another process, else (src, dst, key, packet).
+        """
         if dst in self.gone:
             posted.mark_left()
             return
         not_before = time.monotonic() + delay if delay else 0.0
-        self._local[dst].send((src.rank, dst, key, packet), posted, after, not_before)
-        src.meter.local.sent += packet.nbytes
-        src.meter.local.messages_sent += 1
-
-    def _refuse_flood(self, src: Endpoint, dst: int, channel: Channel) -> None:
-        raise ThinwireError(
-            f"{self.name(src.rank)} has posted {channel.queued / 2**30:.1f} GiB to "
-            f"{self.full_name(dst)} that the link has not taken yet (step {src.step}); the program "
-            "sends faster than the link carries, so it must wait now and then"
-        )
+        channel = self.away.get(dst)
+        if channel is None:
+            self._local[dst].send(item, posted, after, not_before)
+            counter = src.meter.local
+        elif channel.queued <= self.max_queued:
+            channel.send(item, posted, after, not_before)
+            counter = src.meter.peers[dst]
+        else:
+            raise ThinwireError(
+                f"{self.name(src.rank)} has posted {channel.queued / 2**30:.1f} GiB to "
+                f"{self.full_name(dst)} that the link has not taken yet (step {src.step}); the "
+                "program sends faster than the link carries, so it must wait now and then"
+            )
+        counter.sent += packet.nbytes
+        counter.messages_sent += 1
 
     def finish(self, endpoint: int) -> None:
         """Say goodbye for an endpoint of this process."""
@@ -470,11 +454,11 @@ class Transport:
                 channel.sock.close()
 
 
-_stations: weakref.WeakSet[Transport] = weakref.WeakSet()
+_transports: weakref.WeakSet[Transport] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    for transport in list(_stations):
+    for transport in list(_transports):
         transport.forget_in_child()
 
 
@@ -694,9 +678,5 @@ class Heartbeat:
 def _tag(key: bytes) -> str:
     """A tag as its program wrote it, after the name of the task, if it is one's."""
     task, tag = msgspec.msgpack.decode(key)
-    text = repr(_tuples(tag))
+    text = repr(as_tag(tag))
     return text if task is None else f"{text} of task {task!r}"
-
-
-def _tuples(tag: Any) -> Any:
-    return tuple(map(_tuples, tag)) if isinstance(tag, list) else tag

@@ -38,6 +38,11 @@ Tag: TypeAlias = str | int | tuple["str | int", ...]
 Losses: TypeAlias = Literal["strict", "elastic"]
 
 
+def as_tag(value: Any) -> Any:
+    """A tag as it was before it travelled: msgpack knows no tuples."""
+    return tuple(as_tag(v) for v in value) if isinstance(value, list) else value
+
+
 class Work(msgspec.Struct, frozen=True):
     """Computation to be charged to a node; the parts add up.
 

@@ -8,7 +8,8 @@ import time
 from collections.abc import Collection
 
 from thinwire.errors import RendezvousError
-from thinwire.wire._late_join import Contact, LateJoin
+from thinwire.wire._connections import Contact
+from thinwire.wire._late_join import LateJoin
 from thinwire.wire._transport import Transport
 
 __all__ = ["Contact", "Entrance"]

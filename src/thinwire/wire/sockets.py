@@ -195,18 +195,19 @@ class SocketComm(Comm):
             away = dst in transport.away
             if not away:
                 self._check_here(dst, packet)
-            delay = 0.0 if self._run.faults is None else self._rule(dst, packet, tag)
+            delay: float | None = 0.0
+            if (faults := self._run.faults) is not None:
+                whole: Any = tag if self._key is None else (self._key, tag)
+                delay = faults.on_post(self.rank, dst, whole, packet.nbytes, self.now())
             if delay is None:
                 posted.mark_left()
-            elif away:
-                pieces = encode_packet(self.rank, dst, key, packet)
-                with self._loop.lock:
-                    self._check_open()
-                    transport.post(self._endpoint, dst, pieces, packet, posted, after, delay)
-            else:
-                with self._loop.lock:
-                    self._check_open()
-                    transport.post_here(self._endpoint, dst, key, packet, posted, after, delay)
+                return posted
+            item = (self.rank, dst, key, packet)
+            if away:
+                item = encode_packet(*item)
+            with self._loop.lock:
+                self._check_open()
+                transport.post(self._endpoint, dst, item, packet, posted, after, delay)
             return posted
         finally:
             if phases is not None:
@@ -220,12 +221,6 @@ class SocketComm(Comm):
             )
         if packet.is_meta:
             raise InputError("a packet of meta tensors has nothing to send")
-
-    def _rule(self, dst: int, packet: Packet, tag: Tag) -> float | None:
-        whole: Any = tag if self._key is None else (self._key, tag)
-        faults = self._run.faults
-        assert faults is not None
-        return faults.on_post(self.rank, dst, whole, packet.nbytes, self.now())
 
     def _check_open(self) -> None:
         if self._run.closed:
@@ -297,15 +292,11 @@ class SocketComm(Comm):
             return self._asleep(waiter, key, tag, began, deadline)
         finally:
             if not waiter.given:
-                self._withdraw(waiter, key)
-
-    def _withdraw(self, waiter: Waiter, key: bytes) -> None:
-        """The wait has ended otherwise than by what its waiter was given."""
-        with self._loop.lock:
-            if waiter.found is None:
-                del self._endpoint.waiters[key]
-            else:
-                self._endpoint.put_back(key, waiter.found)  # it came meanwhile
+                with self._loop.lock:
+                    if waiter.found is None:
+                        del self._endpoint.waiters[key]
+                    else:
+                        self._endpoint.put_back(key, waiter.found)  # it came meanwhile
 
     def _asleep(
         self, waiter: Waiter, key: bytes, tag: Tag, began: float, deadline: float | None

@@ -27,7 +27,7 @@ from thinwire.errors import (
     ThinwireError,
     WorkerFailedError,
 )
-from thinwire.wire.base import ANY, Comm, Posted, Task, Work
+from thinwire.wire.base import ANY, Comm, Posted, Task, Work, as_tag
 from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual._coordinator import Coordinator, Shared
@@ -678,11 +678,6 @@ class Proxy:
         coordinator.beyond(self._peer.rank, step, lambda found: server.wake(comm, found))
         self._answer(*server.block(comm, "the end of the other loops"))
         server.step_back(comm)
-
-
-def as_tag(value: Any) -> Any:
-    """A tag as it was before it travelled: msgpack knows no tuples."""
-    return tuple(as_tag(v) for v in value) if isinstance(value, list) else value
 
 
 def _counts(peer: Any) -> list[Any]:
