@@ -406,7 +406,7 @@ class ClockServer:
         for peer in self._peers:
             if peer.ended or peer.rank == rank:
                 continue
-            data = b"".join(encode(["lost", -1, self._now(), kind, rank, str(error)]))
+            data = b"".join(encode(["lost", -1, self._now(), kind, str(error), rank]))
             view = memoryview(data)
             while view and time.monotonic() < until:
                 try:
@@ -445,8 +445,6 @@ class Proxy:
         self._comm = comm
         self._views: dict[tuple[int, str | None], VirtualComm] = {}
         self._view = comm
-        self._posted: dict[int, Posted] = peer.posted
-        self._tasks: dict[int, Task] = peer.tasks
         self._frames: Sequence[memoryview] = ()
         self._owed: Work | None = None
         self._job: Job | None = None
@@ -491,7 +489,7 @@ class Proxy:
 
     def _refuse(self, error: ThinwireError) -> None:
         rank = getattr(error, "rank", -1)
-        head = [type(error).__name__, rank, str(error)]
+        head = [type(error).__name__, str(error), rank]
         self._server.send(self._peer, ["error", self._number, self._server._now(), *head])
 
     # The requests, by their names.
@@ -501,10 +499,10 @@ class Proxy:
     ) -> None:
         self._settle()
         for old in dropped:
-            self._posted.pop(old, None)
-        before = None if after is None else self._posted.get(after)
+            self._peer.posted.pop(old, None)
+        before = None if after is None else self._peer.posted.get(after)
         packet = cast(Packet, Parcel(self._frames))
-        self._posted[number] = self._view.post(dst, packet, as_tag(tag), after=before)
+        self._peer.posted[number] = self._view.post(dst, packet, as_tag(tag), after=before)
 
     def _spend(self, flops: float, memory_bytes: float, elapsed: float, kind: str) -> None:
         owed, world = self._owed or Work(), self._server.world
@@ -565,21 +563,20 @@ class Proxy:
     def _meter(self) -> None:
         self._settle()
         meter = self._view.meter
-        peers = {rank: _counts(peer) for rank, peer in meter.peers.items()}
-        self._answer(peers, _counts(meter.local), meter.computed, meter.phases.spent["wait"])
+        self._answer(dict(meter.peers), meter.local, meter.computed, meter.phases.spent["wait"])
 
     def _start(self, number: int, key: str) -> None:
         self._settle()
         server, peer = self._server, self._peer
-        self._tasks[number] = self._view.start(
+        peer.tasks[number] = self._view.start(
             lambda comm: server.task(peer, number, cast(VirtualComm, comm)), key
         )
 
     def _join(self, number: int, deadline: float | None) -> None:
         self._settle()
         try:
-            if number in self._tasks:
-                self._tasks[number].wait(deadline)
+            if number in self._peer.tasks:
+                self._peer.tasks[number].wait(deadline)
             else:
                 self._server.join(self._comm, number)
         except ThinwireError as error:
@@ -678,8 +675,3 @@ class Proxy:
         coordinator.beyond(self._peer.rank, step, lambda found: server.wake(comm, found))
         self._answer(*server.block(comm, "the end of the other loops"))
         server.step_back(comm)
-
-
-def _counts(peer: Any) -> list[Any]:
-    sent, received = peer.sent, peer.received
-    return [sent, received, peer.messages_sent, peer.messages_received, peer.waited]

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from thinwire.errors import PeerDiedError
 from thinwire.wire.base import ANY, Arrival, Posted
 from thinwire.wire.meter import Meter
 
@@ -29,6 +28,7 @@ class Endpoint:
         gone: "" while it lives, then "finished" or "died".
         missed: whether the others have noticed that it died.
         in_flight: messages posted here that have not arrived yet.
+        tasks: keys of running tasks.
         needs: see `Comm.depend_on`.
         held: by destination, the last packet that waits for an earlier one to leave.
     """
@@ -44,6 +44,7 @@ class Endpoint:
         self.in_flight = 0
         self.held: dict[int, Posted] = {}
         self.programs = 0
+        self.tasks: dict[str, None] = {}
         self.departures: deque[int] = deque()
         self.needs: Sequence[int] = ()
         self.step = 0
@@ -60,8 +61,3 @@ class Endpoint:
                 del box[i]
                 return arrival
         return None
-
-
-def died_error(dead: Endpoint, name: str, why: str) -> PeerDiedError:
-    """The error every wait raises once an endpoint has died under strict losses."""
-    return PeerDiedError(dead.rank, f"{name} died at step {dead.step}: {why}")

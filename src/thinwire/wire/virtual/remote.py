@@ -49,7 +49,7 @@ class Session:
         self._time = 0
         self._tasks: dict[int, RemoteTask] = {}
         self._num_tasks = self._num_meetings = self._num_posts = 0
-        self._late: list[tuple[RemoteComm, str, Work]] = []
+        self._late: list[tuple[RemoteComm, str, tuple[Any, ...]]] = []
         self.dropped: list[int] = []
 
     # Meetings.
@@ -76,7 +76,9 @@ class Session:
         if self.lost is not None:
             raise self.lost
         if self._late:
-            self._catch_up()
+            late, self._late = self._late, []
+            for spender, kind, numbers in late:
+                self._put(spender, kind, numbers, ())
         self._put(comm, operation, arguments, frames)
 
     def _put(
@@ -88,7 +90,8 @@ class Session:
     def flush(self) -> None:
         """Send what was told."""
         if not self._line.flush():
-            self._read_loss()
+            while True:  # the line has broken: what came before says why, and raises
+                self._receive()
 
     def call(
         self, comm: RemoteComm | None, operation: str, *arguments: Any, frames: Frames = ()
@@ -108,23 +111,18 @@ class Session:
         self._ahead.pop(self._current, None)
         kind, values, found = pause() if self._current else self._drive()
         if kind == "error":
-            raise error_of(values[0], values[2], values[1])
+            raise error_of(*values)
         return values, found
 
     def spend(self, comm: RemoteComm, work: Work, operation: str) -> None:
         """Charge work. From another thread, in a backward pass of an accelerator, it is charged
         with the next request."""
+        numbers = work.flops, work.memory_bytes, work.elapsed, work.kind
         if threading.get_ident() != self._owner[1]:
-            self._late.append((comm, operation, work))
+            self._late.append((comm, operation, numbers))
             return
         self._ahead[self._current] = True
-        self.tell(comm, operation, work.flops, work.memory_bytes, work.elapsed, work.kind)
-
-    def _catch_up(self) -> None:
-        late, self._late = self._late, []
-        for comm, operation, work in late:
-            numbers = work.flops, work.memory_bytes, work.elapsed, work.kind
-            self._put(comm, operation, numbers, ())
+        self.tell(comm, operation, *numbers)
 
     def now(self, comm: RemoteComm | None) -> float:
         """Virtual seconds, as far as the running program has come."""
@@ -150,15 +148,20 @@ class Session:
     def _drive(self) -> tuple[str, list[Any], Sequence[memoryview]]:
         """Let the other programs go on as they are told until the script itself is."""
         while True:
-            message = self._line.take()
-            if message is None:
-                raise self._end(ThinwireError("the clock server is gone"))
-            (kind, number, self._time, *values), frames = message
-            if kind == "lost":
-                raise self._end(error_of(values[0], values[2], values[1]))
+            number, answer = self._receive()
             if number == _MAIN:
-                return kind, values, frames
-            self._run(self._tasks[number], (kind, values, frames))
+                return answer
+            self._run(self._tasks[number], answer)
+
+    def _receive(self) -> tuple[int, tuple[str, list[Any], Sequence[memoryview]]]:
+        """The next answer, with the number of its program. Raises if the run has ended."""
+        message = self._line.take()
+        if message is None:
+            raise self._end(ThinwireError("the clock server is gone"))
+        (kind, number, self._time, *values), frames = message
+        if kind == "lost":
+            raise self._end(error_of(*values))
+        return number, (kind, values, frames)
 
     def _run(self, task: RemoteTask, answer: Any) -> None:
         self._current = task.number
@@ -170,14 +173,6 @@ class Session:
                 self.flush()
         finally:
             self._current = _MAIN
-
-    def _read_loss(self) -> None:
-        """The line has broken while writing: what came before says why."""
-        while (message := self._line.take()) is not None:
-            kind, _, _, *values = message[0]
-            if kind == "lost":
-                raise self._end(error_of(values[0], values[2], values[1]))
-        raise self._end(ThinwireError("the clock server is gone"))
 
     def _end(self, error: ThinwireError) -> ThinwireError:
         self.lost = error
@@ -233,8 +228,8 @@ class RemoteComm(Comm):
     def meter(self) -> Meter:  # pyright: ignore[reportIncompatibleVariableOverride]
         """The counters at this moment, a copy. Blocks in real, not in virtual time."""
         (peers, local, computed, waited), _ = self._session.call(self, "meter")
-        meter = Meter(local=PeerMeter(*local), computed=computed)
-        meter.peers.update({int(rank): PeerMeter(*counts) for rank, counts in peers.items()})
+        meter = Meter(local=PeerMeter(**local), computed=computed)
+        meter.peers.update({int(rank): PeerMeter(**counts) for rank, counts in peers.items()})
         meter.phases.spent["wait"] = waited
         return meter
 

@@ -35,7 +35,7 @@ from thinwire.wire.faults import FaultPlan, InjectedCrash
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual.clock import NS, Clock, to_ns
 from thinwire.wire.virtual.compute import Processor
-from thinwire.wire.virtual.endpoint import Endpoint, Waiter, died_error
+from thinwire.wire.virtual.endpoint import Endpoint, Waiter
 from thinwire.wire.virtual.network import Deliver, FairNetwork, Message, Network, QueueNetwork
 
 __all__ = ["DETECTION", "LinkModel", "VirtualComm", "VirtualTask", "World"]
@@ -110,7 +110,6 @@ class World:
             Processor(self.clock, node, i, self.jitter) for i, node in enumerate(cluster.nodes)
         ]
         self.endpoints = [Endpoint(r, node) for r, node in enumerate(workers + servers)]
-        self.task_keys: list[dict[str, None]] = [{} for _ in self.endpoints]
         self.spans: list[tuple[int, str, int, int, int, int]] | None = [] if trace else None
         self.meetings: dict[str | None, dict[Any, Any]] = {}
         self._programs: dict[VirtualComm, Fiber] = {}
@@ -289,7 +288,8 @@ class World:
             if dead.in_flight == 0:  # else when its last message has come
                 self._announce(dead)
             return
-        self._known_dead = died_error(dead, self.name(dead.rank), why)
+        text = f"{self.name(dead.rank)} died at step {dead.step}: {why}"
+        self._known_dead = PeerDiedError(dead.rank, text)
         waiters = [w for e in self.endpoints for w in e.waiters.values() if e is not dead]
         for endpoint in self.endpoints:
             endpoint.waiters.clear()
@@ -666,7 +666,7 @@ class VirtualTask(Task):
     """A started program: another fibre on the same endpoint, its tags under `key`."""
 
     def __init__(self, world: World, endpoint: Endpoint, program: Callable[[Comm], Any], key: str):
-        if key in world.task_keys[endpoint.rank]:
+        if key in endpoint.tasks:
             raise InputError(f"rank {endpoint.rank}: a task {key!r} is still running")
         self._world = world
         self._key = key
@@ -675,7 +675,7 @@ class VirtualTask(Task):
         self._result: Any = None
         self._error: BaseException | None = None
         self._joiners: list[Callable[[Any], None]] = []
-        world.task_keys[endpoint.rank][key] = None
+        endpoint.tasks[key] = None
         comm = VirtualComm(world, endpoint, key)
         world.launch(comm, lambda: self._run(program, comm))
 
@@ -696,7 +696,7 @@ class VirtualTask(Task):
             self._error = error
         finally:
             self._done = True
-            self._world.task_keys[self._rank].pop(self._key, None)
+            comm.endpoint.tasks.pop(self._key, None)
         clock = self._world.clock
         for join in self._joiners:
             clock.at(clock.now, join, None)
