@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import torch
-
 from thinwire.collectives._schedule import tree_children
 from thinwire.errors import InputError, PeerFinishedError
 from thinwire.wire.base import Comm, Posted, Tag
@@ -23,24 +21,6 @@ def take(comm: Comm, src: int, tag: Tag) -> Packet:
             "needs every rank"
         )
     return packet
-
-
-def opened(
-    comm: Comm, src: int, tag: Tag, packet: Packet, dtype: torch.dtype, numel: int
-) -> torch.Tensor:
-    """The one tensor of a packet that `src` made; it must not be written.
-
-    Raises:
-        InputError: it has another number of elements or another dtype than this rank's.
-    """
-    buffers = packet.buffers
-    if len(buffers) != 1 or buffers[0].numel() != numel or buffers[0].dtype != dtype:
-        came = ", ".join(f"{b.numel()} x {b.dtype}" for b in buffers) or "nothing"
-        raise InputError(
-            f"rank {comm.rank}: rank {src} sent {came} where {numel} x {dtype} were expected (tag "
-            f"{tag!r}, step {comm.step}); all ranks must call the collective with equal tensors"
-        )
-    return buffers[0]
 
 
 def check_root(comm: Comm, root: int) -> None:

@@ -120,6 +120,12 @@ def broadcast(num_workers: int, nbytes: int) -> Schedule:
     return schedule
 
 
+def tree(num_workers: int, nbytes: int) -> Schedule:
+    """`reduce`, then `broadcast`."""
+    up, down = reduce(num_workers, nbytes), broadcast(num_workers, nbytes)
+    return [a + b for a, b in zip(up, down, strict=True)]
+
+
 def segmented_chunks(num_workers: int, numel: int) -> list[list[int]]:
     """Elements of each segment of each chunk of the segmented ring.
 

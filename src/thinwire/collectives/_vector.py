@@ -13,8 +13,9 @@ from typing import TypeAlias, cast, overload
 import numpy as np
 import torch
 
-from thinwire.collectives._moves import opened, take
+from thinwire.collectives._moves import take
 from thinwire.collectives._schedule import dealt
+from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet, header_nbytes
 
@@ -139,10 +140,16 @@ def unpacked(comm: Comm, src: int, tag: Tag, came: Packet, like: Vector, numel: 
     """The one vector of a packet from `src`; it must not be written.
 
     Raises:
-        InputError: as `opened`.
+        InputError: it has another number of elements or another dtype than this rank's.
     """
     if isinstance(like, Ghost):
         return Ghost(numel, like.itemsize)
-    if isinstance(like, np.ndarray):
-        return opened(comm, src, tag, came, _DTYPES[like.dtype], numel).numpy()
-    return opened(comm, src, tag, came, like.dtype, numel)
+    buffers = came.buffers
+    dtype = _DTYPES[like.dtype] if isinstance(like, np.ndarray) else like.dtype
+    if len(buffers) != 1 or buffers[0].numel() != numel or buffers[0].dtype != dtype:
+        sent = ", ".join(f"{b.numel()} x {b.dtype}" for b in buffers) or "nothing"
+        raise InputError(
+            f"rank {comm.rank}: rank {src} sent {sent} where {numel} x {dtype} were expected (tag "
+            f"{tag!r}, step {comm.step}); all ranks must call the collective with equal tensors"
+        )
+    return buffers[0].numpy() if isinstance(like, np.ndarray) else buffers[0]

@@ -180,9 +180,7 @@ def all_reduce_halving_doubling(
 def _tree(net: Network, num_workers: int, payload: int, num_buffers: int) -> float:
     if _is_power(num_workers):
         return 2 * rounds(num_workers) * net.message(payload, num_buffers) / NS
-    nbytes = net.size(payload, num_buffers)
-    up, down = schedule.reduce(num_workers, nbytes), schedule.broadcast(num_workers, nbytes)
-    return net.run([a + b for a, b in zip(up, down, strict=True)])
+    return net.run(schedule.tree(num_workers, net.size(payload, num_buffers)))
 
 
 def all_reduce_tree(

@@ -89,18 +89,12 @@ def all_reduce_halving_doubling(
     return schedule.sent_bytes(plan)
 
 
-def _tree(num_workers: int, nbytes: int) -> tuple[int, ...]:
-    up = schedule.sent_bytes(schedule.reduce(num_workers, nbytes))
-    down = schedule.sent_bytes(schedule.broadcast(num_workers, nbytes))
-    return tuple(a + b for a, b in zip(up, down, strict=True))
-
-
 def all_reduce_tree(
     num_workers: int, numel: int, *, itemsize: int = 4, header: bool = True
 ) -> tuple[int, ...]:
     """n from a leaf, ceil(log2 P)·n from the root."""
     check_size(num_workers, numel)
-    return _tree(num_workers, _dense(numel, itemsize, header))
+    return schedule.sent_bytes(schedule.tree(num_workers, _dense(numel, itemsize, header)))
 
 
 def reduce(
@@ -194,7 +188,7 @@ def gtopk_tree(
 ) -> tuple[int, ...]:
     """8k from a leaf, ceil(log2 P)·8k from rank 0."""
     check_size(num_workers, k)
-    return _tree(num_workers, _size(k * itemsize, 2, header))
+    return schedule.sent_bytes(schedule.tree(num_workers, _size(k * itemsize, 2, header)))
 
 
 def barrier(num_workers: int, *, header: bool = True) -> tuple[int, ...]:
