@@ -106,3 +106,8 @@ def test_a_codec_is_found_by_class_and_by_function() -> None:
     assert load_codec("ssgd", {}) is None
     with pytest.raises(InputError, match="breadth"):
         load_codec("thinwire.compress:topk", {"breadth": 0.1})
+
+
+def test_a_module_that_cannot_be_imported_is_an_input_error() -> None:
+    with pytest.raises(InputError, match=r"No module named 'thinwire\.nothing'"):
+        load_codec("thinwire.nothing:Codec", {})

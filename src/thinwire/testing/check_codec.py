@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.importing import import_user_module
 from thinwire.compress import Codec, feedback
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.seeds import generator_for
@@ -41,12 +42,12 @@ def load_codec(name: str, settings: Mapping[str, Any]) -> Codec | None:
         settings: its arguments.
 
     Raises:
-        InputError: settings that it does not take.
+        InputError: the module can't be imported, or the codec does not take these settings.
     """
     module, colon, member = name.partition(":")
     if not colon or importlib.util.find_spec(module.partition(".")[0]) is None:
         return None
-    found = getattr(importlib.import_module(module), member, None)
+    found = getattr(import_user_module("method or codec", name, module), member, None)
     if not inspect.isfunction(found) and not (isinstance(found, type) and issubclass(found, Codec)):
         return None
     make: Any = found
