@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
@@ -23,6 +23,8 @@ from thinwire.wire.base import Posted
 from thinwire.wire.packet import Packet
 from thinwire.wire.virtual.clock import NS, Clock, to_ns
 from thinwire.wire.virtual.endpoint import Endpoint
+
+L = TypeVar("L")
 
 LOCAL_RATE = 10e9
 """Bytes per second between two endpoints of one machine: a copy in memory."""
@@ -144,23 +146,23 @@ class QueueNetwork:
         """What a message passes between egress and ingress."""
         found = self._between.get((src, dst))
         if found is None:
-            pair = self._cluster.pair_rate(src, dst)
-            parts = [] if pair is None else [_Server(pair)]
-            for name, direction, rate in _site_limits(self._cluster, src, dst):
-                parts.append(self._sites.setdefault((name, direction), _Server(rate)))
-            found = self._between[src, dst] = tuple(parts)
+            found = _links_between(self._cluster, src, dst, self._sites, _Server)
+            self._between[src, dst] = found
         return found
 
 
-def _site_limits(cluster: Cluster, src: int, dst: int) -> list[tuple[str, str, float]]:
-    """The shared uplink and downlink that a message crosses: (site, direction, bytes/s)."""
+def _links_between(
+    cluster: Cluster, src: int, dst: int, sites: dict[tuple[str, str], L], new: Callable[[float], L]
+) -> tuple[L, ...]:
+    """The pair's own link and the sites' lines, which all pairs share through `sites`."""
+    rate = cluster.pair_rate(src, dst)
+    links = [] if rate is None else [new(rate)]
     leaves, enters = cluster.path_sites(src, dst)
-    limits = []
     if leaves is not None and leaves.uplink is not None:
-        limits.append((leaves.name, "up", leaves.uplink))
+        links.append(sites.setdefault((leaves.name, "up"), new(leaves.uplink)))
     if enters is not None and enters.downlink is not None:
-        limits.append((enters.name, "down", enters.downlink))
-    return limits
+        links.append(sites.setdefault((enters.name, "down"), new(enters.downlink)))
+    return tuple(links)
 
 
 class _Resource:
@@ -215,22 +217,14 @@ class FairNetwork:
             return
         pair = self._pairs.get((src, dst))
         if pair is None:
-            pair = self._pairs[src, dst] = _Pair(self._route(src, dst))
+            between = _links_between(self._cluster, src, dst, self._sites, _Resource)
+            pair = self._pairs[src, dst] = _Pair((self._egress[src], self._ingress[dst], *between))
         message.pair = pair
         if pair.busy:
             pair.queue.append(message)
         else:
             pair.busy = True
             self._begin(message)
-
-    def _route(self, src: int, dst: int) -> tuple[_Resource, ...]:
-        parts = [self._egress[src], self._ingress[dst]]
-        pair = self._cluster.pair_rate(src, dst)
-        if pair is not None:
-            parts.append(_Resource(pair))
-        for name, direction, rate in _site_limits(self._cluster, src, dst):
-            parts.append(self._sites.setdefault((name, direction), _Resource(rate)))
-        return tuple(parts)
 
     def _begin(self, flow: Message) -> None:
         flow.remaining, flow.rate, flow.version = float(flow.nbytes), 0.0, 0
