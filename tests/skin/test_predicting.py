@@ -161,3 +161,11 @@ def test_a_photo_dropped_in_chromium_shows_its_box_and_probabilities(address, im
     assert shown.endswith("1")
     assert "a.png: not an image" in failed
     assert "Most like" not in failed
+
+
+@pytest.mark.slow
+def test_the_command_trains_and_prints_its_table(skin, images, tmp_path):
+    code, out, errors = skin("train", images.root, "--out", tmp_path, "--backbone", "small@64")
+    assert code == 0, errors
+    assert "test balanced accuracy" in out
+    assert f"Report: {tmp_path / 'report.html'}" in out
