@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import pkgutil
 
 import pytest
 
@@ -50,3 +51,26 @@ def test_nothing_near_is_not_guessed():
 
 def test_the_valid_names_may_be_given_once():
     assert nearest("ssg", iter(["ssgd", "topk"])) == "did you mean 'ssgd'? valid: ssgd, topk"
+
+
+@pytest.mark.parametrize(
+    ("where", "key", "more", "says"),
+    [
+        ("run.settings.TrainSettings", "decay", {}, "train.decay = 'typo'; valid: none, linear"),
+        ("run.settings.WireSettings", "losses", {}, "wire.losses = 'typo'; valid: strict"),
+        ("serve.rounds.Rounds", "up", {}, "up = 'typo'; valid: none, topk"),
+        ("methods.Traits", "evaluate_at", {"traffic": "0", "staleness": "0"}, "valid: batch, call"),
+    ],
+)
+def test_settings_made_in_python_refuse_a_mistyped_choice(where, key, more, says):
+    with pytest.raises(InputError, match=says):
+        pkgutil.resolve_name(f"thinwire.{where}")(**{key: "typo"}, **more)
+
+
+def test_choices_are_checked_in_a_subclass_whose_annotations_cannot_be_resolved():
+    from thinwire.methods import ASGD
+
+    own = type("Own", (ASGD,), {"__annotations__": {"extra": "Unknown"}, "__module__": "user"})
+    assert own(rate="staleness").rate == "staleness"
+    with pytest.raises(InputError, match="rate = 'typo'"):
+        own(rate="typo")

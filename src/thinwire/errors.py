@@ -7,7 +7,10 @@ input that can be corrected, 1 for a run that failed.
 from __future__ import annotations
 
 import difflib
+import functools
+import inspect
 from collections.abc import Iterable
+from typing import Literal, get_args, get_origin
 
 __all__ = [
     "DeadlineError",
@@ -96,3 +99,22 @@ def nearest(word: str, valid: Iterable[str]) -> str:
     close = difflib.get_close_matches(word, valid, n=1, cutoff=0.5)
     listed = f"valid: {', '.join(valid)}"
     return f"did you mean '{close[0]}'? {listed}" if close else listed
+
+
+def check_choices(settings: object, prefix: str = "") -> None:
+    """Raise an InputError for a `Literal` field of a dataclass that has none of its values."""
+    for key, valid in _choices(type(settings)).items():
+        if (value := getattr(settings, key)) not in valid:
+            raise InputError(f"{prefix}{key} = {value!r}; valid: {', '.join(valid)}")
+
+
+@functools.cache
+def _choices(cls: type) -> dict[str, tuple[str, ...]]:
+    # The annotations of a user's subclass may name what only a type checker imports.
+    ours = [each for each in reversed(cls.__mro__) if each.__module__.startswith("thinwire.")]
+    return {
+        key: get_args(hint)
+        for each in ours
+        for key, hint in inspect.get_annotations(each, eval_str=True).items()
+        if get_origin(hint) is Literal
+    }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Literal, TypeAlias
 
 import numpy as np
 import torch
@@ -15,7 +15,7 @@ import torch
 from thinwire.collectives import Sparse
 from thinwire.compress.cost import scatter_work
 from thinwire.compress.draws import stratified
-from thinwire.errors import InputError, PeerFinishedError
+from thinwire.errors import PeerFinishedError
 from thinwire.gossip.graphs import neighbours
 from thinwire.wire.base import Tag, Work
 from thinwire.wire.packet import Packet
@@ -26,12 +26,6 @@ Evaluated: TypeAlias = Literal["first", "mean"]
 
 SAMPLE_STEPS = 60
 """Steps that a plan averages, since workers drift apart: whole turns of up to six graphs."""
-
-
-def check_choice(key: str, value: str, choices: Any) -> None:
-    """Reject a value that is not one of a `Literal`."""
-    if value not in get_args(choices):
-        raise InputError(f"{key} = {value!r}; valid: {', '.join(get_args(choices))}")
 
 
 def evaluated_batches(w: Worker, evaluate: Evaluated) -> Iterator[Batch]:

@@ -11,6 +11,7 @@ from typing import ClassVar, Literal
 
 import torch
 
+from thinwire.errors import check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Method, Paper, Traits, Tuned
@@ -73,7 +74,7 @@ class ADPSGD(Method):
         return steps.SAMPLE_STEPS
 
     def __post_init__(self) -> None:
-        steps.check_choice("pace", self.pace, Literal["equal", "speed"])
+        check_choices(self)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

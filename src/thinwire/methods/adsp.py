@@ -14,8 +14,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 import torch
 
-from thinwire.errors import InputError
-from thinwire.gossip.steps import check_choice, spend_passes
+from thinwire.errors import InputError, check_choices
+from thinwire.gossip.steps import spend_passes
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
@@ -90,8 +90,7 @@ class ADSP(Served):
     def __post_init__(self) -> None:
         check_at_least(0, check=self.check, floor=self.floor, target=self.target)
         check_at_least(1, commits=self.commits)
-        check_choice("rate", self.rate, Literal["search", "fixed"])
-        check_choice("local", self.local, Literal["steps", "accumulate"])
+        check_choices(self)
         if self.target and self.rate == "fixed":
             raise InputError(f"target = {self.target} has no effect with rate = 'fixed'")
 

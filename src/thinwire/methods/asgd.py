@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from thinwire.gossip.steps import check_choice
+from thinwire.errors import check_choices
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
 
@@ -46,7 +46,7 @@ class ASGD(Served):
     tuned: ClassVar[Tuned] = STALE
 
     def __post_init__(self) -> None:
-        check_choice("rate", self.rate, Literal["constant", "staleness"])
+        check_choices(self)
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

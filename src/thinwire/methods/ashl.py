@@ -16,8 +16,8 @@ import torch
 
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.topk import check_density, select_top
-from thinwire.errors import InputError
-from thinwire.gossip.steps import check_choice, spend_passes
+from thinwire.errors import InputError, check_choices
+from thinwire.gossip.steps import spend_passes
 from thinwire.methods.base import Paper, Traits
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
@@ -94,7 +94,7 @@ class ASHL(Served):
         check_at_least(1, coarse=self.coarse, fine=self.fine)
         check_at_least(0, bound=self.bound, threshold=self.threshold)
         check_density(self.density)
-        check_choice("variant", self.variant, Literal["adaptive", "released"])
+        check_choices(self)
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

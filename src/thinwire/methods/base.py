@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, TypeAlias
 
+from thinwire.errors import check_choices
 from thinwire.worker import Server, Worker
 
 LONGER = 4
@@ -82,6 +83,9 @@ class Traits:
     resumable: bool = False
     lockstep: bool = False
     elastic: bool = False
+
+    def __post_init__(self) -> None:
+        check_choices(self)
 
 
 def lockstep_traits(**traits: Any) -> Traits:

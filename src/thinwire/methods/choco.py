@@ -11,7 +11,7 @@ from typing import ClassVar
 from thinwire.compress import memory_for, num_kept, select_top
 from thinwire.compress.cost import selection_work
 from thinwire.compress.topk import check_density
-from thinwire.errors import InputError
+from thinwire.errors import InputError, check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
@@ -71,8 +71,7 @@ class ChocoSGD(Method):
     def __post_init__(self) -> None:
         if not 0 < self.consensus <= 1:
             raise InputError(f"consensus = {self.consensus}: it must be above 0 and at most 1")
-        steps.check_choice("topology", self.topology, Undirected)
-        steps.check_choice("evaluate", self.evaluate, steps.Evaluated)
+        check_choices(self)
         check_density(self.density)
 
     def worker(self, w: Worker) -> None:

@@ -10,7 +10,7 @@ from typing import ClassVar, Literal
 
 import torch
 
-from thinwire.gossip.steps import check_choice
+from thinwire.errors import check_choices
 from thinwire.methods.base import Paper, Traits, Tuned
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import STALE, Center, Message, Replies, Rule, Served, served_traits
@@ -53,7 +53,7 @@ class DCASGD(Served):
 
     def __post_init__(self) -> None:
         check_at_least(0, strength=self.strength)
-        check_choice("scale", self.scale, Literal["adaptive", "constant"])
+        check_choices(self)
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

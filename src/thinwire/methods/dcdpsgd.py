@@ -11,6 +11,7 @@ from typing import ClassVar
 from thinwire.compress import memory_for, num_kept, select_top
 from thinwire.compress.cost import selection_work
 from thinwire.compress.topk import check_density
+from thinwire.errors import check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Undirected, matrices_of
 from thinwire.gossip.hub import average_all
@@ -66,8 +67,7 @@ class DCDPSGD(Method):
 
     def __post_init__(self) -> None:
         check_density(self.density)
-        steps.check_choice("topology", self.topology, Undirected)
-        steps.check_choice("evaluate", self.evaluate, steps.Evaluated)
+        check_choices(self)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

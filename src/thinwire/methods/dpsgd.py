@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from thinwire.errors import check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of
 from thinwire.gossip.hub import average_all
@@ -59,8 +60,7 @@ class DPSGD(Method):
         return steps.SAMPLE_STEPS
 
     def __post_init__(self) -> None:
-        steps.check_choice("topology", self.topology, Topology)
-        steps.check_choice("evaluate", self.evaluate, steps.Evaluated)
+        check_choices(self)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

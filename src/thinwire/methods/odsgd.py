@@ -10,8 +10,8 @@ from typing import ClassVar, Literal
 
 import torch
 
-from thinwire.errors import InputError
-from thinwire.gossip.steps import check_choice, spend_passes
+from thinwire.errors import InputError, check_choices
+from thinwire.gossip.steps import spend_passes
 from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
 from thinwire.methods.dcasgd import compensated
 from thinwire.methods.ps import sum_on_servers
@@ -77,7 +77,7 @@ class ODSGD(Method):
 
     def __post_init__(self) -> None:
         check_at_least(0, warmup=self.warmup, local_lr=self.local_lr, shards=self.shards)
-        check_choice("local", self.local, Literal["sgd", "dcasgd", "adcasgd", "cadcasgd"])
+        check_choices(self)
         if not 0 <= (self.local_momentum or 0) < 1:
             raise InputError(f"local_momentum = {self.local_momentum}: it must be in [0, 1)")
 

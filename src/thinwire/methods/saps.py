@@ -13,7 +13,7 @@ import torch
 from thinwire.compress import num_kept
 from thinwire.compress.cost import scatter_work
 from thinwire.compress.topk import check_density
-from thinwire.errors import InputError
+from thinwire.errors import InputError, check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.peers import Coordinator, Rule
@@ -96,8 +96,7 @@ class SAPS(Method):
 
     def __post_init__(self) -> None:
         check_density(self.density)
-        steps.check_choice("peers", self.peers, Rule)
-        steps.check_choice("evaluate", self.evaluate, steps.Evaluated)
+        check_choices(self)
         if self.window < 1:
             raise InputError(f"window = {self.window}: at least 1 round is needed")
         if self.measure < 0:

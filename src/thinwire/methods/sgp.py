@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import torch
 
+from thinwire.errors import check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.graphs import Topology, matrices_of, push_matrix
 from thinwire.gossip.hub import average_all
@@ -59,8 +60,7 @@ class SGP(Method):
         return steps.SAMPLE_STEPS
 
     def __post_init__(self) -> None:
-        steps.check_choice("evaluate", self.evaluate, steps.Evaluated)
-        steps.check_choice("topology", self.topology, Topology)
+        check_choices(self)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

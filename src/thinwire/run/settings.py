@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from thinwire._base.files import parse_toml, read_text
-from thinwire.errors import InputError, nearest
+from thinwire.errors import InputError, check_choices, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
 from thinwire.methods.table import convert_settings
@@ -61,6 +61,7 @@ class TrainSettings:
     threads: int = 0
 
     def __post_init__(self) -> None:
+        check_choices(self, "train.")
         if self.threads < 0:
             raise InputError(f"train.threads = {self.threads}: at least 0 is needed")
         if self.lr_batch < 0:
@@ -100,6 +101,7 @@ class WireSettings:
     roll_call: int = 10
 
     def __post_init__(self) -> None:
+        check_choices(self, "wire.")
         if self.roll_call < 1:
             raise InputError(f"wire.roll_call = {self.roll_call}: at least 1 step is needed")
         if self.losses == "elastic" and self.collectives == "native":

@@ -14,7 +14,7 @@ import torch
 
 from thinwire._base.flat import is_finite
 from thinwire.compress.topk import check_density
-from thinwire.errors import InputError, NonFiniteError
+from thinwire.errors import InputError, NonFiniteError, check_choices
 from thinwire.methods.averaging import ServerOptimizer, Tensors, UpdateCodec
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.rounds import Pace, check_outer, check_rounds
@@ -66,6 +66,7 @@ class Rounds(Served):
 
     def __post_init__(self) -> None:
         check_rounds(self.every, self.pace)
+        check_choices(self)
         check_outer(self.outer_lr, self.outer_momentum)
         check_at_least(0, deadline=self.deadline, stretch=self.stretch)
         check_density(self.density)
