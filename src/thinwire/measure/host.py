@@ -20,6 +20,7 @@ import torch
 from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
 from thinwire._base.cores import has_own_cores, num_cores, num_processors
 from thinwire._version import __version__
+from thinwire.energy.nvml import nvml_sources
 from thinwire.errors import RendezvousError
 from thinwire.measure.results import Facts, Interface, Lookup, MeterState
 from thinwire.wire._address import (
@@ -271,26 +272,14 @@ def _rapl(folder: Path) -> MeterState:
 
 
 def _nvml() -> MeterState:
+    name = "GPU energy (NVML)"
     try:
-        detail = with_timeout(_nvml_energy, _TIMEOUT)
+        ctypes.CDLL("libnvidia-ml.so.1")  # without a driver, advice on packages would mislead
+        sources, reasons = with_timeout(nvml_sources, _TIMEOUT)
     except OSError as error:
-        why = "no NVIDIA driver" if "libnvidia-ml" in str(error) else str(error)
-        return MeterState(name="GPU energy (NVML)", readable=False, detail=why)
-    return MeterState(name="GPU energy (NVML)", readable=True, detail=detail)
-
-
-def _nvml_energy() -> str:
-    library = ctypes.CDLL("libnvidia-ml.so.1")
-    if code := library.nvmlInit_v2():
-        raise OSError(f"nvmlInit returned {code}")
-    count = ctypes.c_uint()
-    library.nvmlDeviceGetCount_v2(ctypes.byref(count))
-    for i in range(count.value):
-        device, energy = ctypes.c_void_p(), ctypes.c_ulonglong()
-        library.nvmlDeviceGetHandleByIndex_v2(i, ctypes.byref(device))
-        if code := library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(energy)):
-            raise OSError(f"device {i} does not report its energy (code {code})")
-    return f"{count.value} device{'s' if count.value != 1 else ''}"
+        sources, reasons = [], ["no NVIDIA driver" if "libnvidia-ml" in str(error) else str(error)]
+    devices = f"{len(sources)} device{'s' if len(sources) != 1 else ''}"
+    return MeterState(name=name, readable=not reasons, detail="; ".join(reasons) or devices)
 
 
 def _counters(interface: str, folder: Path) -> MeterState:
