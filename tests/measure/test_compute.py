@@ -186,6 +186,11 @@ def test_waiting_for_the_runs_own_processes_spoils_nothing(monkeypatch):
     assert not measured(monkeypatch, [0.7], [], share=3).disturbed
 
 
+def test_ranks_with_cores_of_their_own_notice_other_programs(monkeypatch):
+    monkeypatch.setattr(compute, "has_own_cores", lambda: True)
+    assert measured(monkeypatch, [0.7], [False], share=3).disturbed
+
+
 @pytest.mark.parametrize("waited", [0.0, 0.1])
 def test_an_undisturbed_measurement_is_made_once(monkeypatch, waited):
     assert not measured(monkeypatch, [waited], []).disturbed

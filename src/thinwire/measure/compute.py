@@ -7,7 +7,7 @@ import time
 import torch
 from msgspec.structs import replace
 
-from thinwire._base.cores import num_processors, threads_per_process
+from thinwire._base.cores import has_own_cores, num_processors, threads_per_process
 from thinwire.errors import ThinwireError
 from thinwire.measure.clock import wait_for_cores
 from thinwire.measure.host import with_timeout
@@ -34,11 +34,12 @@ class ComputeMeter:
             return
         request, before = self._request, torch.get_num_threads()
         threads = before if request.quick else request.threads or threads_per_process(local_ranks)
+        sharing = 1 if has_own_cores() else local_ranks
         torch.set_num_threads(threads)
         try:
             if request.quick:
                 self._time_steps(request.compute_limit, alone=False)
-            elif threads * local_ranks > num_processors():  # a run would wait for cores too
+            elif threads * sharing > num_processors():  # a run would wait for cores too
                 self._measure(alone=False)
                 self._best = replace(self._latest(), waited=0.0)
             elif threads == 1:
