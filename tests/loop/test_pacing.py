@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 
 import pytest
@@ -62,13 +63,15 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
     assert "after step 8 the ranks' learning rates differ" in error
 
 
-def scheduled(rank, size):
+def scheduled(rank, size, frozen):
     clock = itertools.count(step=1 + 2 * rank)
     pacing.Pacer._busy = lambda pacer: next(clock)
     model, kinds, rates = torch.nn.Linear(1, 1), torch.optim.lr_scheduler, []
     first, second = (torch.optim.SGD([param], lr=1.0) for param in model.parameters())
     halving = [kinds.ExponentialLR(second, 0.25), kinds.ExponentialLR(second, 2.0)]
     schedulers = kinds.LambdaLR(first, lambda done: 8 - done), kinds.ChainedScheduler(halving)
+    if frozen:  # as scripts do to spare their loaders' workers the copying of pages
+        gc.freeze()
     with tw.distribute(model, [first, second], method="diloco", every=4, pace="speed"):
         for _ in itertools.chain.from_iterable(tw.rounds(8)):
             rates.append(first.param_groups[0]["lr"])
@@ -82,8 +85,9 @@ def scheduled(rank, size):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-def test_the_schedulers_of_two_optimizers_follow_the_place_in_the_training():
-    fast, slow = run_processes(scheduled, 2)
+@pytest.mark.parametrize("frozen", [False, True])
+def test_the_schedulers_of_two_optimizers_follow_the_place_in_the_training(frozen):
+    fast, slow = run_processes(scheduled, 2, frozen)
     assert fast[0] == [8, 7, 6, 5, 4, 3, 2, 2, 1, 0]
     assert slow[0] == [8, 7, 6, 5, 4, 2]
     assert fast[1] == slow[1] == 0.5**8

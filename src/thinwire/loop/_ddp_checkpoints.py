@@ -87,7 +87,7 @@ class ScriptCheckpoints:
             self._optimizer.register_state_dict_post_hook(self._embed),
             self._optimizer.register_load_state_dict_post_hook(self._on_load),
         ]
-        for accelerator in alive("accelerate.accelerator", "Accelerator"):
+        for accelerator in alive("accelerate.accelerator", "Accelerator", hook.model):
             models = vars(accelerator).get("_models", ())
             if any(part is hook.model for model in models for part in model.modules()):
                 handles.append(accelerator.register_save_state_pre_hook(self._write))

@@ -85,9 +85,12 @@ def release_frozen(model: nn.Module) -> list[str]:
     return kept
 
 
-def alive(module: str, name: str) -> list[Any]:
+def alive(module: str, name: str, beside: object = None) -> list[Any]:
     """The objects of a class, if its module is loaded. Nothing leads from a parameter to its
-    optimizer, or from an optimizer to its scheduler or wrapper, so the collector is asked."""
+    optimizer, or from an optimizer to its scheduler or wrapper, so the collector is asked.
+
+    Objects that `gc.freeze()` hides are searched too if `beside`, a model or optimizer, is one.
+    """
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
         return []
@@ -95,7 +98,12 @@ def alive(module: str, name: str) -> list[Any]:
     for each in kinds:
         kinds += type.__subclasses__(each)
     # Every instance refers to its class. `isinstance` would wake lazy proxies.
-    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+    found = gc.get_referrers(*kinds, *([] if beside is None else [type(beside)]))
+    if beside is not None and not any(each is beside for each in found):
+        gc.unfreeze()
+        found = gc.get_referrers(*kinds)
+        gc.freeze()
+    return [each for each in found if type(each) in kinds]
 
 
 def ddp_in(model: nn.Module) -> DistributedDataParallel | None:
@@ -116,7 +124,7 @@ def optimizers_of(model: nn.Module) -> list[Optimizer]:
 
     def search() -> list[Optimizer]:
         found = []
-        for each in alive("torch.optim", "Optimizer"):
+        for each in alive("torch.optim", "Optimizer", model):
             if "param_groups" in vars(each) and unwrapped(each) is each:
                 own = [places[id(p)] for p in optimized(each) if id(p) in places]
                 found += [(min(own), each)] if own else []
@@ -132,7 +140,7 @@ def optimizers_of(model: nn.Module) -> list[Optimizer]:
 
 def refresh_scaled_steps(optimizer: Optimizer) -> None:
     """With float16, Accelerate calls the `step` that it saw in `prepare`: show it today's."""
-    for wrapper in alive("accelerate.optimizer", "AcceleratedOptimizer"):
+    for wrapper in alive("accelerate.optimizer", "AcceleratedOptimizer", optimizer):
         if vars(wrapper).get("optimizer") is optimizer and wrapper.scaler is not None:
             patch = sys.modules["accelerate.optimizer"].patch_optimizer_step
             wrapper._optimizer_original_step_method = optimizer.step

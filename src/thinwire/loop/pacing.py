@@ -160,7 +160,7 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
 
 def _schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
     """The schedulers of the loops' optimizers, without those that another one steps."""
-    found = alive("torch.optim.lr_scheduler", "LRScheduler")
+    found = alive("torch.optim.lr_scheduler", "LRScheduler", loops[0].optimizer)
     inner = {id(each) for outer in found for each in inner_schedulers(outer)}
     return [
         (each, loop)

@@ -204,8 +204,8 @@ class _Lines:
             raise InputError(f"{self._name} trains twice or has several optimizers: {_NEEDED}")
         self._guard.remove()
         gc.collect()
-        data = [vars(each).get("dataset") for each in alive("torch.utils.data", "DataLoader")]
-        for each in (*data, *alive("thinwire.tasks.base", "Task")):
+        data = [vars(x).get("dataset") for x in alive("torch.utils.data", "DataLoader", model)]
+        for each in (*data, *alive("thinwire.tasks.base", "Task", model)):
             self._vocabularies.add(data_fingerprint(each).get(VOCABULARY, ""))
         training.facts["vocabulary"] = ", ".join(sorted(self._vocabularies - {""})) or "none"
         skip = arguments.get("non_finite", "raise")
