@@ -97,21 +97,26 @@ def ratio_words(ratio: float | None) -> str:
     return f"{ratio:.{digits}f}×"
 
 
-def sooner_words(ratio: float, than: str) -> str:
-    """The time of another over ours, above 0, in words; within 2 % it is no difference.
+def sooner_words(ratio: float, than: str, word: str = "sooner") -> str:
+    """A ratio of times in words; within 2 % it is no difference.
+
+    Args:
+        ratio: time of the other over ours, above 0.
+        than: the other.
+        word: "sooner" (a target) or "faster" (a step).
 
     >>> sooner_words(2.3, "plain DDP")
     '2.3× sooner than plain DDP'
-    >>> sooner_words(0.5, "one machine")
-    '2.0× later than one machine'
+    >>> sooner_words(0.5, "one machine", "faster")
+    '2.0× slower than one machine'
     >>> sooner_words(1.01, "one machine")
     'about as soon as one machine'
     """
     if 0.98 <= ratio <= 1.02:
-        return f"about as soon as {than}"
+        return f"about as {'soon' if word == 'sooner' else 'fast'} as {than}"
     if ratio < 1:
-        return f"{_factor(1 / ratio)} later than {than}"
-    return f"{_factor(ratio)} sooner than {than}"
+        return f"{_factor(1 / ratio)} {'later' if word == 'sooner' else 'slower'} than {than}"
+    return f"{_factor(ratio)} {word} than {than}"
 
 
 def _factor(ratio: float) -> str:
