@@ -7,7 +7,6 @@ from collections import deque
 
 import pytest
 import torch
-from check_comm import all_checks, check_comm
 
 from thinwire.errors import (
     DeadlineError,
@@ -18,6 +17,7 @@ from thinwire.errors import (
     WaitInBackwardError,
     WorkerFailedError,
 )
+from thinwire.testing.check_comm import all_checks, check_comm
 from thinwire.testing.processes import run_processes
 from thinwire.wire import ANY, Delay, Drop, FaultPlan, Packet, Work
 from thinwire.wire.sockets import connect

@@ -1,7 +1,7 @@
 """The seam: everything a training method can do to the outside world.
 
 `Comm` is implemented twice, on the virtual cluster (`wire/virtual`) and between processes
-(`wire/sockets`); `tests/helpers/check_comm.py` holds both to the same behaviour.
+(`wire/sockets`); `thinwire.testing.check_comm` holds both to the same behaviour.
 
 * `post` never blocks; `wait` does, and nothing else here does but `Task.wait`.
 * Addresses are endpoints: workers 0..size-1, then servers size..size+num_servers-1.

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 import torch
-from check_comm import all_checks, check_comm
 
 from thinwire import collectives
 from thinwire.cluster import Cluster, Node
@@ -27,6 +26,7 @@ from thinwire.errors import (
     ThinwireError,
     WorkerFailedError,
 )
+from thinwire.testing.check_comm import all_checks, check_comm
 from thinwire.wire import ANY, Comm, Packet, Work
 from thinwire.wire.virtual import World
 from thinwire.wire.virtual.clock_server import ClockServer

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from check_comm import check_comm
 
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import (
@@ -15,6 +14,7 @@ from thinwire.errors import (
     PeerFinishedError,
     WorkerFailedError,
 )
+from thinwire.testing.check_comm import check_comm
 from thinwire.wire import ANY, Comm, Crash, Delay, Drop, FaultPlan, Packet, Partition, Work
 from thinwire.wire.virtual import World
 
