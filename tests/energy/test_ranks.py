@@ -56,6 +56,7 @@ def test_one_rank_without_a_sensor_makes_the_whole_run_an_estimate():
 def test_the_estimate_is_idle_busy_and_network_power_for_their_times():
     node = load_cluster("gpu-straggler").nodes[0]
     assert estimated_joules(node, 10.0, 4.0, int(2 * node.egress)) == 6 * 80 + 4 * 300 + 2 * 3
+    assert estimated_joules(node, 10.0, 4.0, 0, int(5 * node.ingress)) == 6 * 80 + 4 * 300 + 5 * 3
 
 
 @pytest.fixture

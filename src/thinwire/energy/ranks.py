@@ -14,6 +14,7 @@ import torch
 
 from thinwire._base.observing import Observer
 from thinwire.cluster import Node
+from thinwire.cluster.spec import node_joules
 from thinwire.energy.device import DeviceMeter, device_identity
 
 
@@ -70,20 +71,14 @@ class RankMeter:
         return self._reading
 
 
-def estimated_joules(node: Node, elapsed: float, busy: float, sent: int) -> float | None:
-    """Joules by a node's stated powers; None where it states none.
-
-    Args:
-        node: of a cluster description.
-        elapsed: seconds of the run.
-        busy: seconds of them in which it computed.
-        sent: bytes.
-    """
+def estimated_joules(
+    node: Node, elapsed: float, busy: float, sent: int, received: int = 0
+) -> float | None:
+    """Joules of a real run by a node's stated powers, as in simulation; None if it states none."""
     if node.power_idle is None or node.power_busy is None:
         return None
-    computing = (node.power_busy - node.power_idle) * min(busy, elapsed)
-    sending = (node.power_network or 0.0) * min(sent / node.egress, elapsed)
-    return node.power_idle * elapsed + computing + sending
+    computing, network = node_joules(node, elapsed, min(busy, elapsed), sent, received)
+    return computing + min(network, (node.power_network or 0.0) * elapsed)
 
 
 def energy_fields(

@@ -443,7 +443,8 @@ def _energy(job: Job, results: Sequence[RankResult], elapsed: float) -> dict[str
             return {}
         busy = sum(seconds for name, seconds in result.totals.phases.items() if name != "wait")
         readings.append(result.energy)
-        estimates.append(estimated_joules(node, elapsed, busy, result.totals.sent))
+        sent, received = result.totals.sent, result.totals.received
+        estimates.append(estimated_joules(node, elapsed, busy, sent, received))
     return energy_fields(readings, estimates)
 
 
