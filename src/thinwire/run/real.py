@@ -413,6 +413,7 @@ def _train(
     if group is not None:
         group.close()
     result.totals, result.digest = Totals.of(comm.meter, own.steps), own.digest
+    result.received = comm.meter.received
     results = gather_results(comm, result, record)
     if folder is None:
         return None
@@ -443,8 +444,7 @@ def _energy(job: Job, results: Sequence[RankResult], elapsed: float) -> dict[str
             return {}
         busy = sum(seconds for name, seconds in result.totals.phases.items() if name != "wait")
         readings.append(result.energy)
-        sent, received = result.totals.sent, result.totals.received
-        estimates.append(estimated_joules(node, elapsed, busy, sent, received))
+        estimates.append(estimated_joules(node, elapsed, busy, result.totals.sent, result.received))
     return energy_fields(readings, estimates)
 
 

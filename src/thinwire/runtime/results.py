@@ -16,6 +16,7 @@ class RankResult(msgspec.Struct, kw_only=True):
 
     Attributes:
         digest: of its parameters.
+        received: bytes, for the estimate of its energy.
         interface: the name of its network interface, and the bytes sent and received there.
         values: what it has logged.
     """
@@ -23,6 +24,7 @@ class RankResult(msgspec.Struct, kw_only=True):
     totals: Totals = msgspec.field(default_factory=Totals)
     digest: str = ""
     samples: int = 0
+    received: int = 0
     interface: tuple[str, int, int] | None = None
     energy: Reading | None = None
     values: list[Values] = []
