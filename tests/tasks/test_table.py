@@ -37,10 +37,11 @@ def test_a_task_of_ones_own_is_found_by_module_and_class(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     (tmp_path / "own_task_module.py").write_text(
+        "from thinwire.tasks.classification import AbstractClassification\n"
         "from thinwire.testing.toys import Moons\n"
         "class Mine(Moons):\n"
         "    name = 'mine'\n"
-        "class Half(Moons.__mro__[1]):\n"
+        "class Half(AbstractClassification):\n"
         "    name = 'half'\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
