@@ -26,7 +26,7 @@ PYTEST := RES_OPTIONS=attempts:0 PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BI
 # tests/conftest.py says how many that is.
 SHARED := -n auto --maxprocesses 8 --dist worksteal
 # Frameworks take seconds to import, and their callbacks have no doctests.
-DOCTESTS := --doctest-modules --ignore src/thinwire/integrations
+DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/serve/trainer.py
 
 .PHONY: help install compare test unit lint check format docs figures bench clean
 .DEFAULT_GOAL := help

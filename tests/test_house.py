@@ -123,6 +123,7 @@ def test_every_name_that_a_package_declares_can_be_imported():
             assert getattr(module, name) is not None
 
 
+@pytest.mark.slow
 def test_declared_names_are_in_order():
     for path in sorted(ROOT.rglob("*.py")):
         names = declared(path) or []
@@ -155,11 +156,13 @@ def test_torch_is_not_loaded_before_it_is_needed(code: str):
     assert subprocess.run([sys.executable, "-c", check], timeout=60).returncode == 0
 
 
+@pytest.mark.slow
 def test_every_dependency_is_imported_and_every_import_is_a_dependency():
     needed = requirements(PROJECT["dependencies"])
     assert sorted(set(imported(ROOT)) - set(OPTIONAL)) == needed
 
 
+@pytest.mark.slow
 def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
     allowed = requirements(INSTALLED)
     folders = [HOUSE / name for name in ("tests", "benchmarks", "docs", "examples")]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -95,24 +94,18 @@ def layer(name: str) -> str:
     return "_base" if name == "units" else name
 
 
-def imports(tree: ast.AST, path: Path) -> Iterator[tuple[int, str]]:
+@cache
+def imports(text: str, path: Path) -> list[tuple[int, str]]:
     """Line and full name of everything imported, also inside functions."""
-    package = path.relative_to(SRC).parts[:-1]
-    for node in ast.walk(tree):
+    package, found = path.relative_to(SRC).parts[:-1], []
+    for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
-            for alias in node.names:
-                yield node.lineno, alias.name
+            found += [(node.lineno, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             base = package[: len(package) - node.level + 1] if node.level else ()
             module = ".".join([*base, *([node.module] if node.module else [])])
-            for alias in node.names:
-                yield node.lineno, f"{module}.{alias.name}"
-
-
-@cache
-def parsed(text: str) -> ast.Module:
-    """A text's syntax, for all that ask."""
-    return ast.parse(text)
+            found += [(node.lineno, f"{module}.{alias.name}") for alias in node.names]
+    return found
 
 
 def upward(path: Path, text: str) -> list[str]:
@@ -121,7 +114,7 @@ def upward(path: Path, text: str) -> list[str]:
     if own == "__init__":
         return []
     found = []
-    for line, name in imports(parsed(text), path):
+    for line, name in imports(text, path):
         parts = name.split(".")
         if parts[0] != "thinwire" or layer(parts[1]) == own:
             continue
@@ -134,7 +127,7 @@ def reserved(path: Path, text: str) -> list[str]:
     """The imports of a file that are left to others."""
     file = path.relative_to(ROOT).as_posix()
     found = []
-    for line, name in imports(parsed(text), path):
+    for line, name in imports(text, path):
         for module, allowed in RESERVED.items():
             if f"{name}.".startswith(f"{module}.") and file not in allowed:
                 found.append(f"{file}:{line}: imports {name}")
@@ -144,13 +137,13 @@ def reserved(path: Path, text: str) -> list[str]:
 def work_in_cli(path: Path, text: str) -> list[str]:
     """What a file of the command line does beyond parsing and printing."""
     found = []
-    for line, name in imports(parsed(text), path):
+    for line, name in imports(text, path):
         top, package, *rest = [*name.split("."), ""]
         foreign = top == "thinwire" and package not in ("api", "cli", "_version")
         private = foreign and any(part.startswith("_") for part in rest)
         if private or any(f"{name}.".startswith(f"{module}.") for module in NOT_IN_CLI):
             found.append(f"{path.name}:{line}: imports {name}")
-    for node in ast.walk(parsed(text)):
+    for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Call) and not ast.unparse(node).startswith("os.open(os.devnull"):
             called = ast.unparse(node.func).rpartition(".")[2]
             found += [f"{path.name}:{node.lineno}: calls {called}"] if called in WRITING else []
@@ -172,7 +165,7 @@ def test_no_modules_import_each_other():
     files = {name.removesuffix(".__init__"): path for name, path in files.items()}
     graph = {}
     for module, path in files.items():
-        names = [name for _, name in imports(parsed(path.read_text()), path)]
+        names = [name for _, name in imports(path.read_text(), path)]
         found = {name if name in files else name.rpartition(".")[0] for name in names}
         graph[module] = (found & files.keys()) - {module}
     assert set(TopologicalSorter(graph).static_order()) == set(files)
@@ -194,7 +187,7 @@ def test_the_command_line_only_parses_and_prints():
 
 def test_only_the_command_line_needs_typer_or_click():
     for path in FILES:
-        tops = {name.partition(".")[0] for _, name in imports(parsed(path.read_text()), path)}
+        tops = {name.partition(".")[0] for _, name in imports(path.read_text(), path)}
         assert place(path) == "cli" or not tops & {"typer", "click"}, path
 
 

@@ -41,6 +41,7 @@ def test_the_printed_command_works_as_printed(thinwire, tmp_path, link, workers)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_simulated_plan_has_one_verdict_and_it_comes_first(thinwire):
     asked = ["plan", "office", *QUICK[:4], "--target", "energy", "--methods", "topk"]
     code, out, err = thinwire(*asked)
@@ -153,6 +154,7 @@ def test_closed_forms_are_drawn_where_nothing_is_simulated(thinwire, tmp_path):
 GROWING = ("--params", "2M", "--step-time", "0.1s", "--link", "1gbit", "--scale")
 
 
+@pytest.mark.slow
 def test_more_and_more_workers_are_drawn_with_a_named_line_for_each_method(thinwire, tmp_path):
     sizes = ",".join(map(str, [1000, *range(1, 40, 2)]))
     code, out, err = thinwire("plan", *GROWING, sizes, "--plot", "scale.svg", "--json")

@@ -17,6 +17,7 @@ CLUSTER = ("--nodes", "4", "--link", "10gbit", "--device-flops", "10 GFLOP/s")
 
 
 @pytest.mark.parametrize(("s", "probability", "rel"), [(0, 0, 0.02), (2, 0, 0.02), (2, 0.1, 0.1)])
+@pytest.mark.slow
 def test_the_planned_step_is_that_of_a_coded_layer(s, probability, rel):
     cluster = Network(latency=1e-4, rate=125e6).cluster(7, flops=1e10, memory_rate=1e10)
     layers = [LayerShape(inputs=512, outputs=512, positions=32)]
@@ -36,6 +37,7 @@ def test_the_planned_step_is_that_of_a_coded_layer(s, probability, rel):
         (("--widths", "2048,2048"), "Coding saves no time"),
     ],
 )
+@pytest.mark.slow
 def test_the_answer_follows_the_stragglers_and_the_layers(thinwire, arguments, answer):
     code, out, _ = thinwire("plan", "--coded", *CLUSTER, *arguments, "--json")
     assert code == 0

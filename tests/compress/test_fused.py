@@ -88,6 +88,7 @@ SIZES = [1, 2, 257, 1000, module.SAMPLE, 2 * module.SAMPLE + 3, 50_000, COMPILED
 WAYS = pytest.mark.parametrize("way", [in_place, into_another])
 
 
+@pytest.mark.slow
 @WAYS
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("threads", [1, 2])

@@ -81,7 +81,9 @@ def large(kind, numel=143_417):
         "rising",
     ],
 )
-@pytest.mark.parametrize("numel", [SAMPLE_FROM + 3, 143_417, 17 * SAMPLE + 5])
+@pytest.mark.parametrize(
+    "numel", [SAMPLE_FROM + 3, 143_417, pytest.param(17 * SAMPLE + 5, marks=pytest.mark.slow)]
+)
 def test_selection_from_large_vectors_is_exact_whatever_the_sample_saw(kind, numel):
     x = large(kind, numel)
     for k in (1, 150, numel // 7):

@@ -58,6 +58,7 @@ def test_every_method_that_regroups_is_tried_here():
 
 
 @pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.slow
 def test_a_method_learns_while_workers_come_and_go(spec):
     strict, loss, _ = train(spec, losses="strict")
     quiet, _, notes = train(spec)

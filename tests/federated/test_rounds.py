@@ -307,6 +307,7 @@ def test_fedbuff_discounts_a_stale_update():
     torch.testing.assert_close(server.state_dict()["params"], expected)
 
 
+@pytest.mark.slow
 def test_fedbuff_uses_a_straggler_without_waiting_for_it():
     waits, free = (
         simulate(

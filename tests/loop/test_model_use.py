@@ -135,6 +135,7 @@ def all_uses(rank: int, size: int) -> dict[str, bool]:
 @pytest.mark.support(
     AREA, "`load_state_dict`, `share_memory`, moving and back during training", "works"
 )
+@pytest.mark.slow
 def test_a_model_can_be_used_as_ever_alone():
     found = all_uses(0, 1)
     assert found == dict.fromkeys(found, True)

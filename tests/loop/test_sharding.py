@@ -400,6 +400,7 @@ def trained(loader: Any, stop: int | None = None) -> tuple[list[Any], Any]:
 @pytest.mark.parametrize(
     "kind", [k for k in LOADERS if k not in ("with a sampler of one's own", "read in order")]
 )
+@pytest.mark.slow
 def test_a_loader_goes_on_in_the_middle_of_an_epoch(kind: str, size: int, join: Join):
     make = LOADERS[kind]
     for stop in (2, 3, 5):

@@ -31,6 +31,7 @@ def test_odsgd_hides_the_exchange_behind_computing(run_method):
     assert waits[1] < 0.5 * waits[0]
 
 
+@pytest.mark.slow
 def test_workers_of_adsp_commit_equally_often_whatever_their_speed(run_method):
     found = run_method(ADSP(check=0.3), 3, speeds=(1.0, 1.0, 0.25), steps=400)
     commits = [end.meter.messages_sent + end.meter.local.messages_sent

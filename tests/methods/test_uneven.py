@@ -334,6 +334,7 @@ def test_every_planned_cycle_is_within_half_a_step_of_the_period():
             assert abs(p.cycle(steps, 0.3) - period) <= p.step / 2 + 1e-9
 
 
+@pytest.mark.slow
 def test_ashl_measures_the_worked_example_and_idles_within_its_bound():
     task, links = Quadratic(dim=600), (1.2, 1.8, 2.4)
     cluster = cluster_of(task, (2, 3, 4), links, server=0.1)

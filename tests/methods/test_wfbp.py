@@ -152,6 +152,7 @@ def test_where_start_ups_are_dear_measured_groups_are_few_and_the_step_is_shorte
     assert ours[0] <= 1.01 * min(each[0], one[0])
 
 
+@pytest.mark.slow
 def test_where_start_ups_cost_nothing_nothing_is_merged():
     def messages(method: WFBP) -> int:
         short, long = (train(method, 2, steps=n, latency=0.0) for n in (11, 12))

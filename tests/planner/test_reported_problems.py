@@ -46,6 +46,7 @@ sys.exit(code)
         pytest.param("--params 100K --step-time 1s --simulate", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_a_prediction_needs_no_trace_conversion_compiler_or_container(tmp_path: Path, asked: str):
     """astra-sim/astra-sim#114, #214, #275, #338: failed links and conversions on a clean machine.
 

@@ -30,6 +30,7 @@ def test_a_step_is_twice_as_fast_where_workers_update():
     assert here[1] == pytest.approx(4 * 32 * (6 * 1024 + 2 * 6 * 128), rel=0.02)
 
 
+@pytest.mark.slow
 def test_with_late_answers_a_step_takes_less_than_two_thirds_of_waiting_for_all():
     waiting, coded = (iteration("workers", s, 0.1)[0] for s in (0, 2))
     assert coded < 0.65 * waiting

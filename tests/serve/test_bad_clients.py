@@ -113,6 +113,7 @@ def test_a_replayed_commit(lab, guarded, reconnect):
     lab.wait_for_line("commit 1 was replayed")
 
 
+@pytest.mark.slow
 def test_a_commit_out_of_turn(lab):
     server = lab.server("ssp:bound=0")
     _, bad = lab.raw(), lab.raw()

@@ -258,6 +258,7 @@ def real_data() -> Callable[..., Task]:
     return load
 
 
+@pytest.mark.slow
 def test_the_real_fashion_mnist(real_data: Callable[..., Task]):
     task = real_data("fashion-mnist")
     assert torch.bincount(task.train_data()[1]).tolist() == [6000] * 10
