@@ -16,7 +16,7 @@ from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
-with needs("cryptography", "a deployed run"):
+with needs("flwr==1.42.*", "a deployed run"):  # which brings cryptography
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
