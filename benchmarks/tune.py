@@ -15,6 +15,7 @@ import json
 import os
 import statistics
 import tempfile
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -36,16 +37,7 @@ HEADER = (
 
 def job_of(spec: MethodSpec, settings: Assigned, cluster: Cluster, label: str, seed: int) -> Job:
     """One run of a study: `label` names the settings, and groups the seeds."""
-    return Job(
-        run=f"{label}/{seed}",
-        label=label,
-        name=spec.name,
-        method=settings.method,
-        cluster=cluster,
-        train=settings.train,
-        wire=settings.wire,
-        seed=seed,
-    )
+    return replace(Job.of(spec, settings, cluster, seed), run=f"{label}/{seed}", label=label)
 
 
 def main() -> None:
