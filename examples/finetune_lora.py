@@ -38,6 +38,7 @@ def parse(argv: list[str] | None = None) -> tuple[TrainingArguments, argparse.Na
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or a folder")
     parser.add_argument("--length", type=int, default=64, help="tokens of a sample")
     parser.add_argument("--held_out", type=int, default=32, help="samples to evaluate on")
+    parser.add_argument("--full", action="store_true", help="train all weights, without LoRA")
     parser.set_defaults(
         output_dir="adapter",
         max_steps=120,
@@ -53,6 +54,8 @@ def parse(argv: list[str] | None = None) -> tuple[TrainingArguments, argparse.Na
         ddp_find_unused_parameters=False,
         use_cpu=not torch.accelerator.is_available(),
     )
+    if "--full" in (sys.argv if argv is None else argv):
+        parser.set_defaults(output_dir="model", learning_rate=5e-5)
     return parser.parse_args_into_dataclasses(argv)
 
 
@@ -76,7 +79,7 @@ def build(args: TrainingArguments, own: argparse.Namespace) -> Trainer:
     model = AutoModelForCausalLM.from_pretrained(own.model)
     lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
     return Trainer(
-        get_peft_model(model, lora),
+        model if own.full else get_peft_model(model, lora),
         args,
         train_dataset=rows[:-tenth],
         eval_dataset=rows[-tenth :: max(1, tenth // own.held_out)][: own.held_out],
@@ -95,7 +98,8 @@ def main() -> None:
             prompt, attention_mask=torch.ones_like(prompt), max_new_tokens=40, do_sample=True
         )
         print(AutoTokenizer.from_pretrained(own.model).decode(sample[0]))
-        print(f"\nLoad it with peft.AutoPeftModelForCausalLM.from_pretrained({args.output_dir!r})")
+        loader = "transformers.AutoModel" if own.full else "peft.AutoPeftModel"
+        print(f"\nLoad it with {loader}ForCausalLM.from_pretrained({args.output_dir!r})")
 
 
 if __name__ == "__main__":
