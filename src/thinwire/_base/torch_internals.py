@@ -22,6 +22,7 @@ from thinwire.errors import InputError
 
 CLIP = "nn.utils.clip_grad._group_tensors_by_device_and_dtype"
 UNSCALE = "GradScaler._unscale_grads_"
+NORMS = ("nn.utils.clip_grad._get_total_norm", "nn.utils.get_total_norm")
 
 PATCHES = (
     # While a loop runs.
@@ -38,6 +39,8 @@ PATCHES = (
     # In the ranks of `thinwire compare SCRIPT`.
     "nn.parallel.DistributedDataParallel.__call__",
     "Tensor.backward",
+    # In the ranks of a split model, beside UNSCALE and "autograd.backward".
+    *NORMS,
 )
 """All that `patch` may wrap, as paths below `torch`."""
 
