@@ -13,6 +13,7 @@ import re
 import tempfile
 import tomllib
 import unicodedata
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from thinwire.units import format_rate
 MAX_SIZE = 32 << 20
 """Bytes: a matrix of 2,000 machines. What is larger is no description of a cluster."""
 
+_PIECE = 1 << 20
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
@@ -57,7 +59,9 @@ def read_text(
     limit = limit or MAX_SIZE
     try:
         with open(path, "rb") as file:
-            data = file.read(limit + 1)
+            # One read of `limit` bytes would reserve them all, however small the file is.
+            pieces = iter(lambda: file.read(_PIECE), b"")
+            data = b"".join(islice(pieces, limit // _PIECE + 1))
     except OSError as error:
         raise InputError(f"{path}: cannot be read: {error.strerror}") from None
     if len(data) > limit:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+from dataclasses import dataclass
 
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderHook, RenderResult
+from rich.segment import Segment
 
 from thinwire._base.observing import LastingStream
 
@@ -13,6 +16,44 @@ NARROW = 40
 
 _PIPE_WIDTH = 200
 
+# Control codes, marks that reverse the order of a line, and the bytes of undecodable file names.
+_UNPRINTABLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def printable(text: str, *, lines: bool = True, mark: str = "?") -> str:
+    r"""The text with a mark for each character that a terminal would obey instead of showing.
+
+    Args:
+        text: anything that may quote a user's file or another machine.
+        lines: False also replaces line breaks and tabs, so that a name can't begin a new line.
+        mark: what stands in for such a character.
+
+    >>> printable("a\x1b[2J\nb"), printable("a\x1b[2J\nb", lines=False)
+    ('a?[2J\nb', 'a?[2J?b')
+    """
+    text = _UNPRINTABLE.sub(mark, text)
+    return text if lines else re.sub(r"[\n\t\u2028\u2029]", mark, text)
+
+
+@dataclass(frozen=True)
+class _Printable:
+    inner: ConsoleRenderable
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        for text, style, control in console.render(self.inner, options):
+            yield Segment(text if control else printable(text), style, control)
+
+
+class _OnlyText(RenderHook):
+    def process_renderables(self, renderables: list[ConsoleRenderable]) -> list[ConsoleRenderable]:
+        return [_Printable(each) for each in renderables]
+
+
+def guarded(console: Console) -> Console:
+    """The console, which from now on passes all that it prints through `printable`."""
+    console.push_render_hook(_OnlyText())
+    return console
+
 
 def page(min_width: int = 80) -> Console:
     """Standard output. A pipe or file gets every column, unless COLUMNS says otherwise.
@@ -20,7 +61,7 @@ def page(min_width: int = 80) -> Console:
     Args:
         min_width: a narrower terminal wraps the lines itself, so that no digit is cut.
     """
-    console = Console()
+    console = guarded(Console())
     bounded = console.is_terminal or "COLUMNS" in os.environ
     console.width = max(console.width, min_width) if bounded else _PIPE_WIDTH
     return console
@@ -29,7 +70,7 @@ def page(min_width: int = 80) -> Console:
 def progress() -> Console:
     """The error stream, for plain sentences on what is going on."""
     terminal = LastingStream().isatty()  # Jupyter sets FORCE_COLOR, but cannot redraw lines
-    return Console(
+    console = Console(
         stderr=True,
         markup=False,
         emoji=False,
@@ -38,3 +79,4 @@ def progress() -> Console:
         force_terminal=terminal,
         force_jupyter=False,
     )
+    return guarded(console)

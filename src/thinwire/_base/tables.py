@@ -7,9 +7,10 @@ Blank rows, comments, closing separators and Excel's `sep=;` line say nothing an
 from __future__ import annotations
 
 import csv
+import io
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -28,6 +29,9 @@ _COMMENT = re.compile(r"\s*#(?!(?:DIV|N/A|NAME|NULL|NUM|REF|VALUE))")
 """What begins with # and is none of a spreadsheet's errors."""
 
 _RULE = re.compile(r":?-+:?")
+
+_FORMULA = r"'*(?:\s*[=+@-]|[\t\r])"
+"""How a cell begins that a spreadsheet would compute, or that looks like one made harmless."""
 
 
 @dataclass(frozen=True)
@@ -113,6 +117,29 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
     except csv.Error as error:
         raise InputError(f"{name}: {error}; is a quote left open?") from None
     return Sheet(name=name, rows=_without_margin(rows), separator=separator)
+
+
+def csv_text(rows: Iterable[Iterable[object]]) -> str:
+    """The rows as a CSV file, in which a spreadsheet finds no formula.
+
+    Text that would begin a formula gets an apostrophe in front. Numbers stay as they are.
+
+    >>> print(csv_text([["=SUM(1)", -1.5, "north"]]), end="")
+    '=SUM(1),-1.5,north
+    """
+
+    def line(row: Iterable[object]) -> str:
+        cells = (f"'{c}" if isinstance(c, str) and re.match(_FORMULA, c) else c for c in row)
+        # With its default line end the writer also quotes a cell that holds a carriage return.
+        csv.writer(out := io.StringIO()).writerow(cells)
+        return out.getvalue().removesuffix("\r\n") + "\n"
+
+    return "".join(map(line, rows))
+
+
+def cell_text(cell: str) -> str:
+    """The text from which `csv_text` made this cell."""
+    return cell[1:] if re.match(f"'{_FORMULA}", cell) else cell
 
 
 def is_number(text: str) -> bool:

@@ -6,6 +6,7 @@ from rich.console import Console
 from rich.padding import Padding
 from rich.text import Text
 
+from thinwire._base.printing import printable
 from thinwire.report.reader import Record
 from thinwire.report.table import plain
 from thinwire.report.words import loss_words, time_words
@@ -20,13 +21,10 @@ def samples_of(record: Record) -> list[tuple[str, str, str]]:
             how += f" ({time_words(sample.time)} on the cluster)" if sample.time else ""
             how += f" to a test loss of {loss_words(sample.loss)}" if sample.loss else ""
             caption = f"Trained with {run.start.label}{how}, the model continues a prompt:"
-            found.append((caption, _printable(sample.prompt), _printable(sample.text)))
+            # A model of bytes can write a terminal's control codes.
+            prompt, text = (printable(each, mark=" ") for each in (sample.prompt, sample.text))
+            found.append((caption, prompt, text))
     return found
-
-
-def _printable(text: str) -> str:
-    """A model of bytes can write a terminal's control codes."""
-    return "".join(c if c.isprintable() or c in "\n\t" else " " for c in text)
 
 
 def print_samples(record: Record, console: Console) -> None:

@@ -5,13 +5,12 @@ Numbers are SI and unrounded; what is missing is null or an empty cell, never ze
 
 from __future__ import annotations
 
-import csv
-import io
 from dataclasses import asdict
 from typing import Any
 
 import msgspec
 
+from thinwire._base.tables import csv_text
 from thinwire.report.columns import COLUMNS, FINAL_LOSS
 from thinwire.report.compare import Comparison, MethodSummary
 from thinwire.report.predicted import predicted_rows
@@ -80,7 +79,7 @@ def summary_csv(comparison: Comparison) -> str:
         rows.append(
             [row.label, row.method, row.num_workers, *counts, *values, FINAL_LOSS.value(row)]
         )
-    return _csv(rows)
+    return csv_text(rows)
 
 
 def curves_csv(record: Record) -> str:
@@ -91,10 +90,4 @@ def curves_csv(record: Record) -> str:
     for run in record.runs:
         whose = [run.start.label, run.start.seed, run.start.run, run.status]
         rows += [[*whose, x.step, x.time, x.samples, x.sent, x.accuracy, x.loss] for x in run.evals]
-    return _csv(rows)
-
-
-def _csv(rows: list[list[Any]]) -> str:
-    out = io.StringIO()
-    csv.writer(out, lineterminator="\n").writerows(rows)
-    return out.getvalue()
+    return csv_text(rows)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -10,12 +9,12 @@ import rich.table
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.text import Text
 
+from thinwire._base.printing import printable
 from thinwire.report.pages import fill
 
 _LONG_NAME, _PROSE = 24, 8
 """Longer names, and longer prose, break into lines before a column is moved below."""
 
-_CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _ASCII = str.maketrans({"›": ">", "±": "+-", "×": "x", "–": "-", "µ": "u", "…": "...", "’": "'"})
 _STYLES = {"best": "bold green", "miss": "yellow", "yes": "green", "no": "bold red"}
 
@@ -119,12 +118,13 @@ class Table(rich.table.Table):
 def _text(cell: RenderableType, console: Console, style: str = "") -> Text:
     cell = cell.__rich__() if isinstance(cell, Cell) else cell
     text = cell.copy() if isinstance(cell, Text) else Text(str(cell), style)
-    text.plain = plain(_CONTROL.sub(" ", text.plain), console)
+    text.plain = plain(printable(text.plain, mark=" ").replace("\t", " "), console)
     return text
 
 
 def plain(text: str, console: Console) -> str:
-    """The text as the console's encoding can show it."""
+    """The text without control codes, as the console's encoding can show it."""
+    text = printable(text)
     try:
         text.encode(console.encoding)
     except (UnicodeEncodeError, LookupError):
