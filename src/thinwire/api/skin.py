@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from http.server import HTTPServer
 from pathlib import Path
@@ -25,14 +25,18 @@ def train(
     members: Sequence[Member],
     device: str = "auto",
     progress: Progress = silent,
+    columns: Mapping[str, Any] | None = None,
     **options: Any,
 ) -> dict[str, Any]:
-    """Read the images at `data` and train on them, with the options of `skin.training.train`."""
+    """Read the images at `data` and train on them, with the options of `skin.training.train`.
+
+    `columns` are the arguments label, image and group of `read_images`.
+    """
     device = _prepare(device)
     from thinwire.skin import training
     from thinwire.vision import read_images
 
-    images = read_images(data, progress=partial(progress, "Checking images"))
+    images = read_images(data, progress=partial(progress, "Checking images"), **columns or {})
     return training.train(images, out, members, device=device, progress=progress, **options)
 
 

@@ -19,7 +19,8 @@ from rich.console import Console
 from rich.text import Text
 
 from thinwire._base.files import check_file
-from thinwire._base.printing import page, progress
+from thinwire._base.printing import page, printable, progress
+from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.errors import InputError, nearest
 from thinwire.run.folders import Stopped
 from thinwire.serve.address import Address
@@ -127,10 +128,14 @@ def data(
         Path | None, typer.Option(metavar="FILE.png", help="Draw samples and the split there.")
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON, with every flaw.")] = False,
+    label: LabelColumn = None,
+    image: ImageColumn = None,
+    group: GroupColumn = None,
 ) -> None:
     """Check labelled images: layout, counts, flaws, and the split over clients.
 
-    Reads class folders, images beside masks, CSV, COCO, VOC and YOLO. Limit: 250 megapixels.
+    Reads class folders, images beside masks, CSV, metadata.jsonl, COCO, VOC, YOLO and LabelMe, and
+    names every file and column that it doesn't use. Limit: 250 megapixels.
 
     thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png
     """
@@ -138,8 +143,9 @@ def data(
     from thinwire.api import fed
     from thinwire.vision.summary import summarize
 
-    images = _read_with_progress(path)
-    summary = summarize(images, task or images.tasks[0], split, clients, seed)
+    images = _read_with_progress(path, **chosen(label, image, group))
+    with _bar("Comparing training and test images") as advance:
+        summary = summarize(images, task or images.tasks[0], split, clients, seed, advance)
     if json_:
         print(json.dumps(summary))
     else:
@@ -151,16 +157,22 @@ def data(
         progress().print("\nAdd --picture FILE.png to see samples with their labels.")
 
 
-def _read_with_progress(path: Path) -> ImageSet:
+def _read_with_progress(path: Path, **columns: Any) -> ImageSet:
     """`read_images` with a progress bar on a terminal."""
-    from rich.progress import Progress
-
     from thinwire.vision import read_images
+
+    with _bar("Checking images") as advance:
+        return read_images(path, progress=advance, **columns)
+
+
+@contextlib.contextmanager
+def _bar(title: str) -> Iterator[Callable[[int, int], None]]:
+    from rich.progress import Progress
 
     console = progress()
     with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
-        job = bar.add_task("Checking images", total=None)
-        return read_images(path, progress=lambda done, n: bar.update(job, completed=done, total=n))
+        job = bar.add_task(title, total=None)
+        yield lambda done, total: bar.update(job, completed=done, total=total)
 
 
 def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
@@ -173,7 +185,7 @@ def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
     console.print("", fed.classes_table(summary))
     if summary["clients"]:
         console.print("", fed.clients_table(summary))
-    if lines := images.warnings(fed.MAX_ROWS):
+    if lines := images.warnings(fed.MAX_ROWS, summary["notes"]):
         console.print(Text("\n".join(["", *lines])), soft_wrap=True)
 
 
@@ -206,6 +218,9 @@ def train(
     out: Annotated[
         Path | None, typer.Option(help="Folder for report and model; a run in it is resumed.")
     ] = None,
+    label: LabelColumn = None,
+    image: ImageColumn = None,
+    group: GroupColumn = None,
     *,
     model: dict[str, Any],
     rounds: dict[str, Any],
@@ -226,6 +241,7 @@ def train(
         with _display(console) as show:
             folder = fed.train(
                 path,
+                columns=chosen(label, image, group),
                 task=task,
                 model=model,
                 split=split,
@@ -266,7 +282,7 @@ def _display(console: Console) -> Iterator[Callable[[str, int, int, str], None]]
     def show(stage: str, done: int, total: int, remark: str) -> None:
         nonlocal printed
         if stage not in stages:
-            stages[stage] = bars.add_task(stage, total=total, remark="")
+            stages[stage] = bars.add_task(printable(stage), total=total, remark="")
         bars.update(stages[stage], completed=done, remark=remark)
         if bars.disable and (done == total or time.monotonic() > printed + 10):
             console.out(f"{stage}: {done}/{total} {remark}".rstrip(), highlight=False)
@@ -367,6 +383,9 @@ def client(
     wait: Annotated[
         float, typer.Option(min=0, metavar="SECONDS", help="For a server that is away.")
     ] = 3600,
+    label: LabelColumn = None,
+    image: ImageColumn = None,
+    group: GroupColumn = None,
 ) -> None:
     """Train for a `fed server` on this site's images, which never leave it.
 
@@ -386,7 +405,7 @@ def client(
         device=device,
         model=model,
         wait=wait,
-        read=_read_with_progress,
+        read=functools.partial(_read_with_progress, **chosen(label, image, group)),
         say=_say,
     )
     _say("The run has ended")
@@ -410,5 +429,4 @@ def _silence_flower() -> None:
 
 
 def _say(text: str) -> None:
-    """Print a line. It may quote another machine, so control characters are removed."""
-    progress().print("".join(c for c in text if c.isprintable() or c == "\n"))
+    progress().print(text)

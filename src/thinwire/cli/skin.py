@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from thinwire._base import printing
+from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
@@ -82,6 +83,9 @@ def train(
     lr: Annotated[float | None, _tuning_option("lr", "Peak rate; ViTs get a tenth.")] = None,
     batch: Annotated[int | None, _tuning_option("batch", "Images per step and rank.")] = None,
     method: Annotated[str | None, _tuning_option("method", "See `thinwire methods`.")] = None,
+    label: LabelColumn = None,
+    image: ImageColumn = None,
+    group: GroupColumn = None,
 ) -> None:
     """Benchmark pretrained backbones, join them in a calibrated ensemble, and write a report.
 
@@ -99,14 +103,22 @@ def train(
 
     with shown() as progress:
         results = skin.train(
-            data, out, members, device, progress, clinic=clinic, fine_tuning=fine_tuning, seed=seed
+            data,
+            out,
+            members,
+            device,
+            progress,
+            columns=chosen(label, image, group),
+            clinic=clinic,
+            fine_tuning=fine_tuning,
+            seed=seed,
         )
     if results:
         from thinwire.skin.report import headline
 
-        print(*results["notes"], sep="\n")
+        print(printing.printable("\n".join(results["notes"])))
         printing.page().print(skin.results_table(results))
-        print(f"{headline(results)}\nReport: {out / 'report.html'}")
+        print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
         print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")
 
 
@@ -130,7 +142,7 @@ def predict(
         for result in skin.predict(folder, images, device, progress if json_ else silent):
             results.append(result)
             if not json_:
-                print(_line(result))
+                print(printing.printable(_line(result)))
     print(json.dumps(results, indent=2) if json_ else NOTICE)
     return int(any("error" in result for result in results))
 

@@ -62,6 +62,7 @@ class Study:
 def train_images(
     data: str | Path | ImageSet | tuple[ImageSet, ImageSet] | None = None,
     *,
+    columns: Mapping[str, Any] | None = None,
     task: str | None = None,
     model: Mapping[str, Any] | None = None,
     split: str = "auto",
@@ -79,6 +80,7 @@ def train_images(
 
     Args:
         data: images, or training and test images; by default the digits that ship with thinwire.
+        columns: the arguments label, image and group of `read_images`.
         task: by default the first that the images have labels for.
         model: fields of `ModelSettings`.
         split: a rule of `split_clients`.

@@ -11,10 +11,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from thinwire._base.printing import printable
 from thinwire.errors import InputError, nearest
 
 IGNORE = 255
 """Mask pixels that count in neither loss nor metric."""
+
+Levels = tuple[float, float]
+"""The values that are shown as black and as white."""
+
+OWN_EXTREMES: Levels = (0, 0)
+"""Each image is scaled by its own extremes, as for models and runs that stored no levels."""
 
 _FIELDS = {
     "classification": ("label", "classes"),
@@ -68,6 +75,8 @@ class Record:
         mask: see `load_mask`.
         boxes: None if not annotated, empty for a background image.
         columns: its row of a table, by lower-case column name.
+        levels: for more than 8 bits a channel, the values that are black and white in its set.
+        outside: a label file named it outside the data's folder, so no report shows it.
     """
 
     path: str
@@ -78,6 +87,8 @@ class Record:
     mask: Mask | None = None
     boxes: tuple[Box, ...] | None = None
     columns: Mapping[str, str] = field(default_factory=dict, hash=False)
+    levels: Levels | None = None
+    outside: bool = False
 
 
 class Flaw(NamedTuple):
@@ -164,12 +175,13 @@ class ImageSet:
         index = {name: i for i, name in enumerate(self.classes)}
         return np.array([index[r.label] if r.label else -1 for r in self], dtype=np.int64)
 
-    def warnings(self, most: int = 5) -> list[str]:
-        """The notes and the first flaws, as lines to print."""
+    def warnings(self, most: int = 5, notes: Sequence[str] | None = None) -> list[str]:
+        """The notes, by default the set's own, and the first flaws, as lines to print."""
         lines = [f"{f.file}: {f.problem}{'; skipped' * f.skipped}" for f in self.flaws[:most]]
         if len(self.flaws) > most:
             lines.append(f"{len(self.flaws) - most:,} more flaws: see `thinwire fed data --json`")
-        return [*self.notes, *lines]
+        notes = self.notes if notes is None else notes
+        return [printable(line, lines=False) for line in (*notes, *lines)]
 
 
 def in_order(names: Iterable[str | None]) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,12 @@ UNITS = {"classification": "images", "detection": "boxes", "segmentation": "mask
 
 
 def summarize(
-    images: ImageSet, task: str, split: str | None, clients: int | None, seed: int
+    images: ImageSet,
+    task: str,
+    split: str | None,
+    clients: int | None,
+    seed: int,
+    progress: Callable[[int, int], object] | None = None,
 ) -> dict[str, Any]:
     """The JSON of `thinwire fed data`. Clients are counted if asked for or named by the data."""
     labelled = images.for_task(task)
