@@ -85,6 +85,16 @@ def norms(rank: int) -> list[float]:
     return found
 
 
+def clipped_with_own_layer(rank: int) -> list[float]:
+    """Only rank 1 uses the last layer, and no `zero_grad` has given rank 0 a gradient of it."""
+    model, optimizer = pair()
+    with tw.distribute(model, optimizer):
+        (model if rank else model[0])(torch.ones(6)).sum().backward()
+        clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        return flat(model)
+
+
 def astray(rank: int) -> tuple[list[float], list[str]]:
     """Rank 1 changes its parameters behind everybody's back."""
     model, optimizer = pair()
@@ -185,6 +195,7 @@ def everything(rank: int, size: int) -> dict[str, Any]:
         "skipped": [skipping(rank, 1, method) for method in ("ssgd", "topk")],
         "left out": [skipping(rank, None, method) for method in ("ssgd", "topk")],
         "norms": norms(rank),
+        "own layer": clipped_with_own_layer(rank),
         "astray": astray(rank),
         "counted": counted(rank),
         "local": {m: [local_overflow(rank, m, way) for way in WAYS] for m in LOCAL},
@@ -295,3 +306,28 @@ def test_settings_that_a_method_can_not_follow_are_refused():
         tw.distribute(model, optimizer, method="localsgd"),
     ):
         tw.weigh(3)
+
+
+@distributed
+def test_clipping_counts_a_layer_that_only_another_rank_has_used(found):
+    model, optimizer = pair()
+    ((model(torch.ones(6)).sum() + model[0](torch.ones(6)).sum()) / 2).backward()
+    clip_grad_norm_(model.parameters(), 0.1)
+    optimizer.step()
+    assert found[0]["own layer"] == found[1]["own layer"] == pytest.approx(flat(model), abs=1e-7)
+
+
+@pytest.mark.parametrize("method", ["ssgd", "bytescheduler"])
+def test_a_layer_without_a_gradient_leaves_the_bits_of_the_clipped_norm(method):
+    """With the unused layer's two zeros among the norms, about one total in 14 rounds otherwise."""
+
+    def totals(model, optimizer):
+        for step in range(100):
+            optimizer.zero_grad()
+            model[2](torch.randn(8, generator=torch.Generator().manual_seed(step))).sum().backward()
+            yield clip_grad_norm_(model.parameters(), 0.1).item()
+            optimizer.step()
+
+    with tw.distribute(*pair(), method=method) as both:
+        found = list(totals(*both))
+    assert found == list(totals(*pair()))

@@ -288,6 +288,12 @@ class Flat:
         pairs = zip(self._marks, self._pairs, strict=False)
         self._marks = [-1 if mark == version(view) else mark for mark, (_, view) in pairs]
 
+    def untouched_grads(self) -> list[torch.Tensor]:
+        """After `keep_unused`: the gradients that are zero because no backward pass has reached
+        them. In a plain loop, `zero_grad` would have left them None."""
+        pairs = zip(self._marks, self._pairs, strict=False)
+        return [view for mark, (_, view) in pairs if mark == -1 and not bool(view.any())]
+
     def collect_grad(self) -> None:
         """Bring the gradients into `grad_P` from wherever they are; a missing one is zero."""
         marks, unused = self._marks, []

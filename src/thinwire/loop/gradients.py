@@ -20,6 +20,7 @@ import torch
 from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
+from thinwire.loop._body import APPLY
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import ended, running, running_loops
 from thinwire.loop._stats import Stats, together
@@ -112,11 +113,33 @@ def watch_gradients(loop: Loop) -> Callable[[], None]:
 
 
 def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+    grads = tensors[0]
     for loop in list(_watching):
-        loop.body.flat.keep_unused()
-        if loop.body.comm.size > 1:
-            loop.before_clipping(tensors[0])
-    return plain(tensors, *args, **kwargs)
+        grads = _grads_to_clip(loop, grads)
+    return plain([grads or tensors[0], *tensors[1:]], *args, **kwargs)
+
+
+def _grads_to_clip(loop: Loop, grads: list[torch.Tensor]) -> list[torch.Tensor]:
+    """The gradients that a plain loop, or DDP, would clip in place of these. May exchange.
+
+    An unused layer's gradient is None before the first `zero_grad` and zero after it. A zero
+    changes the last bit of the total norm, because torch sums groups of four in another way than
+    the rest. Left in, it would set a resumed run apart from an unbroken one.
+    """
+    flat = loop.flat
+    flat.keep_unused()
+    before = [param.grad for param in flat.params]
+    if loop.comm.size > 1:
+        loop.before_clipping(grads)
+    if loop.body.wants is not APPLY:
+        absent = flat.untouched_grads()
+    elif [*map(id, grads)] == [id(grad) for grad in before if grad is not None]:
+        # The exchange may have brought gradients of layers that only other ranks have used.
+        return [param.grad for param in flat.params if param.grad is not None]
+    else:
+        absent = [old for old, p in zip(before, flat.params, strict=True) if p.grad is None]
+    left_out = set(map(id, absent))
+    return [grad for grad in grads if id(grad) not in left_out]
 
 
 def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
