@@ -111,6 +111,12 @@ def test_a_folder_that_does_not_fit_is_refused(lab):
         lab.server()
 
 
+def test_a_restart_with_another_rate_says_so(lab):
+    lab.server().close()
+    lab.server(train={"lr": 0.5})
+    lab.wait_for_line("differ in train.lr: 1.0 against 0.5")
+
+
 def test_a_failed_save_is_not_announced_to_workers(lab, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -124,9 +130,8 @@ def test_a_failed_save_is_not_announced_to_workers(lab, monkeypatch):
 
 
 def test_a_diverged_model_ends_the_run_and_is_not_saved(lab):
-    server, worker = lab.server(save_every=0.1), lab.link()
-    for _ in range(2):
-        lab.push(worker, 3e38)
+    server, worker = lab.server(train={"lr": 3e38}, save_every=0.1), lab.link()
+    lab.push(worker, 2.0)
     with pytest.raises(NonFiniteError, match="continue from commit 0"):
         lab.train(server)
 
@@ -142,20 +147,3 @@ def test_the_run_fails_when_its_last_worker_meets_nan(lab, monkeypatch):
 def test_a_worker_gives_up_when_its_patience_ends(lab):
     with pytest.raises(DeadlineError, match="--listen"):
         Dialer(lab.address, lab.keys, 0.0, lab.say).offer()
-
-
-def test_other_frozen_weights_are_refused(lab, monkeypatch):
-    def frozen(value):
-        base = torch.nn.PReLU(init=value).requires_grad_(False)
-        return lambda _: torch.nn.Sequential(base, torch.nn.Linear(2, 2))
-
-    monkeypatch.setattr(Moons, "model", frozen(0.1))
-    server = lab.server()
-    lab.client()
-    monkeypatch.setattr(Moons, "model", frozen(0.2))
-    with pytest.raises(InputError, match="same base model"):
-        lab.client()
-    lab.wait_for_line("differ in the frozen weights")
-    server.close()
-    with pytest.raises(InputError, match="with frozen weights"):
-        lab.server()

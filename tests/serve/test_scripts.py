@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import shutil
 import sys
 
 import pytest
@@ -95,8 +96,8 @@ def serve(lab, *words):
     return lab.process("thinwire", "serve", "train.py", *options.split(), *words)
 
 
-def join(lab, *words, script="train.py"):
-    return lab.process("thinwire", "join", str(lab.address), script, "--keys", "token", *words)
+def join(lab, *words):
+    return lab.process("thinwire", "join", str(lab.address), "train.py", "--keys", "token", *words)
 
 
 def end(lab, *processes, code=0):
@@ -119,12 +120,12 @@ def test_one_worker_trains_as_the_script_does_alone(lab, monkeypatch, method):
 def test_workers_share_the_epochs_and_wrong_ones_are_refused(lab):
     write(lab, EPOCHS)
     server, first = serve(lab, "--wait-for", "2"), join(lab, "a.pt")
-    for word, cause in {"wolf": "vocabulary", "base": "frozen", "wide": "shape"}.items():
+    for word, cause in {"wolf": "vocabulary", "wide": "shape of '2.weight'"}.items():
         end(lab, join(lab, "no.pt", word, "--own-data"), code=2)
         lab.wait_for_line(cause, 2)  # on worker and server
-    end(lab, join(lab, "b.pt"), first, server)
+    end(lab, join(lab, "b.pt", "base"), first, server)
     (a, seen_a), (b, seen_b) = torch.load("a.pt"), torch.load("b.pt")
-    for key in ("2.weight", "1.running_mean"):
+    for key in ("0.weight", "2.weight", "1.running_mean"):
         assert a[key].tolist() == b[key].tolist() == torch.load("run/model.pt")[key].tolist()
     assert read_record(lab.folder / "run").runs[0].end.samples == 3 * 96
     assert [lr for _, lr in seen_a[3:]] == [0.05] * 12 + [0.025] * 12 + [0.0125] * 12
@@ -157,7 +158,7 @@ def test_methods_learn_in_rounds_with_a_computed_rate(lab, method):
 def test_loops_that_would_train_wrongly_are_refused(lab):
     same = "for i in range(50):\n    step(torch.arange(8))"
     write(lab, same)
-    serve(lab, "--wait-for", "2")
+    server = serve(lab, "--wait-for", "2")
     first = join(lab, "a.pt")
     lab.wait_for_line("joined from")
     end(lab, join(lab, "b.pt"), code=2)
@@ -170,6 +171,10 @@ def test_loops_that_would_train_wrongly_are_refused(lab):
         "second optimizer": same + "; i == 9 and torch.optim.SGD(base.parameters()).step()",
         "repeats stored batches": "for (index,) in itertools.cycle(loader): step(index)",
     }.items():
-        write(lab, loop, "other.py")
-        end(lab, join(lab, "no.pt", script="other.py"), code=2)
+        server.kill()
+        server.wait(120)
+        shutil.rmtree("run")
+        write(lab, loop)
+        server = serve(lab)
+        end(lab, join(lab, "no.pt"), code=2)
         lab.wait_for_line(cause, 2)

@@ -9,14 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from thinwire._base.flat import is_finite
 from thinwire.errors import InputError
 from thinwire.methods import ASGD, SSP
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
-from thinwire.serve.protocol import NOT_FINITE, ProtocolError
 from thinwire.wire.base import Work
-
-_CACHED = 1 << 17  # elements that stay in the cache between their check and their step
 
 
 class ShardCenter:
@@ -28,9 +24,9 @@ class ShardCenter:
         samples: that the commits in the model were computed from.
         logged: the rule's latest numbers for the record.
         rates: of the commit that is being applied.
-        fused: whether `apply` checks a gradient and writes the new parameters over it, in one pass.
-            `params` is then replaced and never written, so a reply needs no copy. It takes plain
-            SGD and a rule that applies each commit before anything else.
+        fused: whether `apply` writes the new parameters over the gradient. `params` is then
+            replaced and never written, so a reply needs no copy. It takes plain SGD and a rule that
+            applies each commit before anything else.
     """
 
     def __init__(self, setup: AbstractSetup, shard: int, num_shards: int):
@@ -59,11 +55,7 @@ class ShardCenter:
         self._setup.schedule(self._optimizer, self.samples, self.rates)
         if self.fused:
             lr = self._optimizer.param_groups[0]["lr"]
-            for x, grad in zip(self.params.split(_CACHED), direction.split(_CACHED), strict=True):
-                if not is_finite(grad):
-                    raise ProtocolError(NOT_FINITE)
-                torch.add(x, grad, alpha=-lr, out=grad)
-            self.params = direction
+            self.params = torch.add(self.params, direction, alpha=-lr, out=direction)
             return
         for leaf in self._leaves:
             leaf.grad = direction[leaf.storage_offset() :][: leaf.numel()].view_as(leaf)

@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-import math
+import copy
 import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message
 from thinwire.runtime import Runner
+from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
 from thinwire.serve.address import Address
+from thinwire.serve.facts import differences
+from thinwire.serve.frozen import (
+    MAX_SENT,
+    MAX_TABLE,
+    Table,
+    decode_table,
+    other_values,
+    shape_difference,
+    why_not_sent,
+)
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
 from thinwire.serve.link import Dialer, Link, RunOver
 from thinwire.serve.protocol import (
@@ -32,7 +43,8 @@ from thinwire.serve.protocol import (
     unpack_numbers,
 )
 from thinwire.serve.rounds import Rounds
-from thinwire.tasks.fingerprint import VOCABULARY, data_difference
+from thinwire.tasks.fingerprint import VOCABULARY
+from thinwire.units import format_size
 from thinwire.wire.keys import Keys
 from thinwire.worker import Worker
 from thinwire.worker.batches import SampleStream
@@ -79,7 +91,8 @@ class Client:
     A script passes `build`, which makes its setup from the server's offer, and runs `program`.
 
     Attributes:
-        start_again: whether `program` has returned because a reply was lost.
+        start_again: whether `program` has returned because a reply was lost or a commit dropped.
+        skipped: why a step was left out since the last commit; for the server's log.
 
     Raises:
         InputError: wrong keys, task, model or data.
@@ -109,32 +122,65 @@ class Client:
             self.setup: AbstractSetup = Setup(job, settings.data, settings.device, offer.steps)
         else:
             self.setup = build(offer)
-        if reason := self._objection():
-            self._dialers[0].refuse(printable(reason))
+        self._received: dict[str, torch.Tensor] = {}
+        self._agree()
         count = len(self._dialers)
         self._parts = [self.setup.part(shard, count) for shard in range(count)]
         self.links: list[Link] = []
-        self.start_again = False
+        self.start_again, self.skipped = False, ""
+        self._losses: tuple[Any, int] = 0.0, 0
+        self._restored = 0
+        self._first_state: dict[Any, Any] | None = None
         self._pool = ThreadPoolExecutor(count)
 
-    def _objection(self) -> str:
-        theirs, own = self._offer.fingerprint, self.setup.fingerprint
-        differ = "the server and this worker differ in"
-        if difference := data_difference(without_samples(theirs.facts), own.facts):
+    def _agree(self) -> None:
+        """Refuse to work with other settings, shapes or data; take the server's frozen weights."""
+        theirs, own, table = self._offer.fingerprint, self.setup.fingerprint, self.setup.table
+        if found := differences(without_samples(theirs.facts), own.facts):
             text = "; the task text-bytes reads any alphabet" * (self.setup.job.task == "text")
-            return f"{differ} {difference}. Use the same on both{text}"
+            self._refuse(f"{found}. Use the same on both{text}")
+        if theirs.tensors != own.tensors:
+            table = decode_table(self._dialers[0].inspect((), MAX_TABLE))
+        if found := shape_difference(table, self.setup.table):
+            self._refuse(f"{found}. Build the same model and adapter on both, in the same dtype")
         if theirs.model != own.model:
-            return f"{differ} the model's or adapter's shape: {theirs.model} against {own.model}"
-        if theirs.base != own.base:
-            return (
-                f"{differ} the frozen weights, which are never sent. Load the same base model in "
-                "the same dtype, and load any frozen random layers from one file"
-            )
-        difference = data_difference({"data": theirs.data}, {"data": own.data})
-        difference = difference or data_difference(theirs.facts, own.facts)
-        if difference and not self.settings.own_data:
-            return f"{differ} {difference}. Give both the same data, or join with --own-data"
-        return ""
+            self._refuse(f"the order of the model's tensors: {theirs.model} against {own.model}")
+        found = differences({"data": theirs.data, **theirs.facts}, {"data": own.data, **own.facts})
+        if found and not self.settings.own_data:
+            self._refuse(f"{found}. Give both the same data, or join with --own-data")
+        self._take_frozen(table)
+        if found := differences(theirs.remarks, own.remarks):
+            self._say(f"warning: the server and this worker differ in {printable(found)}")
+
+    def _refuse(self, difference: str) -> NoReturn:
+        reason = f"the server and this worker differ in {difference}"
+        self._dialers[0].refuse(printable(reason, 600))
+
+    def _take_frozen(self, table: Table) -> None:
+        own = self.setup.frozen()
+        wanted = {name: own[name] for name in other_values(self.setup.table, table) if name in own}
+        if not wanted:
+            return
+        if found := why_not_sent(wanted):
+            self._refuse(found)
+        mask = torch.tensor([name in wanted for name in table], dtype=torch.uint8)
+        data, sizes = (
+            self._dialers[0].inspect((mask,), MAX_SENT),
+            [x.nbytes for x in wanted.values()],
+        )
+        if [(x.shape, x.dtype) for x in data] != [((sum(sizes),), torch.uint8)]:
+            raise InputError("the server sent frozen weights of the wrong size")
+        for (name, like), part in zip(wanted.items(), data[0].split(sizes), strict=True):
+            self._received[name] = part.clone().view(like.dtype).view(like.shape)
+        self.setup.replace_frozen(self._received)
+        if other_values(table, self.setup.table):
+            raise InputError("the server's frozen weights have changed meanwhile; join again")
+        size = format_size(sum(sizes))
+        self._say(f"took the server's frozen weights, which differed: {listed(wanted)} ({size})")
+
+    def count_loss(self, loss: torch.Tensor) -> None:
+        """Add a batch's loss to the mean that the next commit reports."""
+        self._losses = self._losses[0] + loss.detach().float(), self._losses[1] + 1
 
     def run(self) -> int:
         """Train a task until the run is over, and return the number of applied commits."""
@@ -177,6 +223,7 @@ class Client:
         assert isinstance(setup, Setup)
         if number:  # worker 0 draws what one worker of the simulator draws
             setup.renew(number)
+            setup.replace_frozen(self._received)
             seed = seed_for(seed, "worker", number)
         stream = SampleStream(setup.task.num_train, seed)
         runner = Runner(setup.method, setup.replica, stream, program=self.program)
@@ -190,6 +237,7 @@ class Client:
     def program(self, w: Worker) -> None:
         """Take the server's model and progress, then work until the run is over. Blocks."""
         self._worker, self.start_again = w, False
+        self._forget_dropped()
         with contextlib.suppress(RunOver):
             answers = self._on_all(lambda shard: self.links[shard].fetch())
             state, (buffers, _) = answers[0]
@@ -197,18 +245,40 @@ class Client:
             w.state.fetched = unpack_numbers(state.numbers)
             w.progress(state.samples)
             self._counted, self._waited, self._since = 0, 0.0, time.monotonic()
+            self._lr = largest_rate(self._optimizer)
             self.setup.method.work(w, self._commit)
+
+    @property
+    def _optimizer(self) -> torch.optim.Optimizer:
+        body: Any = self._worker.replica  # a task's replica or a script's loop
+        return body.optimizer
+
+    def _forget_dropped(self) -> None:
+        """Momentum would bring a dropped update back, so the optimizer begins again."""
+        state, dropped = self._optimizer.state, sum(x.dropped for x in self.links)
+        if self._first_state is None:
+            self._first_state = {param: copy.deepcopy(values) for param, values in state.items()}
+        elif dropped > self._restored:
+            state.clear()
+            state.update({param: copy.deepcopy(x) for param, x in self._first_state.items()})
+        self._restored = dropped
 
     def _commit(self, message: Message) -> Message | None:
         w, began = self._worker, time.monotonic()
+        before, self._lr = self._lr, largest_rate(self._optimizer)
+        (total, count), self._losses = self._losses, (0.0, 0)
+        skipped, self.skipped = self.skipped, ""
         commit = Commit(
             sequence=0,
             samples=(w.begun - self._counted) * w.plan.global_batch,
-            loss=w.loss if math.isfinite(w.loss) else None,
+            loss=_sendable(w.loss),
             computed=began - self._since,
             waited=self._waited,
             numbers=pack_numbers(message.numbers),
             rates=self.setup.rates(),
+            lr=max(before, self._lr),
+            mean_loss=_sendable(float(total) / count) if count else None,
+            skipped=skipped,
         )
         rounds = isinstance(self.setup.method, Rounds)
         found = self._on_all(
@@ -245,6 +315,15 @@ class Client:
 def without_samples(facts: dict[str, str]) -> dict[str, str]:
     """What must be equal even with `--own-data`."""
     return {k: v for k, v in facts.items() if k == VOCABULARY or not k.startswith("data ")}
+
+
+def largest_rate(optimizer: torch.optim.Optimizer) -> float:
+    """The largest learning rate that an optimizer's groups have now."""
+    return max(abs(float(group.get("lr") or 0)) for group in optimizer.param_groups)
+
+
+def _sendable(loss: float) -> float | None:
+    return loss if abs(loss) < 1e39 else None
 
 
 def _joined(parts: list[torch.Tensor]) -> torch.Tensor:

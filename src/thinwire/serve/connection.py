@@ -4,7 +4,7 @@ A frame, little endian::
 
     offset  size  field
     0       3     "TWS"
-    3       1     version of the protocol, 2
+    3       1     version of the protocol, 3
     4       2     J, bytes of JSON
     6       1     n, number of tensors
     7       J     one message of `protocol`
@@ -39,7 +39,7 @@ M = TypeVar("M", bound=AnyMessage)
 MIN_RATE = 1000
 """Bytes a second that a message must average, apart from one timeout."""
 
-_MAGIC, _VERSION = b"TWS", 2
+_MAGIC, _VERSION = b"TWS", 3
 _HEAD = struct.Struct("<3sBHB")
 _ALIVE = b"\0"
 _PIECE = 1 << 16
@@ -49,6 +49,8 @@ _DECODER: msgspec.json.Decoder[AnyMessage] = msgspec.json.Decoder(AnyMessage)
 def encode(message: AnyMessage, tensors: Sequence[torch.Tensor] = ()) -> list[bytes | memoryview]:
     """The pieces of a frame. Large tensors (1-D) are not copied."""
     text = msgspec.json.encode(message)
+    if len(text) >= 1 << 16:
+        raise InputError(f"the run's settings take {len(text)} bytes; a message holds 65,535")
     head = _HEAD.pack(_MAGIC, _VERSION, len(text), len(tensors)) + text
     if not tensors:
         return [head]
@@ -165,7 +167,7 @@ class Connection:
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise ProtocolError(f"malformed message: {printable(str(error))}") from None
         if isinstance(message, Refusal):
-            raise RefusedError(printable(message.reason))
+            raise RefusedError(printable(message.reason, 600))
         if not isinstance(message, kinds):
             raise ProtocolError(f"unexpected message {type(message).__name__}")
         return message, self._tensors(count) if count else ()

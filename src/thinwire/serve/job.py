@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 import time
 from abc import ABC, abstractmethod
@@ -23,7 +22,8 @@ from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
-from thinwire.runtime.frozen import frozen_digests
+from thinwire.serve.facts import short_digest
+from thinwire.serve.frozen import Table, frozen_tensors, other_values, tabulate
 from thinwire.serve.protocol import Fingerprint, Job, printable
 from thinwire.serve.rounds import ROUNDS, Rounds
 from thinwire.tasks.fingerprint import data_fingerprint
@@ -127,11 +127,6 @@ def served(name: str, settings: Mapping[str, Any]) -> Served:
     )
 
 
-def short_digest(text: str) -> str:
-    """Eight hex digits."""
-    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
-
-
 class AbstractSetup(ABC):
     """What server and worker need of a task or a script.
 
@@ -139,6 +134,8 @@ class AbstractSetup(ABC):
         flat: the model and its trained parameters.
         plan: a step is one batch of any worker.
         fingerprint: to be equal on server and workers.
+        table: all tensors of the model, with digests of the frozen ones.
+        command: a script and its arguments, with digests of the files among them.
     """
 
     job: Job
@@ -146,6 +143,8 @@ class AbstractSetup(ABC):
     flat: Flat
     plan: Plan
     fingerprint: Fingerprint
+    table: Table
+    command: str = ""
 
     @abstractmethod
     def optimizer(self, params: torch.Tensor) -> torch.optim.Optimizer:
@@ -197,15 +196,32 @@ class AbstractSetup(ABC):
         for x, values in zip(own, buffers.split([x.numel() for x in own]), strict=True):
             x.data.copy_(values.view(x.shape))
 
-    def base(self) -> str:
-        """The digest of the weights that are not trained; "" without any."""
-        trained = {id(param) for param in self.flat.params}
-        others = (p for p in self.flat.model.parameters() if id(p) not in trained)
-        idle = "".join(fingerprint(p) for p in others if p.requires_grad)
-        found = "".join(frozen_digests(self.flat.model).values()) + idle
-        return found and short_digest(found)
+    def frozen(self) -> dict[str, torch.Tensor]:
+        """The model's tensors that commits don't carry, by name."""
+        return frozen_tensors(self.flat, self._buffer_names)
 
-    def _identify(self, data: str, facts: dict[str, str]) -> None:
+    def replace_frozen(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Give some of the `frozen` tensors other values."""
+        own = self.frozen()
+        for name, values in tensors.items():
+            own[name].data.copy_(values)
+            self.table[name] = self.table[name][0], fingerprint(values)
+        self.fingerprint = msgspec.structs.replace(self.fingerprint, **self._digests())
+
+    def changed_frozen(self) -> list[str]:
+        """The names of the parameters outside the optimizer that have changed since the start."""
+        changed = other_values(self.table, tabulate(self.flat, self._buffer_names))
+        params = dict(self.flat.model.named_parameters())
+        return [name for name in changed if name in params]
+
+    def _digests(self) -> dict[str, Any]:
+        params = [(k, p) for k, p in self.flat.model.named_parameters() if k in self.table]
+        params.sort(key=lambda pair: pair[1].requires_grad)
+        base = "".join(self.table[name][1] for name, _ in params)
+        tensors = short_digest(repr(sorted(self.table.items())))
+        return {"base": base and short_digest(base), "tensors": tensors}
+
+    def _identify(self, data: str, facts: dict[str, str], remarks: Mapping[str, str] = {}) -> None:
         # Constant masks may hold infinities; they aren't statistics and stay where they are.
         stored = self.flat.model.state_dict()
         self._buffer_names = [
@@ -216,7 +232,10 @@ class AbstractSetup(ABC):
         layout = [(layer.name, layer.shape) for layer in self.flat.layers], len(self.buffers())
         code = short_digest(repr(layout))
         model = f"{self.params.numel()} parameters of {self.params.dtype}, layout {code}"
-        self.fingerprint = Fingerprint(model, data, self.base(), facts)
+        self.table = tabulate(self.flat, self._buffer_names)
+        self.fingerprint = Fingerprint(
+            model, data, facts=facts, remarks=dict(remarks), **self._digests()
+        )
 
 
 class Setup(AbstractSetup):

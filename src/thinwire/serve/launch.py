@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire._base import printing
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import threads_per_process
 from thinwire._base.interrupts import interrupted_once
@@ -156,7 +157,7 @@ def _keys(path: Path | None) -> Keys:
 def _client(settings: ClientSettings, keys: Keys, device: str | None) -> Client:
     keep_freed_memory()
     torch.set_num_threads(threads_per_process())
-    chosen = choose_device(device or "cpu", int(os.environ.get("LOCAL_RANK", 0)))
+    chosen = choose_device(device or "auto", int(os.environ.get("LOCAL_RANK", 0)))
     return Client(replace(settings, device=chosen), keys, _printer(_console()))
 
 
@@ -166,7 +167,7 @@ def _work(client: Client) -> None:
 
 def _console() -> Console:
     stream: Any = LastingStream(sys.stderr)
-    return Console(file=stream)
+    return printing.guarded(Console(file=stream))
 
 
 def _printer(console: Console) -> Callable[[str], None]:

@@ -16,12 +16,14 @@ from msgspec.structs import replace
 from thinwire.errors import DeadlineError, InputError, ThinwireError
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Buffers, Connection
+from thinwire.serve.facts import differences
 from thinwire.serve.handshake import dial
 from thinwire.serve.listener import hang_up
 from thinwire.serve.protocol import (
     Commit,
     Draw,
     Fetch,
+    Inspect,
     Join,
     Offer,
     Poll,
@@ -30,6 +32,7 @@ from thinwire.serve.protocol import (
     RefusedError,
     State,
     Welcome,
+    printable,
 )
 from thinwire.wire.keys import Keys
 
@@ -61,11 +64,20 @@ def check_shard(offer: Offer, first: Offer, shard: int, count: int, run: str | N
     if run not in (None, offer.run):
         raise RefusedError("the server has started a new run; restart it with its earlier --out")
     job = replace(offer.job, task=first.job.task)  # a task's file may lie elsewhere there
-    if (job, offer.fingerprint) != (first.job, first.fingerprint):
+    if (job, replace(offer.fingerprint, remarks=first.fingerprint.remarks)) != (
+        first.job,
+        first.fingerprint,
+    ):
+        found = differences(_settings_of(first), _settings_of(offer)) or "model or data"
         raise RefusedError(
-            "the server's settings have changed, or differ between shards; give all shards the "
-            "same settings, and join again"
+            f"the server's settings have changed, or differ between shards ({printable(found)}); "
+            "give all shards the same settings, and join again"
         )
+
+
+def _settings_of(offer: Offer) -> dict[str, str]:
+    given = {"method": offer.job.method, **offer.job.settings, **offer.job.train}
+    return {key: str(value) for key, value in given.items()} | offer.fingerprint.facts
 
 
 @dataclass(frozen=True)
@@ -91,6 +103,18 @@ class Dialer:
         connection, offer = self.retry(self.dial)
         connection.socket.close()
         return offer
+
+    def inspect(self, mask: _Tensors, max_bytes: int) -> _Tensors:
+        """The answer to an `Inspect`. Raises as `retry`."""
+
+        def attempt() -> _Tensors:
+            connection, _ = self.dial()
+            with connection.socket:
+                connection.max_bytes = max_bytes
+                connection.send(Inspect(), mask)
+                return connection.receive(State)[1]
+
+        return self.retry(attempt)
 
     def refuse(self, reason: str) -> NoReturn:
         """Raise an InputError, and put it into the server's log."""
@@ -149,6 +173,7 @@ class Link:
     Attributes:
         worker: this worker's number at the shard.
         applied: the sequence number of its last commit that the shard has ever applied.
+        dropped: how many of its commits the shard has dropped as far outside the others.
         final: a script's buffers and parameters, once the run is over.
     """
 
@@ -161,7 +186,7 @@ class Link:
         like: Sequence[torch.Tensor],
         hold: int,
     ):
-        self.worker = self.applied = 0
+        self.worker = self.applied = self.dropped = 0
         self.final: _Tensors = ()
         self._dialer, self._offer, self._join, self._shard = dialer, offer, join, shard
         self._forms = [(x.shape, x.dtype) for x in like]
@@ -199,8 +224,8 @@ class Link:
         With `give` the caller never writes the tensors again, so they are held without a copy.
 
         Returns:
-            The reply. None if it was lost with a connection or the commit was outdated; the worker
-            then starts again from `fetch`.
+            The reply. None if it was lost with a connection, or the commit was outdated or dropped;
+            the worker then starts again from `fetch`.
         """
         commit = replace(commit, sequence=self.applied + 1)
         if not tensors[-1].is_cpu:  # one transfer, for sending and for holding
@@ -213,6 +238,10 @@ class Link:
                 self._keep(commit, tensors, self._ask(Poll())[0], give)
                 return None
             state, reply = self._ask(commit, tensors)
+            if state.dropped:
+                self.dropped += 1
+                self._dialer.say(f"the server dropped an update: {printable(state.dropped)}")
+                return None
             self._keep(commit, tensors, state, give)
             while not reply:
                 state, reply = self._ask(Poll())
@@ -275,6 +304,8 @@ class Link:
         welcome, _ = self._connection.receive(Welcome)
         self.worker, self._in_model = welcome.worker, welcome.applied
         self.applied = max(self.applied, welcome.reached)
+        if welcome.warning and not again:
+            self._dialer.say(f"warning: {printable(welcome.warning)}")
         if welcome.outdated:
             self._outdated = True
             self._dialer.say("disconnected for longer than --timeout; discarding stale updates")

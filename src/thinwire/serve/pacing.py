@@ -27,7 +27,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire._base.torch_internals import inner_schedulers, mark_stepped, patch
+from thinwire._base.torch_internals import CLIP, find, inner_schedulers, mark_stepped, patch
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._loaders import order_generators, tell_epoch
@@ -37,9 +37,12 @@ from thinwire.loop._wrappers import replaced
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime import Runner
+from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
 from thinwire.serve.client import Client, without_samples
+from thinwire.serve.facts import clipping_in_progress, group_facts, schedule_facts
 from thinwire.serve.link import RunOver
+from thinwire.serve.outliers import Outlier, Update, UsualSize, gradient_norm, norm
 from thinwire.serve.protocol import DIVERGED, ENDLESS, Draw, Poll
 from thinwire.tasks.fingerprint import data_fingerprint, sample_digest
 
@@ -57,6 +60,7 @@ class Training:
     eval_every: int = ENDLESS
     evaluate: Callable[[], tuple[float, float] | None] = lambda: None
     facts: dict[str, str] = field(default_factory=dict)
+    remarks: dict[str, str] = field(default_factory=dict)
 
 
 class Pacing:
@@ -89,6 +93,12 @@ class Pacing:
         setattr(ShardedLoader, "__iter__", _undivided)  # noqa: B010
         self._unhook = add_forward_pre_hook(loop.model, self._on_forward, with_kwargs=True)
         undo.callback(self._unhook)
+        self._clippings: set[str] = set()
+        self._remarks: dict[str, str] = {}
+        self._unpatch = patch(CLIP, self._on_clipping) if find(CLIP) else lambda: None
+        undo.callback(self._unpatch)
+        params_P = client.setup.params
+        self._gradients = UsualSize("gradient", norm(params_P), len(params_P))
         undo.enter_context(register_optimizer_step_pre_hook(self._on_any_step))
         loop.stops.append(self._close)
         loop.after_last_step = self._finish
@@ -99,6 +109,10 @@ class Pacing:
         if not self._client.links:
             return 0
         return min(self.loop.body.done, self._client.setup.plan.steps - 1)
+
+    def count_loss(self, loss: torch.Tensor) -> None:
+        """Add a batch's loss to the run's mean training loss."""
+        self._client.count_loss(loss)
 
     def rounds(self, steps: int) -> Iterator[Iterator[int]]:
         """See `thinwire.rounds`."""
@@ -128,6 +142,14 @@ class Pacing:
     def _on_forward(self, model: Any, *inputs: Any) -> None:
         if self._calls == _TRIALS - 1 and torch.is_grad_enabled():
             self._first_batch = sample_digest(inputs)
+            kind = self._client.setup.params.device.type
+            mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+            dtype = str(torch.get_autocast_dtype(kind)).removeprefix("torch.") if mixed else "off"
+            self._remarks["autocast"] = dtype
+
+    def _on_clipping(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._clippings.add(clipping_in_progress())
+        return plain(*args, **kwargs)
 
     def _on_any_step(self, optimizer: Any, *_: Any) -> None:
         own = self.loop.optimizer
@@ -138,10 +160,14 @@ class Pacing:
         self._calls += 1
         if self._calls > _TRIALS and not (self._passed or self.over):
             self._check()
+            if closure is None and self._client.setup.method.local_steps:
+                self._screen_gradient()
             loss = self._optimizer.plain_step(closure)
         else:
             loss = closure and torch.enable_grad()(closure)()
             mark_stepped(self.loop.optimizer)
+            if self._calls <= _TRIALS:
+                self._judge_gradient()
         if self._calls > _TRIALS:
             self._follow()
         elif self._calls == _TRIALS:
@@ -151,6 +177,27 @@ class Pacing:
             if self._calls == 1:
                 self._prepare()
         return loss
+
+    def _screen_gradient(self) -> None:
+        """The server never sees a local step's gradient, so a glitch is dropped here. It would
+        spoil a whole round, and with Adam all later steps of this worker."""
+        if (outlier := self._judge_gradient()) is None:
+            return
+        if outlier.final:
+            raise NonFiniteError(f"{DIVERGED}: {outlier.reason}")
+        self._say(f"this worker dropped a step: {outlier.reason}")
+        self._client.skipped = outlier.reason
+        for param in self.loop.flat.params:
+            if param.grad is not None:
+                param.grad.zero_()
+
+    def _judge_gradient(self) -> Outlier | None:
+        update = Update(gradient_norm(self.loop.flat.params))
+        if math.isnan(update.size):  # the method reports it
+            return None
+        if (outlier := self._gradients.check(0, update, workers=[0])) is None:
+            self._gradients.record(0, update)
+        return outlier
 
     def _prepare(self) -> None:
         if any(
@@ -175,6 +222,11 @@ class Pacing:
             facts = data_fingerprint(loader.dataset)
         if self._client.settings.own_data:
             facts = without_samples(facts)
+        facts |= {
+            **group_facts(self.loop.optimizer, " at the first step"),
+            **schedule_facts(self._schedulers),
+            "clipping": ", ".join(sorted(self._clippings - {""})) or "none",
+        }
         method = self._client.setup.job.method
         if method in ("adsp", "ashl") and math.isnan(self.loop.body.loss):
             self._say(f"warning: {method} adapts to the loss; call tw.log(loss=loss) at each step")
@@ -183,6 +235,7 @@ class Pacing:
     def _join(self, batch: int, facts: dict[str, str]) -> None:
         loop, client, setup = self.loop, self._client, self._client.setup
         self._unhook()
+        self._unpatch()
         self._done = {
             s: vars(s).get("last_epoch", 0) for s in self._schedulers if self._per_step[s]
         }
@@ -204,7 +257,8 @@ class Pacing:
         }
         differs = self._loader is not None or client.settings.own_data
         first_batch = "" if differs else self._first_batch
-        client.connect(batch=batch, steps=steps, facts=facts, first_batch=first_batch)
+        about = {"first_batch": first_batch, "gradient": self._gradients.largest}
+        client.connect(batch=batch, steps=steps, facts=facts, remarks=self._remarks, **about)
         loop.runner.kill()
         loop.runner = Runner(setup.method, loop.body, program=client.program)
         self._fresh = loop.runner.method_state()
@@ -340,8 +394,11 @@ class Pacing:
                     self._say("this loop has ended; waiting for the end of the run")
         if not self.over:
             client.setup.load(*link.final)
-        if client.setup.base() != client.setup.fingerprint.base:
-            self._say("warning: weights outside the optimizer changed and are not synchronized")
+        if changed := client.setup.changed_frozen():
+            self._say(
+                "warning: weights outside the optimizer changed and are not synchronized: "
+                + listed(changed)
+            )
         self._say(f"the run is over; this worker made {link.applied} commits and has the model")
 
     def _close(self) -> None:

@@ -5,7 +5,8 @@
     worker: Fetch, Commit, Draw or Poll     server: State           (repeated)
 
 Either side may send a `Refusal` instead, and close. Shard 0 sends the other shards `Collect` in
-place of `Join`. Tensors travel as the model's buffers first, then the method's own.
+place of `Join`, and a new worker whose model differs sends `Inspect` there. Tensors travel as
+the model's buffers first, then the method's own.
 """
 
 from __future__ import annotations
@@ -15,13 +16,16 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+from thinwire._base import printing
+
 MAX_NAME = 64
 
 ENDLESS = 2**31
 """`Offer.steps` of a script whose length the server doesn't know."""
 
 DIVERGED = (
-    "the loss or gradient is NaN or infinite; restart with a smaller train.lr (or script's rate)"
+    "the loss or gradient is NaN, infinite or exploding; restart with a smaller train.lr (or "
+    "script's rate)"
 )
 """A worker's reason for leaving. When the last worker gives it, the run fails."""
 
@@ -29,6 +33,7 @@ NOT_FINITE = "a commit holds NaN or infinity; lower the learning rate"
 
 _Count = Annotated[int, Meta(ge=0, le=2**53)]
 _Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+_Loss = Annotated[float, Meta(ge=-1e39, le=1e39)]
 _Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _Settings = dict[str, bool | int | float | str | list[int | float] | None]
 
@@ -47,7 +52,7 @@ def printable(text: str, limit: int = 400) -> str:
     >>> printable("a\x1b[2J\nb")
     'a?[2J?b'
     """
-    return "".join(c if c.isprintable() else "?" for c in text[:limit])
+    return printing.printable(text[:limit], lines=False)
 
 
 def pack_numbers(numbers: Mapping[str, float]) -> dict[str, str]:
@@ -78,12 +83,18 @@ class Job(_Message, frozen=True):
 
 
 class Fingerprint(_Message, frozen=True, omit_defaults=True):
-    """A model's layout, a training set and any frozen weights, in a few words and digests."""
+    """A model's layout, a training set and any frozen weights, in a few words and digests.
+
+    `tensors` is the digest of the table of all tensors, and `base` that of the frozen parameters
+    as older folders store it. `facts` must be equal everywhere; other `remarks` earn a warning.
+    """
 
     model: str
     data: str
     base: str = ""
     facts: dict[str, str] = {}
+    tensors: str = ""
+    remarks: dict[str, str] = {}
 
 
 class Refusal(_Message, frozen=True):
@@ -122,7 +133,8 @@ class Join(_Message, frozen=True):
     """`session` is random and identifies one worker process over all its connections.
 
     A script adds the samples of its step, the steps of the run, `facts` that must equal the other
-    workers', and the digest of a batch that must not.
+    workers', `remarks` that should, and the digest of a batch that must not. `gradient` is the
+    largest norm in its trial steps.
     """
 
     session: _Id
@@ -132,19 +144,26 @@ class Join(_Message, frozen=True):
     steps: Annotated[int, Meta(ge=1, le=ENDLESS)] = ENDLESS
     facts: dict[str, str] = {}
     first_batch: str = ""
+    remarks: dict[str, str] = {}
+    gradient: Annotated[float, Meta(ge=0, le=1e39)] = 0.0
 
 
 class Welcome(_Message, frozen=True):
     """The worker's number, its last commit in the model, and its last that was ever applied.
 
     `outdated`: the training went on without it for longer than the timeout, so it must discard what
-    it has computed.
+    it has computed. `warning` names a harmless difference from the other workers.
     """
 
     worker: _Count
     applied: _Count
     reached: _Count
     outdated: bool
+    warning: str = ""
+
+
+class Inspect(_Message, frozen=True):
+    """Asks for the table of the model's tensors; with a mask over its rows, for those tensors."""
 
 
 class Fetch(_Message, frozen=True):
@@ -168,17 +187,22 @@ class Commit(_Message, frozen=True):
     """An update, numbered from 1 by its worker; with samples and seconds since the last.
 
     `resent` is 0, or the `State.position` that the commit had before the server restarted. `rates`
-    are what a script's schedulers have set in its optimizer.
+    are what a script's schedulers have set in its optimizer, and `lr` is the largest learning rate
+    behind the update. `loss` is the last step's, `mean_loss` that of all steps since the last
+    commit. `skipped` says why the worker has left out a step of its own.
     """
 
     sequence: _Count
     samples: Annotated[int, Meta(ge=0, le=2**32)]
-    loss: Annotated[float, Meta(ge=-1e39, le=1e39)] | None = None
+    loss: _Loss | None = None
     computed: _Seconds = 0.0
     waited: _Seconds = 0.0
     numbers: dict[str, str] = {}
     resent: _Count = 0
     rates: list[Annotated[float, Meta(ge=-1e9, le=1e9)]] = []
+    lr: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    mean_loss: _Loss | None = None
+    skipped: str = ""
 
 
 class State(_Message, frozen=True):
@@ -186,7 +210,8 @@ class State(_Message, frozen=True):
 
     `applied` and `saved` are the worker's last commits in the model and on the disk, `position` the
     place of the former among all workers' commits, `samples` all workers' in the model, and `drawn`
-    the end of the reserved batches. With `over`, a script gets the final model.
+    the end of the reserved batches. With `over`, a script gets the final model. `dropped` says why
+    the commit was not applied; the worker then starts again from the server's model.
     """
 
     applied: _Count = 0
@@ -196,6 +221,7 @@ class State(_Message, frozen=True):
     over: bool = False
     numbers: dict[str, str] = {}
     drawn: _Count = 0
+    dropped: str = ""
 
 
 class Collect(_Message, frozen=True):
@@ -208,5 +234,5 @@ class Collect(_Message, frozen=True):
     samples: _Count = 0
 
 
-_Request: TypeAlias = Fetch | Poll | Draw | Commit | Collect
+_Request: TypeAlias = Fetch | Poll | Draw | Commit | Collect | Inspect
 AnyMessage: TypeAlias = Refusal | Challenge | Proof | Offer | Join | Welcome | State | _Request

@@ -1,6 +1,8 @@
 """A server's life: start or resume, save, test, and write the trained model.
 
 Its folder holds `state.pt` (replaced atomically), `journal`, `record.jsonl` and at last `model.pt`.
+`frozen.pt` has the frozen tensors that workers have taken. While the updates grow quickly,
+`good.pt` keeps the last state from before; it becomes `state.pt` again if the model diverges.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import contextlib
 import copy
 import math
 import secrets
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -22,8 +25,11 @@ from thinwire._base.flat import is_finite
 from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.run.experiment import MAX_STEP_LINES
+from thinwire.runtime.frozen import listed
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter
+from thinwire.serve.facts import differences, may_change
+from thinwire.serve.frozen import FrozenStore, check_resumed
 from thinwire.serve.job import AbstractSetup
 from thinwire.serve.listener import Listener
 from thinwire.serve.log import RunLog
@@ -34,7 +40,7 @@ from thinwire.serve.shard import MAX_WORKERS, Shard
 from thinwire.serve.status import Status
 from thinwire.wire.keys import Keys
 
-_MAY_CHANGE = ("epochs", "lr", "evals", "threads", "steps")
+_MAY_CHANGE = ("epochs", "lr", "evals", "threads")
 """Training settings that may differ when a run is resumed."""
 
 
@@ -98,6 +104,8 @@ class ElasticServer:
         center = ShardCenter(setup, index, count)
         with contextlib.ExitStack() as stack:
             self.log = stack.enter_context(contextlib.closing(RunLog(folder, setup, say)))
+            frozen = FrozenStore(folder / "frozen.pt", setup.frozen(), setup.table)
+            setup.replace_frozen(restored := frozen.restorable())
             state = self._read_state()
             self._resumed = state is not None
             run = state["run"] if state else secrets.token_hex(16)
@@ -121,8 +129,10 @@ class ElasticServer:
             )
             stack.callback(self.shard.close)
             self.address = listener.address
-            sessions = Sessions(listener, self.shard, offer, keys, self.log)
+            sessions = Sessions(listener, self.shard, offer, keys, self.log, frozen)
             self._begin(state)
+            if restored:
+                self.log.note(f"restored the run's frozen weights: {listed(restored)}")
             listener.start(sessions.handle)
             self._resources = stack.pop_all()
 
@@ -141,6 +151,10 @@ class ElasticServer:
         try:
             self._observe()
             self._finish()
+        except NonFiniteError as error:
+            kept = NonFiniteError(f"{error} to continue from commit {self._keep_good_state()}")
+            self.log.end(self.status(), kept)
+            raise kept from None
         except Exception as error:
             self.log.end(self.status(), error)
             raise
@@ -169,17 +183,30 @@ class ElasticServer:
             state, path = self.shard.snapshot(), self._folder / "state.pt"
             if not is_finite(state["center"]["params"]):
                 raise NonFiniteError(
-                    "the model has diverged to NaN or infinity; restart with a smaller train.lr "
-                    f"to continue from commit {self._saved}"
+                    "the model has diverged to NaN or infinity; restart with a smaller train.lr"
                 )
             own = {"run": self._offer.run, "job": self._identity(), "elapsed": self._elapsed()}
+            own |= {"tensors": self._setup.table, "changeable": self._changeable()}
+            good = self._folder / "good.pt"
             try:
+                if state["growing"] and not good.exists():
+                    _duplicate(path, good)
                 write_file(path, {**state, **own, "peers": dict(self._peers.runs)})
+                if not state["growing"]:
+                    good.unlink(missing_ok=True)
             except OSError as error:
                 raise ThinwireError(f"{path} cannot be written: {error.strerror}") from error
             self._interval = min(10.0, max(1.0, 100 * (time.monotonic() - began)))
             self.shard.mark_saved(state)
             self._saved = state["commits"]
+
+    def _keep_good_state(self) -> int:
+        """After a divergence, have the last good state resume; returns its number of commits."""
+        with self._saving:
+            self.shard.fail(NonFiniteError("the model has diverged"))  # nothing more is saved
+            if not (good := self._folder / "good.pt").exists():
+                return self._saved or 0
+            return read_file(good.replace(self._folder / "state.pt"))["commits"]
 
     def status(self) -> Status:
         """A copy of the counters."""
@@ -194,6 +221,7 @@ class ElasticServer:
                 commits=shard.commits,
                 saved=self._saved or 0,
                 lost=shard.roster.missing,
+                dropped=shard.dropped,
                 sent=shard.sent,
                 members=[copy.copy(member) for member in shard.roster.members.values()],
                 tested=self.log.last_eval,
@@ -216,9 +244,15 @@ class ElasticServer:
             "model": self._setup.fingerprint.model,
             "frozen weights": self._setup.fingerprint.base,
             "data": self._setup.fingerprint.data,
-            **{k: v for k, v in self._setup.fingerprint.facts.items() if k not in _MAY_CHANGE},
+            **{k: v for k, v in self._setup.fingerprint.facts.items() if not may_change(k)},
             **{f"train.{k}": value for k, value in job.train.items() if k not in _MAY_CHANGE},
         }
+
+    def _changeable(self) -> dict[str, str]:
+        """What may differ when the run is resumed."""
+        train, facts = self._setup.job.train, self._setup.fingerprint.facts
+        found = {f"train.{k}": str(value) for k, value in train.items() if k in _MAY_CHANGE}
+        return found | {k: value for k, value in facts.items() if may_change(k)}
 
     def _read_state(self) -> dict[str, Any] | None:
         path = self._folder / "state.pt"
@@ -228,7 +262,12 @@ class ElasticServer:
             return None
         if not is_intact(path) or "job" not in (state := read_file(path)):
             raise InputError(f"{path} is damaged; restore a copy, or give --out another folder")
-        for key, value in self._identity().items():
+        identity = self._identity()
+        if "tensors" in state and state["job"]["--task"] == identity["--task"]:
+            # Before the first commit, no worker may have asked for a random frozen layer.
+            check_resumed(self._folder, state["tensors"], self._setup.table, bool(state["commits"]))
+            del identity["frozen weights"]  # this one digest is all that older folders have
+        for key, value in identity.items():
             if state["job"].get(key, value) != value:
                 raise InputError(
                     f"--out {self._folder} holds a run with {key} {state['job'][key]}, not "
@@ -247,6 +286,8 @@ class ElasticServer:
             missing = self.shard.roster.missing
             lost = f"; {missing} commits are lost unless their workers resend them" * bool(missing)
             self.log.note(f"resumed at commit {self._saved}{lost}")
+            if found := differences(state.get("changeable", {}), self._changeable()):
+                self.log.note(f"the stored run and this one differ in {found}; the new values hold")
 
     def _save_regularly(self) -> None:
         while not self.shard.complete.wait(self._settings.save_every or self._interval):
@@ -304,4 +345,13 @@ class ElasticServer:
             self.model_path = self._setup.save(self._folder)
         if self._resumed:
             self.log.note(f"{status.lost} commits were lost in restarts", always=True)
+        (self._folder / "good.pt").unlink(missing_ok=True)
         self.log.end(status)
+
+
+def _duplicate(file: Path, name: Path) -> None:
+    """Give a file a second name, or copy it where the file system has no hard links."""
+    try:
+        name.hardlink_to(file)
+    except OSError:
+        Path(shutil.copyfile(file, name.with_suffix(".partial"))).replace(name)

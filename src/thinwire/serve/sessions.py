@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import socket
 
+from thinwire.runtime.frozen import listed
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Connection
+from thinwire.serve.frozen import FrozenStore
 from thinwire.serve.handshake import accept
 from thinwire.serve.listener import Listener, hang_up
 from thinwire.serve.log import RunLog
@@ -16,6 +18,7 @@ from thinwire.serve.protocol import (
     Commit,
     Draw,
     Fetch,
+    Inspect,
     Join,
     Offer,
     Poll,
@@ -32,7 +35,16 @@ from thinwire.wire.keys import Keys
 class Sessions:
     """Connects the sockets of a listener to a shard."""
 
-    def __init__(self, listener: Listener, shard: Shard, offer: Offer, keys: Keys, log: RunLog):
+    def __init__(
+        self,
+        listener: Listener,
+        shard: Shard,
+        offer: Offer,
+        keys: Keys,
+        log: RunLog,
+        frozen: FrozenStore,
+    ):
+        self._frozen = frozen
         self._listener = listener
         self._shard = shard
         self._offer = offer
@@ -68,11 +80,19 @@ class Sessions:
     def _admit(self, connection: Connection) -> Session | None:
         accept(connection, self._keys, self._tls)
         connection.send(self._offer)
+        connection.max_bytes = len(self._frozen.table)
         try:
-            request, _ = connection.receive(Join, Collect)
+            request, tensors = connection.receive(Join, Collect, Inspect)
         except EOFError:  # a new worker reads the offer and comes back when its model is built
             return None
         self._listener.trust()
+        if isinstance(request, Inspect):
+            connection.send(State(), (self._frozen.answer(tensors),))
+            if tensors:
+                pairs = zip(self._frozen.table, tensors[0].tolist(), strict=True)
+                names = listed([name for name, asked in pairs if asked])
+                self._log.note(f"sent frozen weights to a worker that had others: {names}")
+            return None
         if isinstance(request, Collect):
             if not self._offer.shard:
                 raise ProtocolError("only shard 0 may ask other shards for their parameters")
@@ -87,6 +107,8 @@ class Sessions:
                 "use the same task on both"
             )
         session, welcome = self._shard.join(request, lambda: hang_up(connection.socket))
+        if welcome.warning:
+            self._log.note(f"warning for {session.member}: {welcome.warning}")
         with contextlib.suppress(OSError):  # the next receive fails too, and ends the session
             connection.send(welcome)
         return session
@@ -97,7 +119,11 @@ class Sessions:
         while True:
             request, tensors = connection.receive(Commit, Fetch, Poll, Draw)
             if isinstance(request, Commit):
+                if request.skipped:
+                    self._log.note(f"{session.member} dropped a step: {printable(request.skipped)}")
                 state, tensors = shard.commit(session, request, tensors)
+                if state.dropped:
+                    self._log.note(f"dropped an update of {session.member}: {state.dropped}")
             elif tensors:
                 raise ProtocolError("only a commit may carry tensors")
             elif isinstance(request, Poll):

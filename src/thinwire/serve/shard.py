@@ -18,18 +18,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
+import msgspec
 import torch
 
-from thinwire._base.flat import is_finite
 from thinwire.checkpoints._copy import copied
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message, Replies
+from thinwire.serve.agreement import Agreement
 from thinwire.serve.center import ShardCenter
 from thinwire.serve.connection import Buffers
+from thinwire.serve.facts import short_digest
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
+from thinwire.serve.outliers import MAX_DROPS, Outlier
 from thinwire.serve.protocol import (
     DIVERGED,
-    NOT_FINITE,
     Commit,
     Draw,
     Join,
@@ -37,11 +39,10 @@ from thinwire.serve.protocol import (
     State,
     Welcome,
     pack_numbers,
-    printable,
     unpack_numbers,
 )
 from thinwire.serve.roster import Member, Roster
-from thinwire.tasks.fingerprint import VOCABULARY, data_difference
+from thinwire.serve.screening import Screening
 from thinwire.wire.packet import Packet
 
 MAX_WORKERS = 256
@@ -64,6 +65,8 @@ class Session:
         done: whether its script's loop has ended.
         waiting: whether the rule owes it a reply.
         reply: a private copy of the rule's, until it is sent.
+        outlier: why its last commit was dropped; None if it was applied.
+        counted: whether the model has one of its commits.
     """
 
     member: Member
@@ -72,6 +75,8 @@ class Session:
     done: bool = False
     waiting: bool = False
     reply: Message | None = None
+    outlier: Outlier | None = None
+    counted: bool = False
 
 
 class Shard:
@@ -89,6 +94,8 @@ class Shard:
     Attributes:
         lock: guards everything here; notified at each change.
         commits: in the model.
+        dropped: commits that were far outside the others.
+        screening: says which those are.
         buffers: for commits and replies.
         max_bytes: of a commit's tensors.
         sent: bytes of replies and models.
@@ -110,16 +117,21 @@ class Shard:
     ):
         self.lock = threading.Condition()
         self.center = center
-        self.commits = self.sent = self._drawn = 0
+        self.commits = self.dropped = self.sent = self._drawn = 0
         self._setup, self._num_rates = setup, len(setup.rates())
-        self._vocabulary: dict[str, str] = {}
+        command = setup.command, setup.fingerprint.facts, setup.plan.steps
+        self._agreement = Agreement(saved or {}, short_digest(repr(command)))
+        self._losses = [0.0, 0]  # summed over samples, and those samples
+        self.screening = Screening(setup, center)
         if saved is not None:
             center.load_state_dict(saved["center"])
         self._rule = setup.method.rule(center)
         if saved is not None:
             self._rule.load_state_dict(saved["rule"])
             self.commits, self.sent = saved["commits"], saved["sent"]
-            self._drawn, self._vocabulary = saved.get("drawn", 0), saved.get("vocabulary", {})
+            self._drawn, self.dropped = saved.get("drawn", 0), saved.get("dropped", 0)
+            self._losses = list(saved.get("losses", self._losses))
+            self.screening.load_state_dict(saved.get("sizes", ()))
         self.max_bytes = self._rule.max_bytes() + center.buffers.nbytes
         self.buffers = Buffers(center.params.nbytes)
         self.roster = Roster(journal, None if saved is None else saved["members"])
@@ -139,6 +151,11 @@ class Shard:
         if center.samples >= last_sample:
             self.complete.set()
 
+    @property
+    def mean_loss(self) -> float:
+        """The training loss over all steps in the model; NaN if workers have not told it."""
+        return self._losses[0] / self._losses[1] if self._losses[1] else math.nan
+
     def join(self, join: Join, hang_up: Callable[[], None]) -> tuple[Session, Welcome]:
         """Admit a worker. Its older connection, if there is one, can commit nothing from now on."""
         with self.lock:
@@ -147,38 +164,28 @@ class Shard:
                 self.leave(self._sessions[known.number])
             if len(self._sessions) >= MAX_WORKERS:
                 raise ProtocolError(f"the server is full: {MAX_WORKERS} workers are connected")
-            if not self._setup.job.train:
-                self._admit_script(join)
+            warning = "" if self._setup.job.train else self._admit_script(join)
             member = self.roster.admit(join)
             self._first_join = min(self._first_join, time.monotonic())
             away = time.monotonic() - member.heard
             outdated = away > self._timeout and member.given < self.commits
             session = self._sessions[member.number] = Session(member, hang_up, join)
+            self.screening.expect([each.join.gradient for each in self._sessions.values()])
             member.present = True
             self.roster.write(member)
             with self._calling_rule():
                 self._rule.joined(member.number)
             if self.began is None and len(self.roster.members) >= self._wait_for:
                 self.began = time.monotonic()
-            return session, Welcome(member.number, member.applied, member.reached, outdated)
+            welcome = Welcome(member.number, member.applied, member.reached, outdated, warning)
+            return session, welcome
 
-    def _admit_script(self, join: Join) -> None:
-        """The server doesn't run a script's loop: workers describe it, and must agree."""
-        others = [session.join for session in self._sessions.values()]
-        for facts in (self._vocabulary, *(other.facts for other in others)):
-            if difference := data_difference(facts, join.facts):
-                raise ProtocolError(
-                    f"the other workers and this one differ in {printable(difference)}; give all "
-                    "the same arguments and data (for different samples, join with --own-data)"
-                )
-        if join.first_batch and any(join.first_batch == other.first_batch for other in others):
-            raise ProtocolError(
-                "this worker draws the same batches as another, because tw.rank() is 0 on every "
-                "worker: iterate over a DataLoader after tw.distribute(), or don't seed in the loop"
-            )
-        self._vocabulary |= {key: x for key, x in join.facts.items() if key == VOCABULARY}
+    def _admit_script(self, join: Join) -> str:
+        """Take the length of the run from a worker that agrees with it; returns a warning or ""."""
+        warning = self._agreement.admit(join, [each.join for each in self._sessions.values()])
         self._setup.plan = replace(self._setup.plan, shares=(join.batch or 1,), steps=join.steps)
         self._last_sample = self._setup.plan.samples
+        return warning
 
     def leave(self, session: Session, *, diverged: bool = False) -> None:
         """Take a worker out of the rule, which releases those who waited for it."""
@@ -191,6 +198,8 @@ class Shard:
             self._resending.pop(member.number, None)
             member.present = False
             self.roster.write(member)
+            self.screening.forget(member.number)
+            diverged = diverged or (session.outlier is not None and session.outlier.final)
             if diverged and not self._sessions:
                 self.fail(NonFiniteError(f"on the last worker {DIVERGED}"))
             with self._calling_rule():
@@ -222,26 +231,54 @@ class Shard:
     def commit(self, session: Session, commit: Commit, tensors: tuple[torch.Tensor, ...]) -> Answer:
         """Check and apply a commit, whose memory is reused; then as `poll`.
 
+        A commit that is far outside the others is dropped, and the answer says so.
+
         Raises:
-            ProtocolError: it is malformed or a repetition; nothing has changed.
+            ProtocolError: it is malformed or a repetition, or too many have been dropped; the model
+                has not changed.
         """
         message, member = self._checked(commit, tensors), session.member
+        measured = self.screening.measure(commit, tensors)
         with self.lock:
             if commit.sequence <= member.applied:
                 raise ProtocolError(f"commit {commit.sequence} was replayed")
             if session.waiting or session.done or session.reply is not None:
                 raise ProtocolError("a commit came before the reply to the previous one")
             self._wait_for_turn(session, commit.resent)
+            if not (commit.resent or self.complete.is_set()):
+                working = [number for number, each in self._sessions.items() if not each.done]
+                session.outlier = self.screening.check(member.number, measured, working)
+                if session.outlier is not None:
+                    return self._drop(session, session.outlier)
             session.waiting = not commit.resent
             if not self.complete.is_set():
                 with self._calling_rule():
                     self.center.rates = commit.rates
                     replies = self._rule.commit(member.number, message)
                     self._count(member, commit, tensors)
+                    self.screening.record(member.number, measured)
+                    if not session.counted:
+                        self._agreement.fix(session.join)
+                        session.counted = True
                     self._deliver(replies)
             if member.applied == member.reached:
                 self._resending.pop(member.number, None)
             return self._reply(session)
+
+    def _drop(self, session: Session, outlier: Outlier) -> Answer:
+        self.dropped += 1
+        if outlier.final:
+            raise ProtocolError(
+                f"{MAX_DROPS} updates in a row were far outside the others: {outlier.reason}. "
+                "Check this worker's data, loss and hardware, or lower the learning rate"
+            )
+        # To the rule the worker leaves and comes back, so that nobody waits for this commit.
+        with self._calling_rule():
+            self._deliver(self._rule.left(session.member.number))
+            self._tick()
+            self._rule.joined(session.member.number)
+        state, tensors = self._answer(session, ())
+        return msgspec.structs.replace(state, dropped=outlier.reason), tensors
 
     def poll(self, session: Session, done: bool = False) -> Answer:
         """The rule's reply, if one is owed and comes soon. May wait.
@@ -256,9 +293,16 @@ class Shard:
                     self._deliver(self._rule.left(session.member.number))
             if done:
                 if all(each.done for each in self._sessions.values()):
-                    self.complete.set()
+                    self._end_loops()
                 self._wait(session, lambda: False)
             return self._reply(session)
+
+    def _end_loops(self) -> None:
+        """A model that stopped taking updates while it grew has diverged, and is no result."""
+        refused = all(each.outlier is not None for each in self._sessions.values())
+        if refused and (self.screening.growing or not self.commits) and not self.complete.is_set():
+            self.fail(NonFiniteError(f"at the end of the run {DIVERGED}"))
+        self.complete.set()
 
     def finish(self) -> None:
         """After the last commit: have the rule put all into the model."""
@@ -270,9 +314,14 @@ class Shard:
         with self.lock:
             if self.failure is not None:  # the model may be half updated
                 raise self.failure
-            state = {"center": self.center.state_dict(), "rule": self._rule.state_dict()}
+            state: dict[str, Any] = {
+                "center": self.center.state_dict(),
+                "rule": self._rule.state_dict(),
+            }
             counts = {"commits": self.commits, "sent": self.sent, "drawn": self._drawn}
-            state["vocabulary"] = self._vocabulary
+            counts |= {"dropped": self.dropped, "growing": self.screening.growing}
+            sizes, agreement = self.screening.state_dict(), self._agreement.state_dict()
+            state |= {"sizes": sizes, "agreement": agreement, "losses": self._losses}
             return {**copied(state, "state", {}), **counts, "members": self.roster.state_dict()}
 
     def mark_saved(self, snapshot: Mapping[str, Any]) -> None:
@@ -313,8 +362,6 @@ class Shard:
             self._rule.check(message)
         except InputError as error:
             raise ProtocolError(str(error)) from None
-        if not all(is_finite(x) for x in tensors[: 1 if self.center.fused else None] if x.numel()):
-            raise ProtocolError(NOT_FINITE)
         return message
 
     def _count(self, member: Member, commit: Commit, tensors: tuple[torch.Tensor, ...]) -> None:
@@ -323,6 +370,9 @@ class Shard:
         self.roster.write(member)
         if tensors[0].numel():  # a running mean over about one commit of each worker
             self.center.buffers.lerp_(tensors[0], 1 / len(self._sessions))
+        if commit.mean_loss is not None:
+            total, samples = self._losses
+            self._losses = [total + commit.mean_loss * commit.samples, samples + commit.samples]
         self.center.samples += commit.samples
         if self.center.samples >= self._last_sample:
             self.complete.set()
@@ -399,8 +449,6 @@ class Shard:
         """An exception in the rule ends the run, not just the thread that met it."""
         try:
             yield
-        except ProtocolError:  # see `ShardCenter.fused`
-            raise
         except Exception as error:
             self.fail(error)
         self.lock.notify_all()

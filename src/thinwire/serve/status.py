@@ -28,6 +28,7 @@ class Status:
         commits: in the model.
         saved: of those, on the disk.
         lost: commits that restarts took out of the model and nobody has resent.
+        dropped: commits that were far outside the others.
         sent: bytes, by the server.
         members: all workers so far.
         tested: the latest test.
@@ -42,6 +43,7 @@ class Status:
     commits: int
     saved: int
     lost: int
+    dropped: int
     sent: int
     members: list[Member]
     tested: Eval | None
@@ -66,6 +68,8 @@ class Status:
             "samples/s": f"{sum(member.speed for member in present):.1f}",
             "commits": f"{self.commits} ({self.saved} saved, {self.lost} lost)",
         }
+        if self.dropped:
+            facts["dropped"] = str(self.dropped)
         if self.tested is not None:
             facts["test loss"] = f"{self.tested.loss:.4g}"
         if self.tested is not None and math.isfinite(self.tested.accuracy):
