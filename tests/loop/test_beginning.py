@@ -16,7 +16,7 @@ import thinwire as tw
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop import _beginning, _loop
-from thinwire.loop._talk import Talk, disconnect
+from thinwire.loop._control import Control, disconnect
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -33,7 +33,7 @@ def marks(model):
 
 def disconnect_together(comm, error):
     """The first rank's error could overtake what another still needs to find its own."""
-    Talk(comm).share(None, "all have failed")
+    Control(comm).share(None, "all have failed")
     disconnect(comm, error)
 
 

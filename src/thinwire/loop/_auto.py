@@ -49,7 +49,7 @@ class Chooser:
         self._auto, self._rules = auto, (1, clipping, non_finite)
         self.pending = self._comm.size > 1
         self.pacing_hint = "write the loop with tw.rounds()"
-        self._facts = self._first.talk.facts("auto")
+        self._gather = self._first.control.gather("auto")
         self._apart = self._checked = self._in_step = False
         self._stepped: set[Loop] = set()
         self._times: list[float] = []
@@ -105,7 +105,7 @@ class Chooser:
     def leave(self) -> None:
         """See `Choosing`."""
         if self.pending and self._comm.size > 1:
-            self._facts.leave()
+            self._gather.leave()
             self._give_up()
 
     def _give_up(self) -> None:
@@ -151,7 +151,7 @@ class Chooser:
         """All ranks' measurements, and the least spare host memory in bytes a parameter. None if
         a rank's loop has ended. Blocks."""
         first, vectors = self._first, [loop.flat.params_P for loop in self._loops]
-        told = self._facts.share([seconds, _spare_memory(), self._length(), self.pacing_hint])
+        told = self._gather.share([seconds, _spare_memory(), self._length(), self.pacing_hint])
         if len(told) < self._comm.size:
             self._give_up()
             return None

@@ -14,7 +14,7 @@ from thinwire._base.observing import tell
 from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop._talk import Talk
+from thinwire.loop._control import Control
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
 from thinwire.wire.among import Among
@@ -34,16 +34,16 @@ class Drift(UserWarning):
     """The ranks' copies of the model will not stay equal bit for bit."""
 
 
-def rounds_alike(talk: Talk, device: torch.device, warn: bool) -> bool:
+def rounds_alike(control: Control, device: torch.device, warn: bool) -> bool:
     """Whether the ranks' processors round alike. All ranks call. Blocks."""
-    found = talk.share(rounding(device), "rounding")
+    found = control.share(rounding(device), "rounding")
     warning = rounding_warning(found)
     if warning and warn:
         warnings.warn(warning, Drift, stacklevel=6)
     return round_alike(found)
 
 
-def compare_models(talk: Talk, model: nn.Module) -> Missing:
+def compare_models(control: Control, model: nn.Module) -> Missing:
     """Find the parameters and buffers that differ from rank 0's. All ranks call. Blocks.
 
     Raises:
@@ -51,17 +51,17 @@ def compare_models(talk: Talk, model: nn.Module) -> Missing:
     """
     tensors = dict(_weights(model))
     marks = {name: fingerprint(x) for name, x in tensors.items() if x.layout is torch.strided}
-    missing = _compare(talk, tensors, marks, strict=True)
+    missing = _compare(control, tensors, marks, strict=True)
     differ = {name for group in missing.values() for name in group}
     frozen = [name for name, param in model.named_parameters() if not param.requires_grad]
     note_origin(model, {n: marks[n] for n in frozen if n in marks and n not in differ})
     return missing
 
 
-def equalize(talk: Talk, buffers: Mapping[str, torch.Tensor]) -> None:
+def equalize(control: Control, buffers: Mapping[str, torch.Tensor]) -> None:
     """Give all ranks rank 0's buffers, but for caches that grew unlike. All ranks call. Blocks."""
     marks = {name: fingerprint(x) for name, x in buffers.items() if x.layout is torch.strided}
-    send_missing(talk, _compare(talk, buffers, marks, strict=False))
+    send_missing(control, _compare(control, buffers, marks, strict=False))
 
 
 def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -78,13 +78,13 @@ def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def _compare(
-    talk: Talk, tensors: Mapping[str, torch.Tensor], marks: Mapping[str, str], strict: bool
+    control: Control, tensors: Mapping[str, torch.Tensor], marks: Mapping[str, str], strict: bool
 ) -> Missing:
     summary = torch.frombuffer(bytearray(repr(marks).encode()), dtype=torch.uint8)
-    if len(set(talk.share(fingerprint(summary), "model"))) == 1:
+    if len(set(control.share(fingerprint(summary), "model"))) == 1:
         return {}
     own = {n: [f"{tensors[n].dtype} {tuple(tensors[n].shape)}", mark] for n, mark in marks.items()}
-    told = talk.share(own, "tensors")
+    told = control.share(own, "tensors")
     missing: Missing = {}
     for name in dict.fromkeys(name for each in told for name in each):
         forms = [each.get(name, ["absent"])[0] for each in told]
@@ -100,12 +100,12 @@ def _compare(
     return missing
 
 
-def send_missing(talk: Talk, missing: Missing) -> None:
+def send_missing(control: Control, missing: Missing) -> None:
     """Send rank 0's tensors to the ranks that have others. All ranks call. Blocks."""
     total = sum(x.nbytes for group in missing.values() for x in group.values())
     if not total:
         return
-    comm = talk.comm
+    comm = control.comm
     speaks = comm.rank == 0 and total > _PIECE
     if speaks:
         names = [name for group in missing.values() for name in group]
@@ -122,7 +122,7 @@ def send_missing(talk: Talk, missing: Missing) -> None:
                 _broadcast(Among(comm, (0, *ranks)), parts)
             done += sum(map(len, parts))
             if total > _PIECE:
-                talk.share(None, "piece")  # or the whole model would queue for a slow link
+                control.share(None, "piece")  # or the whole model would queue for a slow link
             if speaks and (comm.now() - said >= _PROGRESS_EVERY or done == total):
                 said = comm.now()
                 took = format_time(said - began)

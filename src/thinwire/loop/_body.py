@@ -23,6 +23,7 @@ from thinwire.errors import NonFiniteError
 from thinwire.loop._journal import Journal, Values
 from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
+from thinwire.loop._states import Request, State
 from thinwire.methods import Method
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
@@ -31,9 +32,7 @@ from thinwire.worker.trainee import check_direction
 
 logger = logging.getLogger("thinwire.loop")
 
-BATCH = "batch"
-GRADIENT = "gradient"
-APPLY = "apply"
+GRADIENT = State.COMPUTING
 
 
 class LoopBody:
@@ -51,17 +50,11 @@ class LoopBody:
         overlap: gives gradients away during backward; None where the method works at the step.
 
     Attributes:
-        wants: what the program is paused for: BATCH, GRADIENT, APPLY, or None while it runs.
-        holds: whether the optimizer's step is the loop's affair: then `apply` pauses before it, and
-            takes it or not, as it is told.
-        ready: whether the loop has made this step's gradient before the program asks for it; then
-            `gradient` does not pause.
+        state: where the program is paused; IN_METHOD while it isn't.
         journal: of the loop.
         served: what the servers beside this rank train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
-        in_vain: whether no rank has a gradient for this step: then `apply` takes what a method had
-            still in store, but no step along zero, which momentum would turn into a real one.
     """
 
     def __init__(
@@ -81,11 +74,10 @@ class LoopBody:
         self._loss: Any = math.nan
         self.comm = comm
         self.overlap = overlap
-        self.wants: str | None = None
-        self.ready = False
-        self.holds = False
+        self.state = State.IN_METHOD
+        self._request: Request | None = None
+        self._gradient_ready = False
         self.timed = comm.size > 1
-        self.in_vain = False
         self.after_exchange: list[Callable[[], None]] = []
         self.journal: Journal | None = None
         self.optimizer = optimizer.optimizer
@@ -121,7 +113,9 @@ class LoopBody:
 
         The batch is a stand-in without data that counts as one sample.
         """
-        if self._paused_for(BATCH):
+        request = self._pause(State.BETWEEN_STEPS)
+        self._gradient_ready = request not in (Request.FORWARD, Request.END)
+        if request is not Request.END:
             return self._batch
         self.plan = replace(self.plan, steps=step)
         return None
@@ -130,18 +124,22 @@ class LoopBody:
     def _phases(self) -> Phases | None:
         return self.comm.phases if self.timed else None
 
-    def _paused_for(self, what: str) -> Any:
-        """Pause; what the loop does meanwhile is computing, or none of the method's business."""
-        self.wants = what
-        phase, phases = "compute" if what is GRADIENT else "other", self._phases
+    @property
+    def wants(self) -> State:
+        return self.state
+
+    def _pause(self, state: State) -> Request | None:
+        """Hand control to the script's loop, and return the request that resumes the program."""
+        self.state, self._request = state, None
+        phase, phases = "compute" if state is State.COMPUTING else "other", self._phases
         if phases is None or phases.current == phase:  # a clock is read at each change
-            answer = pause()
+            self._request = pause()
         else:
             before = phases.enter(phase)
-            answer = pause()
+            self._request = pause()
             phases.enter(before)
-        self.wants = None
-        return answer
+        self.state = State.IN_METHOD
+        return self._request
 
     def gradient(
         self,
@@ -164,13 +162,13 @@ class LoopBody:
                 before_layer(index)
         if self.overlap is not None:
             self.overlap.arm(on_layer)
-            self._paused_for(GRADIENT)
+            self._pause(State.COMPUTING)
             self.overlap.complete()
             return self.flat.grad_P
-        if self.ready:
-            self.ready = False
+        if self._gradient_ready:
+            self._gradient_ready = False
         else:
-            self._paused_for(GRADIENT)
+            self._pause(State.COMPUTING)
         bad = None if self.comm.size == 1 else self.flat.non_finite_layer()
         if bad is not None:
             raise NonFiniteError(
@@ -192,12 +190,13 @@ class LoopBody:
         if direction is not grad_P:
             check_direction(direction, grad_P)
             grad_P.copy_(direction)
-        if (self.in_vain or self.flat.discarded) and not bool(grad_P.any()):
+        # Momentum would turn a step along zero into a real one.
+        if (self._request is Request.FLUSH or self.flat.discarded) and not bool(grad_P.any()):
             return
         for call in self.after_exchange:
             call()
         self.flat.offer_grad()
-        if self.holds and not self._paused_for(APPLY):
+        if self._request is Request.EXCHANGE and self._pause(State.EXCHANGED) is Request.SKIP:
             return
         if self.overlap is not None and not self.overlap.may_apply():
             return

@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from thinwire._base.torch_internals import patch, tree_leaves
-from thinwire.loop._talk import AbstractFacts, LoopComm, Talk
+from thinwire.loop._control import AbstractGather, Control, LoopComm
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.virtual.remote import RemoteComm
@@ -155,7 +155,7 @@ class FirstBatches:
         self._repeated = False
         self._told: list[Any] | None = None
         self._task: Task | None = None
-        self._facts: AbstractFacts | None = None
+        self._gather: AbstractGather | None = None
         self._over = comm.size == 1
 
     def see(self, inputs: Any) -> None:
@@ -184,8 +184,8 @@ class FirstBatches:
 
     def exchanged(self) -> None:
         """All ranks have begun their first step."""
-        if self._told is None and self._facts is not None:
-            self._told = self._facts.hear()
+        if self._told is None and self._gather is not None:
+            self._told = self._gather.wait()
 
     def end(self) -> None:
         """The loop has ended; all ranks call. Blocks until each has come to a step or its end."""
@@ -203,12 +203,12 @@ class FirstBatches:
 
     def _share(self, value: Any) -> None:
         def share(comm: Comm) -> None:
-            self._told = Talk(comm).share(value, "first batches")
+            self._told = Control(comm).share(value, "first batches")
 
         # On the virtual cluster a task would divide the work of a step, and round its time twice.
         if self._lockstep or isinstance(self._comm, RemoteComm):
-            self._facts = Talk(self._comm).facts("first batches")
-            self._facts.tell(value)
+            self._gather = Control(self._comm).gather("first batches")
+            self._gather.post(value)
         else:  # beside the loop, which waits for nobody
             self._task = self._comm.start(share, "first batches")
 

@@ -1,4 +1,29 @@
-"""One method at work inside one loop: when its program goes on, and how the two end."""
+"""`Loop`: the state machine that runs a method inside a script's own training loop.
+
+A method is a blocking program. It runs in a fibre of the script's thread and pauses whenever it
+needs something that the script computes. The script's calls resume it:
+
+        begin()
+           │
+           ▼             model(x)                 clipping, tw.exchange()
+      BETWEEN_STEPS ────────────────► COMPUTING ────────────┬─────────────────┐
+       │   ▲                              │                 ▼                 ▼
+       │   │       optimizer.step()       │             EXCHANGED         STEP_TAKEN
+       │   └──────────────────────────────┴─────────────────┴─────────────────┘
+       │ finish()
+       ▼
+     CLOSED ◄──── close(error), from any state
+
+* BETWEEN_STEPS: the method waits for a batch. Checkpoints are saved and loaded here.
+* COMPUTING: the method waits for the gradient, which backward passes accumulate. Where no forward
+  pass is seen, as on a single rank, the loop goes through this state without stopping.
+* EXCHANGED: `grad` holds what the method will apply, and the script may clip it. If `zero_grad()`
+  or a forward pass comes in place of `optimizer.step()`, the update is skipped.
+* STEP_TAKEN: the method had no update to hold back, for example because it accumulates. Its step is
+  complete, and `optimizer.step()` only returns to BETWEEN_STEPS.
+
+On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.py` has its pauses.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +40,21 @@ from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
-from thinwire.loop._body import APPLY, BATCH, GRADIENT, LoopBody, ServedBody
+from thinwire.loop._body import LoopBody, ServedBody
+from thinwire.loop._control import Control, LoopComm, disconnect
 from thinwire.loop._cost import ForwardCost
 from thinwire.loop._data_checks import FirstBatches, watch_samplers
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
-from thinwire.loop._optimizer import Takeover, optimized
+from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
 from thinwire.loop._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
 from thinwire.loop._settings import adopt, settings_of
+from thinwire.loop._states import Request, State
 from thinwire.loop._stats import Counts, Stats
 from thinwire.loop._steps import Decisions, Rules
-from thinwire.loop._talk import AbstractEnds, LoopComm, Talk, disconnect
+from thinwire.loop._unequal_lengths import AbstractEnds, watch_ends
+from thinwire.loop._unfreezing import take_in_unfrozen
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -67,36 +95,34 @@ class Choosing(Protocol):
 
 
 class Loop:
-    """A method, the model and optimizer it works on, and the communicator.
-
-    The method's program runs in a fibre of the loop's own thread: to its first batch in `begin`;
-    on, when the model's first forward pass of a step begins and when the optimizer is called; to
-    its end in `finish`. Where the loop clips the exchanged gradient, the program comes to its
-    optimizer step already then, and waits there for the loop's.
+    """Runs one method for one optimizer of a model. The states are drawn at the top of the file.
 
     Args:
         method: the training method.
-        model: the model.
-        optimizer: its optimizer; `step` and `zero_grad` of this object are replaced until the end.
-        flat: the parameters in both.
+        model: the script's model.
+        optimizer: the script's optimizer. Its `step` and `zero_grad` are replaced until the end.
+        flat: the parameters that the optimizer steps.
         comm: this rank's endpoint.
         seed: of the method's generators.
-        rules: for the gradients.
+        rules: how gradients are accumulated, clipped and checked.
 
     Attributes:
-        closed: whether the model and the optimizer are ordinary again.
-        talk: what the ranks tell each other beside the method.
-        decisions: what the ranks settle together before a step.
-        journal: what this rank tells of the training; None for nothing.
-        servers: meters of the servers that run here.
         runner: runs the method's program.
-        stride: how many the next one counts for, see `rounds`; None where none may be taken.
-        stops: called when the loop ends, however it does, before it leaves the run.
-        inside_ddp: whether a hook has muted the DistributedDataParallel around the model.
-        chooser: of `method="auto"`.
+        body: what the program sees of the model and the optimizer.
+        control: carries the ranks' control messages, beside the method's own exchange.
+        decisions: what the ranks settle together before a step, such as skipping it.
+        chooser: switches the method under `method="auto"`; otherwise None.
+        cautions: warns of settings that harm the training.
+        journal: takes the lines of the record and the progress display; None without either.
+        servers: the byte meters of the parameter servers that run in this process.
+        stride: global steps that the next local step counts for. With steps by speed,
+            `tw.rounds()` sets it, and it is None between two rounds.
         length: steps of the whole training; 0 if unknown.
+        inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
+        before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
-        after_last_step: called when the method has ended and the ranks can still talk.
+        after_last_step: called when the method has ended and the ranks are still connected.
+        stops: called in reverse order when the loop closes, also after an error.
     """
 
     def __init__(
@@ -114,23 +140,26 @@ class Loop:
         self.optimizer = optimizer
         self.flat = flat
         self.comm = comm
-        self.talk = Talk(comm)
-        self.closed = False
+        self.control = self.talk = Control(comm)
+        self.chooser: Choosing | None = None
+        self.cautions = Cautions(method, comm.rank, comm.size)
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
         self.stride = None if method.paced else 1
-        self._rules = rules
-        self.stops: list[Callable[[], None]] = []
-        self.inside_ddp = False
-        self.chooser: Choosing | None = None
-        self.cautions = Cautions(method, comm.rank, comm.size)
         self.length = 0
+        self.inside_ddp = False
+
+        self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
+        self.stops: list[Callable[[], None]] = []
+
+        # STEP_TAKEN or CLOSED, which a restart of the program must not change; otherwise None.
+        self._state: State | None = None
+        self._rules = rules
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
         self._changes = Changes(model, optimizer)
-        self._exchanged = False
         self._takeover = Takeover(optimizer)
         self._plan = Plan(
             shares=(1,) * comm.size,
@@ -148,9 +177,19 @@ class Loop:
         self._first_batches = FirstBatches(comm, method.traits.lockstep)
         self._ends: AbstractEnds | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
-        self.decisions = Decisions(self.talk, flat, optimizer, rules, method)
+        self.decisions = Decisions(self.control, flat, optimizer, rules, method)
         self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
+
+    @property
+    def state(self) -> State:
+        """Where the loop is; see the diagram at the top of the file."""
+        return self._state or self.body.state
+
+    @property
+    def closed(self) -> bool:
+        """Whether the model and the optimizer are ordinary again."""
+        return self._state is State.CLOSED
 
     @property
     def steps(self) -> int:
@@ -163,12 +202,12 @@ class Loop:
         """Give all ranks rank 0's model, start the servers, and run the program to its first
         batch. Blocks."""
         if self.comm.size > 1:
-            missing = compare_models(self.talk, self.model)
+            missing = compare_models(self.control, self.model)
             with self._counts.first_transfer():
-                send_missing(self.talk, missing)
+                send_missing(self.control, missing)
             self.flat.pull()
             warn = self.method.traits.agree and self.comm.rank == 0
-            self.decisions.round_alike = rounds_alike(self.talk, self.flat.params_P.device, warn)
+            self.decisions.round_alike = rounds_alike(self.control, self.flat.params_P.device, warn)
         note_origin(self.model, {})
         if self.comm.rank == 0:
             for index in range(self.method.servers(self.comm.size)):
@@ -178,7 +217,7 @@ class Loop:
                 if not isinstance(served, RemoteTask):
                     self.servers.append(served.comm.meter)
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
-            self._ends = self.talk.ends(lambda: settings_of(self.optimizer))
+            self._ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
         self.runner.advance()
         self._attach()
         self._counts.begin()
@@ -211,7 +250,7 @@ class Loop:
         self.runner.switch(method)
 
     def keep(self, journal: Journal) -> None:
-        """Tell of the training from now on."""
+        """Write the training's steps and logged values to this journal from now on."""
         self.journal = self.body.journal = journal
         for served in self.body.served:
             served.journal = journal
@@ -220,13 +259,14 @@ class Loop:
         journal.count(self.model)
 
     def log(self, values: Values) -> None:
-        """Numbers of the step that is under way, or else of the one just taken."""
+        """Log numbers for the step that is under way, or else for the one just taken."""
         self.body.see(values)
         if self.journal is not None:
-            self.journal.log(self.steps + (self.body.wants in (GRADIENT, APPLY)), values)
+            under_way = self.state in (State.COMPUTING, State.EXCHANGED)
+            self.journal.log(self.steps + under_way, values)
 
     def _attach(self) -> None:
-        """Put ourselves before the forward pass, `step` and `zero_grad`."""
+        """Hook into the forward pass, `optimizer.step` and `optimizer.zero_grad`."""
         self._takeover.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
         self.stops += [self._takeover.end, watch_samplers(self._training)]
         if several or self._overlap is not None:
@@ -244,8 +284,8 @@ class Loop:
     def _watch_forward(self) -> None:
         """Let the program run on to where it needs the gradient as soon as a step begins.
 
-        Alone there is nobody to whom it could talk meanwhile: the call optimizer.step() is early
-        enough, and costs one switch to the program less.
+        A single rank has nothing to send meanwhile. There `optimizer.step()` is early enough, and
+        saves one switch to the program.
         """
         if not self._watches_forward:
             self._watches_forward = True
@@ -258,12 +298,12 @@ class Loop:
             return
         if not self.inside_ddp:
             refuse_wrapped(self.comm.size)
-        self._drop_exchanged()
+        self._skip_exchanged()
         if self.chooser is not None:
             self.chooser.on_forward()
         self._first_batches.see((args, kwargs))
-        if self.body.wants is BATCH:
-            self.runner.advance(True)
+        if self.state is State.BETWEEN_STEPS:
+            self.runner.advance(Request.FORWARD)
 
     def hold_gradients(self, held: bool) -> None:
         """Say whether further backward passes follow the next one before the step."""
@@ -281,7 +321,7 @@ class Loop:
         if self.closed:
             self._takeover.plain_zero_grad(set_to_none)
             return
-        self._drop_exchanged()
+        self._skip_exchanged()
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")
         follow_moves(self.flat)
@@ -305,13 +345,13 @@ class Loop:
             with torch.enable_grad():
                 loss = closure()
         self._check()
-        if self.body.wants is APPLY:
-            self.runner.advance(True)
+        if self.state is State.EXCHANGED:
+            self.runner.advance(Request.STEP)
             self._count_step()
-        elif self._exchanged:  # by a method that takes no step each time
-            self._exchanged = False
+        elif self.state is State.STEP_TAKEN:
+            self._state = None
         elif self._prepare():
-            self._run_step()
+            self._run_step(Request.STEP)
             self._count_step()
         self.decisions.stepped()
         mark_stepped(self.optimizer)
@@ -327,43 +367,38 @@ class Loop:
             )
 
     def _check(self) -> None:
-        """What may have changed since `begin`."""
+        """Follow what the script has changed since the last step, or refuse it. May block."""
+        for call in self.before_step:
+            call()
         self._check_alive()
         if self.stride is None:
             refuse_outside_rounds(self.method)
         self._changes.check()
         follow_moves(self.flat)
         if self._changes.thawed:
-            self._thaw()
+            self.unfreeze()
         self.choose()
 
     def _prepare(self) -> bool:
-        """Bring the loop's gradient to where the method takes it; whether a step is to follow."""
+        """Collect the gradient in the flat vector; return whether the ranks take this step."""
         if self._overlap is not None:
             self._overlap.take_back()
         self.flat.collect_grad()
         return self.decisions.before_step()
 
-    def _run_step(self, holds: bool = False) -> None:
-        """One step of the program with the gradient in the flat buffer."""
+    def _run_step(self, request: Request) -> None:
+        """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
         if self._ends is not None and not self.method.paced:
             self._ends.begin(self.steps + 1)
-        self._take_step(holds)
+        self._advance_step(request)
 
-    def _take_step(self, holds: bool = False) -> None:
-        """Advance the program by one step; with `holds`, only up to the optimizer's. Blocks."""
-        body = self.body
-        body.holds = holds
-        try:
-            if body.wants is BATCH:
-                body.ready = self._overlap is None
-                self.runner.advance(True)
-                body.ready = False
-            if body.wants is GRADIENT:
-                self.runner.advance()
-        finally:
-            body.holds = False
+    def _advance_step(self, request: Request) -> None:
+        """Resume the program until it is past the gradient of one step. Blocks."""
+        if self.body.state is State.BETWEEN_STEPS:
+            self.runner.advance(request)
+        if self.body.state is State.COMPUTING:
+            self.runner.advance(request)
 
     def _count_step(self) -> None:
         self.flat.settle()
@@ -383,25 +418,26 @@ class Loop:
         What comes out lies in the parameters' `grad`, in the tensors that were there, and may be
         changed until the step.
         """
-        if self.closed or self._exchanged or self.body.wants is APPLY:
+        if self.state in (State.EXCHANGED, State.STEP_TAKEN, State.CLOSED):
             return
         self._check()
         grads = [param.grad for param in self.flat.params]
         if not self._prepare():
             return
-        self._run_step(holds=True)
-        if self.body.wants is APPLY:
+        self._run_step(Request.EXCHANGE)
+        if self.state is State.EXCHANGED:
             self.flat.return_grad(grads)
         else:
-            self._exchanged = True
+            self._state = State.STEP_TAKEN
             self._count_step()
 
-    def _drop_exchanged(self) -> None:
-        """Exchanged gradients whose step never came: the loop has skipped it."""
-        if self.body.wants is APPLY:
-            self.runner.advance(False)
+    def _skip_exchanged(self) -> None:
+        """End a step whose gradients were exchanged, but for which no `optimizer.step()` came."""
+        if self.state is State.EXCHANGED:
+            self.runner.advance(Request.SKIP)
             self._count_step()
-        self._exchanged = False
+        elif self.state is State.STEP_TAKEN:
+            self._state = None
 
     def before_clipping(self, grads: list[torch.Tensor]) -> None:
         """Exchange first, if torch is about to clip these gradients and the rules say so."""
@@ -439,38 +475,29 @@ class Loop:
     @property
     def inside_step(self) -> bool:
         """Whether the method is anywhere but before its next batch."""
-        return self.body.wants is not BATCH
+        return self.body.state is not State.BETWEEN_STEPS
 
     def compare_steps(self, steps: int) -> None:
         """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
-        told = self.talk.share(steps, "resumed steps")
+        told = self.control.share(steps, "resumed steps")
         if len(set(told)) > 1 and self.method.traits.synchronous:
             raise InputError(f"the ranks' checkpoints are from different steps, by rank: {told}")
 
-    def go_on(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
+    def restart(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
         """Restart the method from a state; see `MethodState`. May block."""
         saved = MethodState(steps=steps, state=state, ranks={}, rng=rng, shared_rng=shared_rng)
         self.runner.restart(saved)
 
-    def _thaw(self) -> None:
-        """Take in parameters that were frozen until now; all ranks do, at the same step."""
-        if not (self.method.traits.resumable and self.method.equal_steps and self._overlap is None):
-            raise InputError(
-                "a parameter that was frozen when distribute() was called is trainable now, which "
-                f"{type(self.method).__name__} doesn't support; call tw.finish() and distribute() "
-                "again on every rank"
-            )
-        worker, before = self.worker, vars(self.worker.state)
-        state: dict[str, Any] = self.flat.take_in(
-            self.model, optimized(self.optimizer), before, worker.models
-        )
-        for name, sizes in worker.by_layer.items():
-            if sizes and name in before:
-                state[name] = dict(zip(sizes, before[name].split([*sizes.values()]), strict=True))
-            else:
-                state.pop(name, None)
+    go_on = restart
+
+    def unfreeze(self) -> None:
+        """Take in parameters that have become trainable. All ranks call, at the same step."""
+        state = take_in_unfrozen(self.method, self.worker, self.flat, self.optimizer)
         self._changes = Changes(self.model, self.optimizer)
-        self.go_on(self.steps, state, worker.rng.get_state(), worker.shared_rng.get_state())
+        generators = self.worker.rng.get_state(), self.worker.shared_rng.get_state()
+        self.restart(self.steps, state, *generators)
+
+    _thaw = unfreeze
 
     # The end.
 
@@ -485,7 +512,7 @@ class Loop:
         try:
             if self.runner.error is not None:
                 raise self.runner.error
-            self._run_out()
+            self._run_to_end()
             self.cautions.length(self.steps)
             self.after_last_step(self)
             if self.journal is not None:
@@ -495,14 +522,14 @@ class Loop:
             raise
         self.close(None)
 
-    def _run_out(self) -> None:
+    def _run_to_end(self) -> None:
         own_steps = self.steps
         if self.method.paced and self.stride is not None:
             raise InputError(
                 "the training ended inside a round: break out of tw.rounds() only between two "
                 "rounds"
             )
-        self._drop_exchanged()
+        self._skip_exchanged()
         if self._overlap is not None:
             self._overlap.end()
         if self.chooser is not None:
@@ -510,7 +537,7 @@ class Loop:
         self.decisions.leave()
         self._first_batches.end()
         if self._ends is not None:
-            self._follow(self._ends)
+            self._take_empty_steps(self._ends)
         self._end_program()
         if self._ends is not None and self.method.traits.agree:
             self.decisions.bring_together(own_steps)
@@ -521,33 +548,32 @@ class Loop:
             if not self.runner.paused:
                 return
             self.flat.clear_grad()
-            # Without other ranks nobody has taken the step that a last forward pass began.
-            self.body.in_vain = self.body.wants is GRADIENT
-            self.runner.advance(False)
+            # A last forward pass may have begun a step that never came.
+            self.runner.advance(Request.FLUSH if self.state is State.COMPUTING else Request.END)
         raise ThinwireError(
             f"the program of {type(self.method).__name__} keeps asking for batches after the last "
             "one; make it return when batches() is exhausted, or at w.plan.steps"
         )
 
-    def _follow(self, ends: AbstractEnds) -> None:
+    def _take_empty_steps(self, ends: AbstractEnds) -> None:
         """Take empty steps for as long as another rank takes real ones.
 
-        A step that was begun by a forward pass but never taken is taken by all, in vain.
+        If some rank's last forward pass had no `optimizer.step()`, its method has begun a step and
+        may have sent messages for it. All ranks complete that step, without an update.
         """
-        ends.leave(self.steps, self.steps + (self.body.wants is GRADIENT))
+        ends.leave(self.steps, self.steps + (self.state is State.COMPUTING))
         while True:
-            further, settings, begun = ends.beyond(self.steps)
+            further, settings, begun = ends.wait_for_step(self.steps)
             adopt(self.optimizer, settings)  # also at the end: a method may still apply something
             if not further:
                 break
-            self._empty_step()
+            self._empty_step(Request.STEP)
         if begun > self.steps:
-            self.body.in_vain = True
-            self._empty_step()
+            self._empty_step(Request.FLUSH)
 
-    def _empty_step(self) -> None:
+    def _empty_step(self, request: Request) -> None:
         self.flat.clear_grad()
-        self._take_step()
+        self._advance_step(request)
         self.runner.steps += 1
 
     def close(self, error: BaseException | None) -> None:
@@ -555,7 +581,7 @@ class Loop:
         the others what went wrong."""
         if self.closed:
             return
-        self.closed = True
+        self._state = State.CLOSED
         for stop in reversed(self.stops):
             stop()
         if error is not None:

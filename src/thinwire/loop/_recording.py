@@ -22,11 +22,12 @@ from rich.console import Console
 
 from thinwire._base.flat import Flat, digest
 from thinwire._base.observing import LastingStream, Observer
+from thinwire._base.printing import guarded
 from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
+from thinwire.loop._control import Control
 from thinwire.loop._journal import Asked, Sink
 from thinwire.loop._loop import Loop
-from thinwire.loop._talk import Talk
 from thinwire.methods import METHODS, Method
 from thinwire.report import Line, Recorder, Run, RunView
 from thinwire.report.heading import header
@@ -132,7 +133,7 @@ class RankSink(Sink):
     def start(self) -> None:
         """Meet the other ranks' sinks, and count from now on. All ranks call. Blocks."""
         if self._asked.record is not None:
-            self._open(self._asked.record, Talk(self._comm).share(socket.gethostname(), "hosts"))
+            self._open(self._asked.record, Control(self._comm).share(socket.gethostname(), "hosts"))
         if self._energy is not None:
             self._energy.start()
         meter = self._comm.meter
@@ -250,7 +251,7 @@ class RootSink(RankSink):
             None,
             0,
             whose="rank 0" if comm.size > 1 else "",
-            console=Console(file=stream, force_terminal=False),
+            console=guarded(Console(file=stream, force_terminal=False)),
             interval=_INTERVAL,
         )
         self._record.sinks.append(partial(self._show, self._view.feed))

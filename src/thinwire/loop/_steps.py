@@ -11,7 +11,7 @@ import torch
 
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError, nearest
-from thinwire.loop._talk import AbstractFacts, OwnFacts, Talk
+from thinwire.loop._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
 
 _ONLY = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
@@ -64,7 +64,7 @@ class Decisions:
     """Whether a step is taken, what each rank's gradient weighs, which layers none has used.
 
     Args:
-        talk: between the ranks.
+        control: between the ranks.
         flat: the parameters and gradients.
         optimizer: whose settings are to be equal.
         rules: for gradients that aren't finite.
@@ -79,23 +79,28 @@ class Decisions:
     """
 
     def __init__(
-        self, talk: Talk, flat: Flat, optimizer: torch.optim.Optimizer, rules: Rules, method: Method
+        self,
+        control: Control,
+        flat: Flat,
+        optimizer: torch.optim.Optimizer,
+        rules: Rules,
+        method: Method,
     ):
         self.void = self.own_overflow = False
         self.skipped = 0
-        self.savers: AbstractFacts | None = None
+        self.savers: AbstractGather | None = None
         self.round_alike = True
-        self._talk = talk
-        self._comm = talk.comm
+        self._control = control
+        self._comm = control.comm
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
         self._together = self._scales_compared = False
-        self._facts: AbstractFacts = OwnFacts()
+        self._gather: AbstractGather = OwnGather()
         self.follow(method)
         self._telling = False
         self._factor = 1.0
-        self._compared = talk.comm.size == 1
+        self._compared = control.comm.size == 1
         self._some_unused: bool | None = None
         self._sets_to_none = True
         self._never_used: set[int] | None = None
@@ -107,7 +112,9 @@ class Decisions:
         self._local = self._together and _steps_locally(method)
         self._alike = method.traits.lockstep and several
         if self._together != before:
-            self._facts = self._talk.facts("facts of a step") if self._together else OwnFacts()
+            self._gather = (
+                self._control.gather("facts of a step") if self._together else OwnGather()
+            )
 
     def compare(self) -> None:
         """Once, before the first step: hold the ranks to equal settings. Blocks.
@@ -117,12 +124,12 @@ class Decisions:
         """
         if not self._compared:
             self._compared = True
-            self._talk.compare_settings(self._optimizer)
+            self._control.compare_settings(self._optimizer)
 
     def _share(self, kind: str, value: Any) -> list[Any]:
         """A value of every rank whose loop goes on. Blocks."""
         self._drop_told()
-        self._facts.tell([kind, value])
+        self._gather.post([kind, value])
         return self._heard()
 
     def _heard(self) -> list[Any]:
@@ -131,7 +138,7 @@ class Decisions:
         Raises:
             InputError: naming those that do what others don't.
         """
-        told = self._facts.hear()
+        told = self._gather.wait()
         for kind, what in _ONLY.items():
             count = sum(each == kind for each, _ in told)
             if 0 < count < len(told):
@@ -191,7 +198,7 @@ class Decisions:
             self._count_skip()
         elif self._alike and self._some_unused is not False and not self._telling:
             # Where a method adds up several gradients, those of its first step count.
-            self._facts.tell(["step", flat.unused])
+            self._gather.post(["step", flat.unused])
             self._telling = True
         return finite
 
@@ -250,7 +257,7 @@ class Decisions:
     def leave(self) -> None:
         """The loop has ended; all ranks call at their ends. Blocks if no step came before."""
         self.compare()
-        self._facts.leave()
+        self._gather.leave()
         if self.savers is not None:
             self.savers.leave()
 
@@ -262,12 +269,12 @@ class Decisions:
             steps: that this rank's loop has taken.
         """
         flat = self._flat
-        digests = self._talk.share(digest(flat.params_P), "digest")
+        digests = self._control.share(digest(flat.params_P), "digest")
         if len(set(digests)) == 1:
             return
-        lengths = self._talk.share(steps, "steps")
+        lengths = self._control.share(steps, "steps")
         root = lengths.index(max(lengths))
-        self._talk.broadcast(flat.params_P.data, 0, root)
+        self._control.broadcast(flat.params_P.data, 0, root)
         flat.push()
         # What a loop has done to exchanged gradients, ranks that ended sooner can't know.
         astray = [

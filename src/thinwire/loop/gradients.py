@@ -20,9 +20,9 @@ import torch
 from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
-from thinwire.loop._body import APPLY
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import ended, running, running_loops
+from thinwire.loop._states import State
 from thinwire.loop._stats import Stats, together
 
 
@@ -131,7 +131,7 @@ def _grads_to_clip(loop: Loop, grads: list[torch.Tensor]) -> list[torch.Tensor]:
     before = [param.grad for param in flat.params]
     if loop.comm.size > 1:
         loop.before_clipping(grads)
-    if loop.body.wants is not APPLY:
+    if loop.state is not State.EXCHANGED:
         absent = flat.untouched_grads()
     elif [*map(id, grads)] == [id(grad) for grad in before if grad is not None]:
         # The exchange may have brought gradients of layers that only other ranks have used.

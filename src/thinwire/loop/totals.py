@@ -17,12 +17,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.flat import digest
 from thinwire.errors import InputError
+from thinwire.loop._control import Control
 from thinwire.loop._data_checks import warn_of_unequal
 from thinwire.loop._generators import Generators
 from thinwire.loop._journal import num_samples
 from thinwire.loop._loaders import Division, check_undivided, is_plain, made_generators
 from thinwire.loop._running import running
-from thinwire.loop._talk import Talk
 from thinwire.loop.public import rank, size
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.seeds import seed_for
@@ -46,14 +46,14 @@ def total(**numbers: Any) -> dict[str, Any]:
     Raises:
         InputError: no number, or no way to the other ranks.
     """
-    talk = _talk()
-    if talk is None and size() > 1:
+    control = _control()
+    if control is None and size() > 1:
         raise InputError(
             "total() needs the other ranks: call it on all of them, after tw.distribute() and "
             "before tw.finish()"
         )
     own = {key: packed(_checked(key, value)) for key, value in numbers.items()}
-    told = [own] if talk is None else talk.share(own, "total")
+    told = [own] if control is None else control.share(own, "total")
     if any(each.keys() != own.keys() for each in told):
         names = " / ".join(", ".join(each) for each in told)
         raise InputError(f"total() was given different names on different ranks: {names}")
@@ -91,26 +91,28 @@ def evaluate(
     Raises:
         InputError: no samples, or data that are divided already.
     """
-    talk = _talk()
-    place = (0, 1) if talk is None else (rank(), size())
+    control = _control()
+    place = (0, 1) if control is None else (rank(), size())
     found: dict[str, Values] = {}
     whole = data.whole if isinstance(data, ShardedLoader) else data
     if isinstance(whole, DataLoader):
         check_undivided(whole)
-    if talk is not None and not getattr(whole, "_compared", False):
-        marks = talk.share([data_fingerprint(getattr(whole, "dataset", whole))], "evaluated data")
+    if control is not None and not getattr(whole, "_compared", False):
+        marks = control.share(
+            [data_fingerprint(getattr(whole, "dataset", whole))], "evaluated data"
+        )
         if not place[0]:
             warn_of_unequal(marks)
         if isinstance(whole, DataLoader):  # once: from now on its caches differ by rank
             vars(whole)["_compared"] = True
-    with _borrowed(model, talk), _undisturbed(model, whole):
+    with _borrowed(model, control), _undisturbed(model, whole):
         for batch in _seeded(_part(whole, *place), *place):
             values = measure(*batch) if isinstance(batch, list | tuple) else measure(batch)
             named = values if isinstance(values, Mapping) else {"": values}
             for name, value in named.items():
                 found.setdefault(name, Values(metric is not None)).add(value, batch)
     own = {name: values.packed() for name, values in found.items()}
-    told = [own] if talk is None else talk.share(own, "evaluation")
+    told = [own] if control is None else control.share(own, "evaluation")
     names = list(dict.fromkeys(name for each in told for name in each))
     if not names:
         raise InputError("evaluate() was given no data")
@@ -133,7 +135,7 @@ def _checked(name: str, value: Any) -> Any:
     )
 
 
-def _talk() -> Talk | None:
+def _control() -> Control | None:
     """The way to the other ranks; None where there are none, or no loop."""
     return running[0].talk if running and running[0].comm.size > 1 else None
 
@@ -197,21 +199,21 @@ def _seeded(batches: Iterable[Any], first: int, step: int) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def _borrowed(model: nn.Module, talk: Talk | None) -> Iterator[None]:
+def _borrowed(model: nn.Module, control: Control | None) -> Iterator[None]:
     """Within: all ranks have rank 0's parameters and buffers. Only what differs is sent."""
     groups: dict[Any, list[torch.Tensor]] = {}
-    for kind, tensors in enumerate((model.parameters(), model.buffers()) if talk else ()):
+    for kind, tensors in enumerate((model.parameters(), model.buffers()) if control else ()):
         for tensor in tensors:
             if tensor.dtype in DTYPES:
                 groups.setdefault((kind, tensor.dtype), []).append(tensor.data)
     changed = []
     try:
-        if talk is not None:
+        if control is not None:
             own = [torch.cat([t.reshape(-1).cpu() for t in group]) for group in groups.values()]
-            told = talk.share([digest(each) for each in own], "evaluated model")
+            told = control.share([digest(each) for each in own], "evaluated model")
             for index, (group, kept) in enumerate(zip(groups.values(), own, strict=True)):
                 if any(marks[index] != told[0][index] for marks in told):
-                    talk.broadcast(theirs := kept.clone(), index)
+                    control.broadcast(theirs := kept.clone(), index)
                     changed.append((group, kept))
                     _write(group, theirs)
         yield
