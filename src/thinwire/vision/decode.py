@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 
 from thinwire.errors import InputError
 from thinwire.extras import needs
-from thinwire.vision.images import IGNORE, Record
+from thinwire.vision.images import IGNORE, OWN_EXTREMES, Levels, Record
 
 with needs("pillow", "reading images"):
     from PIL import ExifTags, Image
@@ -27,8 +28,10 @@ COLOUR = 1 << 24
 if Image.MAX_IMAGE_PIXELS:
     Image.MAX_IMAGE_PIXELS = max(Image.MAX_IMAGE_PIXELS, MAX_PIXELS)
 
-_FORMATS = ("JPEG", "PNG", "BMP", "GIF", "PPM", "TIFF", "WEBP", "JPEG2000", "AVIF")
+_FORMATS = ("JPEG", "PNG", "BMP", "GIF", "PPM", "TIFF", "WEBP", "JPEG2000", "AVIF", "HEIF")
 """Not all of Pillow's: it hands EPS files to Ghostscript."""
+
+_HEIC = re.compile(rb"....ftyp(he[iv][cxms]|m[is]f1)", re.S)
 
 _TURNS = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -55,22 +58,28 @@ class ImageError(InputError):
         return f"{self.file}: {self.problem}"
 
 
-def load_image(source: Source, size: Size = None, *, at_least: int = 0) -> Image.Image:
+def load_image(
+    source: Source, size: Size = None, *, at_least: int = 0, levels: Levels | None = None
+) -> Image.Image:
     """An image in 8-bit RGB, turned upright, with transparency on white.
 
     Args:
         source: a record, a path or a file's bytes.
         size: stretch it to this side, or width and height.
         at_least: without `size`, let a large JPEG decode faster, to sides no shorter than this.
+        levels: black and white, if it has more than 8 bits. By default they are a record's own,
+            and else they follow from the image's values.
 
     Raises:
         ImageError: unreadable, damaged, or larger than `MAX_PIXELS`.
     """
     size = (size, size) if isinstance(size, int) else size
+    if levels is None and isinstance(source, Record):
+        levels = source.levels
     with _opened(source) as file:
         if side := 2 * max(size) if size else at_least:
             file.draft(None, (side, side))
-        image = _turned(_rgb(file), _orientation(file))
+        image = _turned(_rgb(file, levels), _orientation(file))
     image.info.clear()  # so that nobody turns it twice, or saves a photo's position in a report
     return image.resize(size, Image.Resampling.BILINEAR) if size else image
 
@@ -82,12 +91,20 @@ def image_size(source: Source) -> tuple[int, int]:
 
 def inspect(source: Source, *, decode: bool) -> tuple[tuple[int, int], int]:
     """The upright size and the EXIF orientation. Decoding also finds truncated files."""
+    return examine(source, decode=decode)[:2]
+
+
+def examine(source: Source, *, decode: bool) -> tuple[tuple[int, int], int, Levels | None]:
+    """What `inspect` gives, and the range of the values of a decoded image of more than 8 bits."""
+    values = None
     with _opened(source) as file:
         (width, height), orientation = file.size, _orientation(file)
         if decode:
             file.draft(None, (1, 1))
             file.load()
-    return ((height, width) if orientation >= 5 else (width, height)), orientation
+            values = _deep_values(file)
+    size = (height, width) if orientation >= 5 else (width, height)
+    return size, orientation, None if values is None else _range(values)
 
 
 def load_mask(record: Record, size: Size = None) -> np.ndarray:
@@ -157,10 +174,8 @@ def _opened(source: Source) -> Iterator[Image.Image]:
     source = source.path if isinstance(source, Record) else source
     name = "image" if isinstance(source, bytes) else os.fspath(source)
     Image.init()
-    formats = [each for each in _FORMATS if each in Image.OPEN]
     try:
-        stream = io.BytesIO(source) if isinstance(source, bytes) else name
-        with Image.open(stream, formats=formats) as file:
+        with _open(source if isinstance(source, bytes) else name, name) as file:
             if file.width * file.height > MAX_PIXELS:
                 raise Image.DecompressionBombError
             yield file
@@ -169,10 +184,32 @@ def _opened(source: Source) -> Iterator[Image.Image]:
     except (Image.DecompressionBombError, Image.DecompressionBombWarning):
         raise ImageError(name, f"more than the limit of {MAX_PIXELS:,} pixels") from None
     except Image.UnidentifiedImageError:
-        problem = "not an image in a format that is read (JPEG, PNG, TIFF, WebP, BMP, GIF, AVIF)"
-        raise ImageError(name, problem) from None
+        kinds = "JPEG, PNG, TIFF, WebP, BMP, GIF, AVIF, HEIC"
+        raise ImageError(name, f"not an image in a format that is read ({kinds})") from None
     except Exception as error:  # Pillow's parsers raise many kinds on damaged files
         raise ImageError(name, getattr(error, "strerror", None) or f"damaged: {error}") from None
+
+
+def _open(source: bytes | str, name: str) -> Image.Image:
+    """Loads the library for HEIC when it meets the first such photo, whatever its ending."""
+
+    def attempt() -> Image.Image:
+        formats = [each for each in _FORMATS if each in Image.OPEN]
+        return Image.open(io.BytesIO(source) if isinstance(source, bytes) else source, "r", formats)
+
+    try:
+        return attempt()
+    except Image.UnidentifiedImageError:
+        with io.BytesIO(source) if isinstance(source, bytes) else open(source, "rb") as stream:
+            if not _HEIC.match(stream.read(12)):
+                raise
+    try:
+        with needs("pillow-heif", "a HEIC photo"):
+            import pillow_heif
+    except InputError as error:
+        raise ImageError(name, str(error)) from None
+    pillow_heif.register_heif_opener()
+    return attempt()
 
 
 def _orientation(file: Image.Image) -> int:
@@ -189,13 +226,48 @@ def _turned(image: Image.Image, orientation: int) -> Image.Image:
     return image if orientation == 1 else image.transpose(_TURNS[orientation])
 
 
-def _rgb(image: Image.Image) -> Image.Image:
-    if image.mode[0] in "IF":  # Pillow would clip these at 255
-        values = np.nan_to_num(np.asarray(image, np.float32))
-        values -= min(values.min(), 0)
-        top = values.max()
-        white = next((level for level in (1, 255, 4095, 65535) if top <= level), top)
-        image = Image.fromarray((values * (255 / white)).round().astype(np.uint8))
+def common_levels(ranges: Iterable[Levels]) -> Levels:
+    """Black and white for images whose values have these ranges: 0..1, or 8, 12 or 16 bits.
+
+    >>> common_levels([(0, 200), (10, 3000)]), common_levels([(-1000, 400)])
+    ((0, 4095), (-1000, 3095))
+    """
+    lows, highs = zip(*ranges, strict=True)
+    black = min(0, *lows)
+    top = max(highs) - black
+    return black, black + next((level for level in (1, 255, 4095, 65535) if top <= level), top)
+
+
+def _deep_values(image: Image.Image) -> np.ndarray | None:
+    """The values of an image with more than 8 bits, which Pillow would clip at 255."""
+    return np.nan_to_num(np.asarray(image, np.float32)) if image.mode[0] in "IF" else None
+
+
+def _range(values: np.ndarray) -> Levels:
+    """The extremes without a thousandth of the pixels at each end, which may be hot or dead."""
+    spare = -(-values.size // 1000) if values.size > 16 else 0
+    ends = spare, values.size - 1 - spare
+    low, high = np.partition(values, ends, axis=None)[list(ends)].tolist()
+    return low, high
+
+
+def _rgb(image: Image.Image, levels: Levels | None) -> Image.Image:
+    if (values := _deep_values(image)) is not None:
+        if levels == OWN_EXTREMES:
+            levels = common_levels([(float(values.min()), float(values.max()))])
+        black, white = levels or common_levels([_range(values)])
+        values = (values - black) * (255 / (white - black))
+        image = Image.fromarray(values.round().clip(0, 255).astype(np.uint8))
     elif image.has_transparency_data:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+        return _on_white(image)
     return image.convert("RGB")
+
+
+def _on_white(image: Image.Image) -> Image.Image:
+    """Strip by strip, since each whole copy of a large photo takes hundreds of megabytes."""
+    flat = Image.new("RGB", image.size)
+    step = max(1, 2**20 // image.width)
+    for top in range(0, image.height, step):
+        strip = image.crop((0, top, image.width, min(top + step, image.height))).convert("RGBA")
+        flat.paste(Image.alpha_composite(Image.new("RGBA", strip.size, "white"), strip), (0, top))
+    return flat

@@ -9,7 +9,8 @@ import numpy as np
 
 from thinwire.errors import InputError, nearest
 from thinwire.vision.images import IGNORE, ImageSet, in_order
-from thinwire.vision.readers.folder import column_name, own_folders
+from thinwire.vision.readers.columns import column_name
+from thinwire.vision.readers.folder import own_folders
 
 _RULES = ("auto", "iid", "dirichlet:ALPHA", "classes:COUNT", "column:NAME", "folder", "FILE.json")
 

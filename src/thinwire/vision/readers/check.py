@@ -7,9 +7,18 @@ from dataclasses import replace
 
 import numpy as np
 
-from thinwire.vision.decode import MAX_PIXELS, ImageError, inspect, mask_values
+from thinwire.vision.decode import MAX_PIXELS, ImageError, examine, mask_values
 from thinwire.vision.images import IGNORE, Box, Mask, Record
 from thinwire.vision.readers.folder import Entry, Folder
+
+MAX_BOXES = 100_000
+"""On one image."""
+
+MAX_OUTLINE = 10_000_000
+"""Pixels along all polygons of one image. Drawing takes memory in proportion."""
+
+MAX_DRAWN = 20_000_000_000
+"""An image's shapes times its pixels, since each shape is drawn at full size."""
 
 Size = tuple[float, float]
 
@@ -20,12 +29,16 @@ def checked(folder: Folder, entry: Entry, *, decode: bool) -> Record | None:
     if not (decode or record.boxes or record.mask):
         return record
     try:
-        size, orientation = inspect(record, decode=decode)
+        size, orientation, levels = examine(record, decode=decode)
     except ImageError as error:
         folder.flaw(record.path, error.problem, skipped=True)
         return None
+    record = replace(record, levels=levels) if levels else record
     if not (record.boxes or record.mask):
         return record
+    if len(record.boxes or ()) > MAX_BOXES:
+        folder.flaw(source, f"more than the limit of {MAX_BOXES:,} boxes an image", skipped=True)
+        return None
     frame, turn = size, 1
     if stated == (1, 1):
         frame = stated
@@ -45,12 +58,27 @@ def checked(folder: Folder, entry: Entry, *, decode: bool) -> Record | None:
         except ImageError as error:
             folder.flaw(error.file, error.problem, skipped=True)
             mask = None
+    elif mask and (problem := _too_costly(mask, frame, size)):
+        folder.flaw(source, f"{problem}; they give no mask")
+        mask = None
     elif mask and stated in (frame, (0, 0)):
         index = dict.fromkeys([0, *(value for value, _ in mask.shapes)], 0)
         mask = replace(mask, size=frame, orientation=turn, index=index)
     else:
         mask = None
     return replace(record, mask=mask) if mask or record.label or record.boxes is not None else None
+
+
+def _too_costly(mask: Mask, frame: Size, size: Size) -> str:
+    """Why a few bytes of shapes would take very long to draw; "" if they don't."""
+    # A label file may also claim a huge size for a tiny image.
+    most = min(MAX_DRAWN, MAX_BOXES * math.prod(size)) // math.prod(frame)
+    if len(mask.shapes) > most:
+        return f"more than the limit of {most:,.0f} shapes at {_text(frame)} pixels"
+    polygons = (p.reshape(-1, 2) for _, s in mask.shapes if isinstance(s, list) for p in s)
+    if sum(float(abs(p[1:] - p[:-1]).sum()) for p in polygons) > MAX_OUTLINE:
+        return f"its polygons are longer than the limit of {MAX_OUTLINE:,} pixels"
+    return ""
 
 
 def _turn(labelled: Size, size: Size, orientation: int) -> int | None:

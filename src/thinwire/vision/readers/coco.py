@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Mask, Record
-from thinwire.vision.readers.folder import MAX_LABEL_FILE, Entry, Folder
+from thinwire.vision.readers.documents import MAX_LABEL_FILE, parse_json
+from thinwire.vision.readers.folder import Entry, Folder
+from thinwire.vision.readers.labelme import is_labelme
+
+# The keys that are read, and those that can hold no label, group or split.
+_TOP = ("images", "annotations", "categories", "info", "licenses", "type")
+_IMAGE = ("id", "file_name", "width", "height", "license", "date_captured")
+_URLS = ("coco_url", "flickr_url")
+_ANNOTATION = ("id", "image_id", "category_id", "bbox", "area", "iscrowd", "segmentation")
 
 
 def read_coco(folder: Folder) -> list[Entry]:
@@ -22,9 +30,15 @@ def read_coco(folder: Folder) -> list[Entry]:
     entries: list[Entry] = []
     for file in instances or files:
         with folder.reading(file):
-            data = json.loads(read_text(file, limit=MAX_LABEL_FILE), object_hook=_compact)
+            data = parse_json(read_text(file, limit=MAX_LABEL_FILE), _compact)
             if isinstance(data, dict) and "images" in data and "annotations" in data:
-                entries += _entries(folder, file, data)
+                entries += (own := list(_entries(folder, file, data)))
+                if own:
+                    folder.used.add(file)
+                else:
+                    folder.unclear[file] = "none of its images is found"
+            elif is_labelme(data):
+                folder.labelme[file] = data | {"imageData": None}
     return entries
 
 
@@ -45,6 +59,9 @@ def _entries(folder: Folder, file: str, data: dict[str, Any]) -> Iterator[Entry]
     for number in sorted(names):
         folder.category_ids.setdefault(names[number], number)
     values = {name: i + 1 for i, name in enumerate(folder.category_ids)}
+    folder.pass_over("COCO's files", data.keys() - _TOP)
+    keys = {key for each in data["annotations"] for key in each if key not in _ANNOTATION}
+    folder.pass_over("COCO's annotations", keys)
     annotations = defaultdict(list)
     for each in data["annotations"]:
         annotations[str(each.get("image_id"))].append(each)
@@ -70,6 +87,9 @@ def _entries(folder: Folder, file: str, data: dict[str, Any]) -> Iterator[Entry]
             drawn = tuple((-1 if box.crowd else values[box.label], shape) for box, shape in shapes)
             mask = Mask(shapes=drawn) if masked and len(drawn) == len(boxes) else None
             record = Record(path, split=folder.split_of(path, file), boxes=tuple(boxes), mask=mask)
+            if own and not boxes and not folder.legacy:  # it is no background image
+                record = replace(record, boxes=None)
+            record = folder.with_keys(record, "COCO's images", image, _IMAGE + _URLS)
             yield Entry(record, f"{file}, {image['file_name']}", size)
     for number, lost in annotations.items():
         folder.flaw(file, f"{len(lost)} annotations of image {number}, which is not listed")

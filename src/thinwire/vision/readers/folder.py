@@ -7,20 +7,22 @@ import os
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property, lru_cache
 from itertools import takewhile
 from operator import eq
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from thinwire._base.files import read_text
 from thinwire.errors import InputError
 from thinwire.vision.images import Flaw, Record
+from thinwire.vision.readers.columns import BLANK, Chosen, column_name, roles_of
 
-MAX_LABEL_FILE = 1 << 30
-"""Bytes; twice the annotations of COCO's training set."""
+MAX_COLUMNS = 10_000
+"""Of a table, which may have a column of 0 and 1 for each class."""
 
 SPLITS = {
     **dict.fromkeys(("train", "training", "trainval"), "train"),
@@ -29,14 +31,18 @@ SPLITS = {
 }
 SITE = re.compile(r"(site|client|clinic|hospital|center|centre)(?![a-z]{2})", re.I)
 
-# HEIC and DICOM are listed so that they are reported, not passed over.
+# DICOM is listed so that such files are reported, not passed over.
 _IMAGE = re.compile(r"\.(jpe?g|jfif|png|bmp|gif|tiff?|webp|avif|jp2|p[bgp]m|hei[cf]|dcm)$", re.I)
 _PLAIN = re.compile(r"(jpeg)?images?|imgs?|data", re.I)
 _MASK_FOLDER = re.compile(
     r"mask|segmentation|ground.?truth|trimap|^(labels?|annotations?|ann(_dir)?|gt|segs?)$", re.I
 )
 _MASK_ENDING = re.compile(r"[_. -](mask|segmentation|seg|gt|label)$")
-_UNUSED = re.compile(r"_superpixels\.png$|/SegmentationObject/", re.I)
+_PREVIEW = re.compile(
+    r"_superpixels\.png$|/SegmentationObject(PNG)?/"
+    r"|/(Annotations|SegmentationClass|SegmentationObject)Visualization/",
+    re.I,
+)
 
 
 class Entry(NamedTuple):
@@ -57,6 +63,7 @@ class Index:
         self._paths: dict[str, list[str]] = defaultdict(list)
         for path in paths:
             self._paths[stem(path)].append(path)
+        self._alike: dict[tuple[str, ...], bool] = {}
         self._within: dict[tuple[str, str], list[str]] = defaultdict(list)
         for key, same in self._paths.items():
             for path in same if len(same) > 8 else ():
@@ -96,25 +103,52 @@ class Index:
         found = self.matches(name, near)
         if not found:
             raise InputError(f"image {name!r} not found")
-        if not all(filecmp.cmp(found[0], other, shallow=False) for other in found[1:]):
+        if found[1:] and (key := tuple(found)) not in self._alike:
+            self._alike[key] = all(filecmp.cmp(found[0], other, False) for other in found[1:])
+        if found[1:] and not self._alike[tuple(found)]:
             raise InputError(f"{name!r} could be {found[0]} or {found[1]}")
         return found[0]
 
 
 class Folder:
-    """The files under `root`. `only` is a label file to read in place of others of its kind."""
+    """The files under `root`, and what the readers have made of them.
 
-    def __init__(self, root: Path, only: str | None = None):
-        self.root, self.only = root, only
+    Args:
+        root: the data's folder.
+        only: a label file to read in place of others of its kind.
+        chosen: the columns that the user has named.
+        legacy: see `read_images`.
+
+    Attributes:
+        used: the files, other than pictures, that have contributed to a record.
+        unclear: label files that weren't understood, each with the reason.
+        open_columns: for each table without classes, the columns that could hold them.
+        columns: the names of all columns and keys that describe images, as an ordered set.
+        unused_keys: by the kind of file or object that has them.
+        excluded: images that the data's own split leaves out.
+        labelme: the content of LabelMe's files, so that no JSON file is parsed twice.
+    """
+
+    def __init__(self, root: Path, only: str | None, chosen: Chosen, legacy: bool):
+        self.root, self.only, self.chosen, self.legacy = root, only, chosen, legacy
         self.flaws: list[Flaw] = []
         self.notes: list[str] = []
-        self.unlabelled: list[str] = []
+        self.used: set[str] = set()
+        self.unclear: dict[str, str] = {}
+        self.open_columns: dict[str, list[str]] = {}
+        self.columns: dict[str, None] = {}
+        self.unused_keys: dict[str, set[str]] = defaultdict(set)
+        self.excluded: set[str] = set()
+        self.labelme: dict[str, dict[str, Any]] = {}
         self.category_ids: dict[str, int] = {}
         self.mask_names: dict[int, str] = {}
         self.pictures: list[str] = []
         self.others: list[str] = []
+        self.previews: list[str] = []
         for path in _walk(str(root), self.flaws):
-            if not _UNUSED.search(path):
+            if _PREVIEW.search(path):
+                self.previews.append(path)
+            elif not (legacy and path.lower().endswith((".heic", ".heif"))):
                 (self.pictures if _IMAGE.search(path) else self.others).append(path)
 
     @cached_property
@@ -175,21 +209,71 @@ class Folder:
     def split_of(self, image: str, source: str = "") -> str | None:
         """An image's split: by a list like train.txt, its label file's name, or its folder."""
         return (
-            self._listed.get(image)
+            self.listed.get(image)
             or split_in(os.path.basename(source))
             or split_in(os.path.dirname(self.relative(image)))
         )
 
     @cached_property
-    def _listed(self) -> dict[str, str]:
+    def listed(self) -> dict[str, str]:
+        """The split of each image that a list such as train.txt or autosplit_val.txt names."""
+        names = ("trainval", "train", "test", "valid", "val")
+        files = [file for name in names for file in self.files(f"/{name}.txt")]
+        if not (files or self.legacy):
+            files = [file for file in self.files(".txt") if split_in(os.path.basename(file))]
+            files = [file for file in files if not self.index.matches(file[:-4], file)]
+            files.sort(key=lambda file: split_in(os.path.basename(file)) != "train")
         listed = {}
-        for name in ("trainval", "train", "test", "valid", "val"):
-            for file in self.files(f"/{name}.txt"):
-                with self.reading(file):
-                    for line in read_text(file).splitlines():
-                        for image in self.index.matches(line.strip(), file):
-                            listed[image] = SPLITS[name]
+        for file in files:
+            with self.reading(file):
+                split = split_in(os.path.basename(file)) or ""
+                listed |= dict.fromkeys(self.images_in_list(file), split)
         return listed
+
+    def images_in_list(self, file: str) -> list[str]:
+        """The images that a text file names, one a line."""
+        lines = dict.fromkeys(line.strip() for line in read_text(file).splitlines())
+        found = {line: self.index.matches(line, file) for line in lines if line}
+        if any(found.values()):
+            self.used.add(file)
+            if lost := [line for line, images in found.items() if not images]:
+                self.flaw(file, f"{len(lost):,} lines name no image, such as {lost[0][:60]!r}")
+        return [image for images in found.values() for image in images]
+
+    def pass_over(self, where: str, keys: Iterable[str]) -> None:
+        """Remember keys that aren't used, so that the output names them."""
+        self.unused_keys[where].update(keys)
+
+    def with_keys(
+        self, record: Record, where: str, item: Mapping[str, Any], known: Collection[str]
+    ) -> Record:
+        """The record with what further keys say of its image, as a table's columns would."""
+        extra = {key: x for key, x in item.items() if key not in known and x not in (None, "", {})}
+        if not extra or self.legacy:
+            return record
+        cells = {k: str(x).strip() for k, x in extra.items() if not isinstance(x, list | dict)}
+        self.columns.update(dict.fromkeys(cells))
+        names = list(cells)
+        keys = {role: names[i] for role, i in roles_of(names, self.chosen).items()}
+        wanted = ("split", "patient", "lesion", "client", *["label"] * bool(self.chosen.label))
+        own = {role: cells[keys[role]] for role in wanted if role in keys}
+        own = {role: text for role, text in own.items() if text.lower() not in BLANK}
+        if "split" in own and not split_in(own["split"]):
+            del own["split"]
+        self.pass_over(where, extra.keys() - {keys[role] for role in own})
+        return replace(
+            record,
+            label=own.get("label", record.label),
+            split=split_in(own.get("split", "")) or record.split,
+            group=own.get("patient") or own.get("lesion"),
+            client=own.get("client"),
+            columns={column_name(key): text for key, text in cells.items()},
+        )
+
+
+def is_picture(name: str) -> bool:
+    """Whether a name has the ending of an image file."""
+    return bool(_IMAGE.search(name))
 
 
 def image_files(paths: Sequence[str | os.PathLike[str]]) -> list[str]:
@@ -209,11 +293,6 @@ def stem(name: str) -> str:
 def mask_stem(name: str) -> str:
     """The stem of the image that a mask belongs to."""
     return _MASK_ENDING.sub("", stem(name))
-
-
-def column_name(text: str) -> str:
-    """A header cell in lower case, with underscores between its words."""
-    return re.sub(r"[\s-]+", "_", text.strip().lower())
 
 
 @lru_cache(maxsize=1024)

@@ -79,6 +79,7 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
 def _listed_names(folder: Folder) -> dict[int, str]:
     """Names from a list with one a line, or from CVAT's lines of `name:r,g,b::`."""
     files = folder.files("/class_names.txt", "/classes.txt", "/labelmap.txt")
+    folder.used.update(files[:1])
     lines = [line.strip() for line in read_text(files[0]).splitlines()] if files else []
     lines = [line for line in lines if line and line[0] != "#" and line != "__ignore__"]
     names = {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -11,28 +11,36 @@ from functools import partial
 from pathlib import Path
 
 from thinwire.errors import InputError, nearest
-from thinwire.vision.images import ImageSet, Record, in_order
+from thinwire.vision.decode import common_levels
+from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record, in_order
+from thinwire.vision.readers import account
 from thinwire.vision.readers.check import checked
 from thinwire.vision.readers.classes import read_classes
 from thinwire.vision.readers.coco import read_coco
+from thinwire.vision.readers.columns import FOLDER, Chosen
+from thinwire.vision.readers.documents import read_yaml
 from thinwire.vision.readers.folder import SITE, Entry, Folder, own_folders
+from thinwire.vision.readers.labelme import read_labelme
 from thinwire.vision.readers.masks import name_values, pair_masks, read_masks
+from thinwire.vision.readers.names import unify_names
 from thinwire.vision.readers.table import joined, read_tables
 from thinwire.vision.readers.voc import read_voc
-from thinwire.vision.readers.yolo import read_yaml, read_yolo
+from thinwire.vision.readers.yolo import read_yolo
 
 _READERS = {
     "csv": read_tables,
     "coco": read_coco,
     "voc": read_voc,
     "yolo": read_yolo,
+    "labelme": read_labelme,
     "masks": read_masks,
     "folders": read_classes,
 }
 _LABEL_FILES = {".json": "coco", ".yaml": "yolo", ".yml": "yolo"}
+_TABLES = (".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", "")
 _EXPECTED = (
     "Expected a folder for each class, images/ beside masks/, a CSV table with the columns image "
-    "and label, or COCO, VOC or YOLO files"
+    "and label, metadata.jsonl, or COCO, VOC, YOLO or LabelMe files"
 )
 
 
@@ -40,71 +48,92 @@ def read_images(
     path: str | os.PathLike[str],
     *,
     layout: str | None = None,
+    label: str | None = None,
+    image: str | None = None,
+    group: str | None = None,
     check: bool = True,
     progress: Callable[[int, int], object] | None = None,
+    legacy: bool = False,
 ) -> ImageSet:
-    """The labelled images in a folder. Broken files are skipped, and listed in `flaws`.
+    """The labelled images in a folder.
+
+    Broken files are skipped, and listed in `flaws`. `notes` name every other file, column and key
+    that is not used.
 
     Args:
-        path: a folder, or a CSV, COCO or YAML label file.
-        layout: csv, coco, voc, yolo, masks or folders; by default the first that fits.
-        check: decode every image once. Without it, `load_image` may meet broken ones later.
+        path: a folder, or a CSV, JSON lines, COCO or YAML label file.
+        layout: csv, coco, voc, yolo, labelme, masks or folders; by default the first that fits.
+        label: the column with the classes, or "folder" for class folders.
+        image: the column with the images' names.
+        group: the column whose images stay together, or "folder" for each image's own folder.
+        check: decode every image once. Without it, `load_image` may meet broken ones later, and
+            images of more than 8 bits are scaled one by one.
         progress: called with the number of images checked, and of all.
+        legacy: find the images, classes, splits and brightness that were found before runs stored
+            their rules of reading, so that such a run can resume.
 
     Raises:
-        InputError: no labelled image can be read.
+        InputError: no labelled image can be read, or the labels seem to be in files that are not
+            understood.
     """
     if layout and layout not in _READERS:
         raise InputError(f"unknown layout {layout!r}; {nearest(layout, _READERS)}")
-    folder = _folder(Path(os.path.abspath(os.path.expanduser(path))))
-    if folder.only:
-        layout = layout or _LABEL_FILES.get(Path(folder.only).suffix.lower(), "csv")
-    layout, entries = _entries(folder, layout)
+    root, only = _place(Path(os.path.abspath(os.path.expanduser(path))))
+    folder = Folder(root, only, Chosen(label, image, group), legacy)
+    if only:
+        layout = layout or _LABEL_FILES.get(Path(only).suffix.lower(), "csv")
+    found, entries = _entries(folder, layout)
+    account.check_chosen(folder)
+    if found == "folders" and entries and not (layout or label == FOLDER or legacy):
+        account.refuse_guess(folder, [entry.record for entry in entries])
     records = []
     for done, record in enumerate(_checked(folder, entries, check), start=1):
         if record:
             records.append(record)
         if progress and (done % 100 == 0 or done == len(entries)):
             progress(done, len(entries))
-    flaws = sorted(set(folder.flaws), key=lambda flaw: (not flaw.skipped, flaw))
-    if not records:
-        found = f"{len(folder.images):,} images, none usable" if folder.images else "no images"
-        causes = "".join(f"\n  {flaw.file}: {flaw.problem}" for flaw in flaws[:3])
-        causes += "".join(f"\n  {table}" for table in folder.unlabelled[:3])
-        raise InputError(f"{path}: {found}. {_EXPECTED}{causes}")
-    _unify_case(folder, records)
+    if not any(record.label or record.mask or record.boxes for record in records) and not (
+        records and not folder.flaws and folder.category_ids  # a site may have backgrounds alone
+    ):
+        count = f"{len(folder.images):,} images, none usable" if folder.images else "no images"
+        causes = account.causes(folder, account.unread_labels(folder))
+        raise InputError(f"{path}: {count}. {_EXPECTED}{causes}")
+    unify_names(folder, records)
+    _share_levels(folder, records)
     mask_classes = name_values(folder, records)
     listed = sorted(folder.category_ids, key=folder.category_ids.__getitem__)
+    notes = [*folder.notes, *account.leftovers(folder, records), *_leaks(records)]
     return ImageSet(
         root=folder.root,
-        layout=layout,
+        layout=found,
         records=tuple(records),
         classes=in_order(r.label for r in records),
         box_classes=tuple(listed) or in_order(b.label for r in records for b in r.boxes or ()),
         mask_classes=mask_classes,
         category_ids=folder.category_ids,
-        flaws=tuple(flaws),
-        notes=tuple(dict.fromkeys([*folder.notes, *_leaks(records)])),
+        flaws=tuple(sorted(set(folder.flaws), key=lambda flaw: (not flaw.skipped, flaw))),
+        notes=tuple(dict.fromkeys(notes)),
     )
 
 
-def _folder(path: Path) -> Folder:
+def _place(path: Path) -> tuple[Path, str | None]:
+    """The data's folder, and the label file if one was named."""
     if path.is_dir():
-        return Folder(path)
+        return path, None
     if not path.exists():
         raise InputError(f"{path}: no such file or folder")
     root, ending = path.parent, path.suffix.lower()
-    if ending not in (*_LABEL_FILES, ".csv", ".tsv", ".tab", ".txt", ""):
+    if ending not in (*_LABEL_FILES, *_TABLES):
         raise InputError(
             f"{path}: give a folder, or a CSV, JSON or YAML label file. Unpack an archive first, "
             "and save a workbook as CSV"
         )
     if _LABEL_FILES.get(ending) == "yolo":
-        named = root / str(read_yaml(path).get("path", ""))
-        root = named.resolve() if named.is_dir() else root
+        named = root / str(read_yaml(path).get("path") or "")
+        root = named.resolve() if os.path.isdir(named) else root
     elif root.name.lower().endswith(("annotations", "labels", "metadata", "groundtruth")):
         root = root.parent
-    return Folder(root, str(path))
+    return root, str(path)
 
 
 def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
@@ -112,31 +141,41 @@ def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
     if layout == "folders":
         folder.masks = []
     name, entries, rows = "", [], []
+    if folder.chosen.label == FOLDER:
+        rows = read_tables(folder) if layout in (None, "csv") else []
+        layout = "folders"
+    elif layout == "labelme":
+        read_coco(folder)  # it parses all JSON files, and keeps LabelMe's
     for name in [layout] if layout else _READERS:
-        entries = _READERS[name](folder)
+        entries = [] if name == "labelme" and folder.legacy else _READERS[name](folder)
         if name == "csv" and not any(_labelled(entry.record) for entry in entries) and not layout:
             rows, entries = entries, []
         if entries:
             break
-    if name == "folders" and (folder.flaws or folder.unlabelled):
-        # Beside label files that couldn't be used, a single folder is no class.
-        entries = entries if len({entry.record.label for entry in entries}) > 1 else []
-        folder.notes += folder.unlabelled
-    found: dict[str, Entry] = {}
+    about = defaultdict(list)
     for entry in [*pair_masks(folder, entries), *rows]:
-        record = entry.record
-        if earlier := found.get(record.path):
-            found[record.path] = earlier._replace(record=joined(earlier.record, record))
-        elif _labelled(record):
-            found[record.path] = entry
-    for path, entry in found.items() if name != "folders" else ():
-        top = own_folders(folder.relative(path))
-        if top and not entry.record.client and SITE.match(top[0]):
-            found[path] = entry._replace(record=replace(entry.record, client=top[0]))
-    if unused := [path for path in folder.images if path not in found]:
-        examples = ", ".join(map(folder.relative, unused[:3])) + ", ..." * (len(unused) > 3)
-        folder.notes.append(f"Images left out for lack of labels: {len(unused):,} ({examples}).")
-    return name, [found[path] for path in sorted(found)]
+        if entry.record.path in about or _labelled(entry.record):
+            about[entry.record.path].append(entry)
+    found = []
+    for path in sorted(about):
+        record = joined([entry.record for entry in about[path]])
+        entry = next((entry for entry in about[path] if entry.record.boxes), about[path][0])
+        found.append(entry._replace(record=_placed(folder, record, name)))
+    return name, found
+
+
+def _placed(folder: Folder, record: Record, layout: str) -> Record:
+    """The record with what its place says of it: its site, split and group."""
+    if not record.path.startswith(os.path.join(folder.root, "")):
+        record = replace(record, outside=True)
+    elif layout != "folders" and not record.client:
+        top = own_folders(folder.relative(record.path))
+        record = replace(record, client=top[0]) if top and SITE.match(top[0]) else record
+    if not folder.legacy and (split := folder.listed.get(record.path)) and not record.split:
+        record = replace(record, split=split)
+    if folder.chosen.group == FOLDER:
+        record = replace(record, group=os.path.dirname(folder.relative(record.path)))
+    return record
 
 
 def _labelled(record: Record) -> bool:
@@ -153,22 +192,18 @@ def _checked(folder: Folder, entries: list[Entry], decode: bool) -> Iterator[Rec
             yield from (pool.map if large else map)(check, entries[start : start + 256])
 
 
-def _unify_case(folder: Folder, records: list[Record]) -> None:
-    """Read "Nevus" and "nevus" as one name. Single letters differ: they may be an alphabet."""
-    for field in ("label", "client", "group"):
-        usual: dict[str, str] = {}
-        renamed = {}
-        for name, _ in Counter(getattr(r, field) or "" for r in records).most_common():
-            if len(name) > 1 and usual.setdefault(name.casefold(), name) != name:
-                renamed[name] = usual[name.casefold()]
-        for name in list(renamed)[:3]:
-            folder.notes.append(f"The {field} {name!r} is read as {renamed[name]!r}.")
-        for i, record in enumerate(records):
-            if name := renamed.get(getattr(record, field)):
-                records[i] = replace(record, **{field: name})
-                if field == "label" and record.boxes:
-                    boxes = tuple(box._replace(label=name) for box in record.boxes)
-                    records[i] = replace(records[i], boxes=boxes)
+def _share_levels(folder: Folder, records: list[Record]) -> None:
+    """Give all images of more than 8 bits one scale, so that their brightness can be compared."""
+    own = [record.levels for record in records if record.levels]
+    if not own:
+        return
+    levels = OWN_EXTREMES if folder.legacy else common_levels(own)
+    records[:] = [replace(r, levels=levels) if r.levels else r for r in records]
+    if not folder.legacy:
+        folder.notes.append(
+            f"Images of more than 8 bits: {len(own):,}. In all of them {levels[0]:g} is black and "
+            f"{levels[1]:g} is white."
+        )
 
 
 def _leaks(records: list[Record]) -> Iterator[str]:

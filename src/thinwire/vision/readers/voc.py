@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 from xml.etree import ElementTree
 
-from thinwire._base.files import read_text
 from thinwire.vision.images import Box, Record
+from thinwire.vision.readers.documents import read_xml
 from thinwire.vision.readers.folder import Entry, Folder
+
+# The tags that are read, and those that can hold no label, group or split.
+_TOP = ("object", "size", "filename", "folder", "path", "source", "owner", "segmented")
+_OBJECT = ("name", "bndbox", "difficult", "pose", "truncated", "occluded")
 
 
 def read_voc(folder: Folder) -> list[Entry]:
@@ -16,7 +21,7 @@ def read_voc(folder: Folder) -> list[Entry]:
     entries = []
     for file in folder.files(".xml"):
         with folder.reading(file):
-            root = ElementTree.fromstring(read_text(file, table=True).strip())
+            root = read_xml(file)
             if root.tag != "annotation":
                 continue
             name = os.path.basename(file)[:-4]
@@ -25,12 +30,22 @@ def read_voc(folder: Folder) -> list[Entry]:
             path = folder.index.find(name, file)
             boxes, size = [], (0, 0)
             for each in root.findall("object"):
+                folder.pass_over("VOC's objects", (c.tag for c in each if c.tag not in _OBJECT))
                 with folder.reading(file, skipped=False):
                     boxes.append(_box(each))
             with suppress(ValueError):
                 size = _number(root, "size/width"), _number(root, "size/height")
             record = Record(path, split=folder.split_of(path), boxes=tuple(boxes))
-            entries.append(Entry(record, file, size))
+            tags = {child.tag: [child] if len(child) else child.text for child in root}
+            # Other tools also call their root "annotation". Their images are no background.
+            lost = root.find("object") is not None or any(
+                len(c) and c.tag not in _TOP for c in root
+            )
+            if lost and not boxes and not folder.legacy:
+                record = replace(record, boxes=None)
+            else:
+                folder.used.add(file)
+            entries.append(Entry(folder.with_keys(record, "VOC's files", tags, _TOP), file, size))
     return entries
 
 

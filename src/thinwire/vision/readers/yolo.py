@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from thinwire._base.files import read_text
-from thinwire.errors import InputError
-from thinwire.extras import needs
 from thinwire.vision.images import Box, Record
-from thinwire.vision.readers.folder import Entry, Folder
+from thinwire.vision.readers.documents import read_yaml
+from thinwire.vision.readers.folder import SPLITS, Entry, Folder
 
-_LINE = re.compile(r"^\s*[\d.]+([ \t,;]+[\d.eE+-]+){4}", re.M)
+_LINE = re.compile(r"^[^\S\n]*[\d.]+([ \t,;]+[\d.eE+-]+){4}", re.M)
+_KEYS = ("names", "nc", "path", "download", "roboflow", *SPLITS)
 
 
 def read_yolo(folder: Folder) -> list[Entry]:
@@ -31,12 +32,21 @@ def read_yolo(folder: Folder) -> list[Entry]:
     if not any(map(_LINE.search, labels.values())):
         return []
     labelled = {os.path.dirname(path) for path, file in files.items() if file}
-    settings = cache(lambda place: _settings(folder, Path(place)))
+    parsed = cache(lambda file: _parsed(folder, file))
+    settings = cache(lambda place: _settings(folder, Path(place), parsed))
     entries = []
     for path, file in files.items():
         if os.path.dirname(path) not in labelled or (file and file not in labels):
             continue
         known = settings(os.path.dirname(file or path))
+        split = folder.split_of(path)
+        if stated := known["splits"]:
+            if path in stated:
+                split = stated[path]
+            elif split is None or split in known["stated"]:
+                folder.excluded.add(path)
+                folder.used.add(file or path)
+                continue
         boxes, flaws = [], len(folder.flaws)
         for number, line in enumerate(labels.get(file, "").splitlines(), start=1):
             if line.strip() and not line.lstrip().startswith("#"):
@@ -47,7 +57,8 @@ def read_yolo(folder: Folder) -> list[Entry]:
             continue
         if not known["names"]:
             folder.category_ids.update({box.label: int(box.label) for box in boxes})
-        record = Record(path, split=folder.split_of(path), boxes=tuple(boxes))
+        record = Record(path, split=split, boxes=tuple(boxes))
+        folder.used.add(file or path)
         entries.append(Entry(record, file or path, (1, 1)))
     used = set(files.values())
     for file in texts.values():
@@ -56,35 +67,92 @@ def read_yolo(folder: Folder) -> list[Entry]:
     return entries
 
 
-def read_yaml(file: Path) -> dict[str, Any]:
-    """A YAML file's keys. All values are text, so a class may be called "no"."""
-    with needs("pyyaml", "reading YOLO's data.yaml"):
-        import yaml
-    try:
-        found = yaml.load(read_text(file, table=True), yaml.BaseLoader)
-    except yaml.YAMLError as error:
-        raise InputError(f"{file}: not valid YAML: {' '.join(str(error).split())}") from None
-    return found if isinstance(found, dict) else {}
-
-
-def _settings(folder: Folder, place: Path) -> dict[str, Any]:
-    """The nearest data.yaml or list of names, with `names` by number."""
+def _settings(
+    folder: Folder, place: Path, parsed: Callable[[Path], dict[str, Any] | None]
+) -> dict[str, Any]:
+    """What the nearest data.yaml or list of names says."""
     files = map(Path, folder.files(".yaml", ".yml", ".names", "/classes.txt", "/_darknet.labels"))
     nearest = sorted(files, key=lambda file: -len(os.path.commonpath([file, place])))
     above = folder.root.parent / "data.yaml"
-    for file in [Path(folder.only)] if folder.only else [*nearest, *[above] * above.is_file()]:
-        with folder.reading(str(file)):
-            if file.suffix.lower() in (".yaml", ".yml"):
-                found = read_yaml(file)
-            else:
-                found = {"names": list(filter(str.strip, read_text(file, table=True).splitlines()))}
-            if isinstance(names := found.get("names"), list | dict):
-                pairs = names.items() if isinstance(names, dict) else enumerate(names)
-                names = {int(number): name.strip() for number, name in pairs}
-                for number, name in names.items():
+    files = [Path(folder.only)] if folder.only else [*nearest, *[above] * above.is_file()]
+    found: dict[str, Any] = {"names": {}, "splits": {}}
+    for file in files:
+        # LabelImg's classes.txt lies nearer than the data.yaml that has the splits.
+        if not found["names"] or (file.suffix.lower() in (".yaml", ".yml") and not found["splits"]):
+            own = parsed(file) or {}
+            if not found["names"] and own.get("names"):
+                for number, name in own["names"].items():
                     folder.category_ids.setdefault(name, number)
-                return found | {"names": names}
-    return {"names": {}}
+                found = own | (found if found["splits"] else {}) | {"names": own["names"]}
+                folder.used.add(str(file))
+            elif own.get("splits") and not found["splits"] and place.is_relative_to(file.parent):
+                found = found | {key: own[key] for key in ("splits", "stated")}
+                folder.used.add(str(file))
+    return found
+
+
+def _parsed(folder: Folder, file: Path) -> dict[str, Any] | None:
+    """A file's keys, with `names` by number, `splits` by image and the splits that are `stated`."""
+    with folder.reading(str(file)):
+        if file.suffix.lower() in (".yaml", ".yml"):
+            found = read_yaml(file)
+        else:
+            found = {"names": list(filter(str.strip, read_text(file, table=True).splitlines()))}
+        names = found.get("names")
+        if isinstance(names, str) and (listed := file.parent / names).is_file():
+            names = list(filter(str.strip, read_text(listed, table=True).splitlines()))
+            folder.used.add(str(listed))
+        if not isinstance(names, list | dict):
+            if "names" in found:
+                raise ValueError("names must be a list, or numbers with a name each")
+            names = []
+        pairs = names.items() if isinstance(names, dict) else enumerate(names)
+        names = {int(number): name.strip() for number, name in pairs}
+        if names:
+            folder.pass_over(file.name, found.keys() - _KEYS)
+        splits = {} if folder.legacy else _splits(folder, file, found)
+        return found | {"names": names, "splits": splits, "stated": set(splits.values())}
+    return None
+
+
+def _splits(folder: Folder, file: Path, found: dict[str, Any]) -> dict[str, str]:
+    """The split of each image in the folders and lists that `train`, `val` and `test` name."""
+    members: dict[str, list[str]] = {"train": [], "val": [], "test": []}
+    for key in filter(SPLITS.__contains__, found):
+        places = found[key] if isinstance(found[key], list) else [found[key] or ""]
+        for place in dict.fromkeys(p for p in places if isinstance(p, str)):
+            if place in ("", "null", "~"):
+                continue
+            images = _images_at(folder, file, str(found.get("path") or ""), place)
+            members[SPLITS[key]] += images
+            # A data.yaml above the chosen folder also names places outside of it.
+            if not images and file.is_relative_to(folder.root):
+                folder.notes.append(f"{folder.relative(str(file))}: {key}: {place} has no images.")
+    if not members["train"]:
+        return {}
+    if members["val"] and set(members["val"]) <= set(members["train"]):
+        folder.notes.append(f"{file.name} validates on training images, so val is not used.")
+        members["val"] = []
+    if set(members["test"]) <= set(members["train"]):
+        members["test"] = []
+    return {image: split for split, images in members.items() for image in images}
+
+
+def _images_at(folder: Folder, file: Path, base: str, place: str) -> list[str]:
+    """Paths are often those of another machine, or begin with Roboflow's stray "../"."""
+    parts = place.replace("\\", "/").split("/")
+    tails = ("/".join(parts[start:]) for start in range(min(len(parts), 50)))
+    for tail in filter(None, tails):
+        for top in (file.parent / base, file.parent, folder.root):
+            path = os.path.normpath(top / tail)
+            if path.lower().endswith(".txt") and os.path.isfile(path):
+                return folder.images_in_list(path)
+            if os.path.isdir(path):
+                inside = [image for image in folder.images if image.startswith(f"{path}/")]
+                # The tail "images" of a missing valid/images must not claim every image.
+                if inside and (tail.lower().strip("/") != "images" or tail == place.lstrip("./")):
+                    return inside
+    return []
 
 
 def _box(line: str, settings: dict[str, Any]) -> Box:
