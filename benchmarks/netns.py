@@ -25,6 +25,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 try:
     from relay import Relay
@@ -100,6 +101,8 @@ class Lab:
         if reason:
             raise RuntimeError(reason)
         self.num_hosts = num_hosts
+        self.known = ""
+        """Further lines for the /etc/hosts of `start_on`."""
         # Other labs may stand beside this one, or be only half gone: names and the network carry
         # a number of our own.
         Lab.built += 1
@@ -230,6 +233,33 @@ class Lab:
                 )
             )
         return self._processes[-self.num_hosts :]
+
+    def start_on(self, host: int, command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
+        """Start a command on one host, set up as Debian and Ubuntu install it: it is called hostN
+        and knows that name as 127.0.1.1. No variable is set. `options` are those of `Popen`."""
+        name = f"host{host}"
+        hosts = f"127.0.0.1 localhost\n127.0.1.1 {name}\n{self.known}"
+        setup = (
+            f'hostname {name} && f=$(mktemp) && mount --bind "$f" /etc/hosts && rm "$f" && '
+            f'echo "{hosts}" >/etc/hosts && exec "$@"'
+        )
+        inside = ["ip", "netns", "exec", self._name(host), "unshare", "-u", "sh", "-c", setup, "-"]
+        self._processes.append(subprocess.Popen([*inside, *command], **options))
+        return self._processes[-1]
+
+    def firewall(self, host: int) -> None:
+        """Drop the calls that come to a host's ports from 32768 upwards, where the system chooses
+        ports. The host's own calls still pass; what it receives is no longer shaped."""
+        syn = "match ip protocol 6 0xff match u8 2 0x12 at 33 match ip dport 32768 0x8000"
+        tc = ("tc", "-n", self._switch)
+        _run(*tc, "qdisc", "replace", "dev", self._veth(host), "root", "handle", "1:", "htb")
+        where = f"add dev {self._veth(host)} parent"
+        for words in (
+            f"class {where} 1: classid 1:1 htb rate 1mbit",
+            f"qdisc {where} 1:1 pfifo limit 0",
+            f"filter {where} 1: protocol ip u32 {syn} flowid 1:1",
+        ):
+            _run(*tc, *words.split())
 
     def close(self) -> None:
         """End what still runs and take everything down."""

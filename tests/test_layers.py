@@ -26,6 +26,7 @@ LAYERS = (
     "cluster",
     "energy",
     "wire",
+    "_process_groups",
     "report",
     "collectives",
     "checkpoints",
@@ -62,6 +63,7 @@ LAYERS = (
 RESERVED = {
     "torch.distributed": (
         "collectives/native.py",
+        "wire/process_group.py",
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",

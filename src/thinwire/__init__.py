@@ -19,6 +19,7 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
 
 if TYPE_CHECKING:
@@ -155,3 +156,6 @@ class _Package(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Package
+
+# At the import, because frameworks make their process group before they call any of thinwire.
+_watch_process_groups()

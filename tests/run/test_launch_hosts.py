@@ -111,7 +111,8 @@ def test_the_lines_say_to_a_shell_what_is_meant(tmp_path):
     bob, alice = launch_lines(load_hosts(write(tmp_path)), ["train.py", "--name", "a b"])
     common = "--master-addr 10.0.0.2 --master-port 29511 train.py --name 'a b'"
     assert alice == (
-        "cd ~/'my work' && THINWIRE_INTERFACE=eth1 GLOO_SOCKET_IFNAME=eth1 OMP_NUM_THREADS=4 "
+        "cd ~/'my work' && THINWIRE_INTERFACE=eth1 GLOO_SOCKET_IFNAME=eth1 "
+        "NCCL_SOCKET_IFNAME=eth1 OMP_NUM_THREADS=4 "
         "MODE=fast /opt/env/bin/python -m torch.distributed.run --nnodes 2 --node-rank 1 "
         f"--nproc-per-node 1 {common}"
     )

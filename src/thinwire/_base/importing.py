@@ -1,4 +1,4 @@
-"""Importing a module or file that a user names in a setting."""
+"""Importing a module or file that a user names, and patching modules when they are imported."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import importlib
 import importlib.util
 import sys
 import zlib
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from thinwire.errors import InputError
 
@@ -55,3 +58,37 @@ def _place_of(error: Exception) -> str:
             place = f" ({code.co_filename}:{trace.tb_lineno})"
         trace = trace.tb_next
     return place
+
+
+class _AfterImport:
+    """A finder that patches modules as they load: importing them unasked would take seconds."""
+
+    def __init__(self) -> None:
+        self.patches: dict[str, list[Callable[[Any], None]]] = {}
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in self.patches else None
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_patch(module: ModuleType) -> None:
+            execute(module)
+            for patch in self.patches[name]:
+                patch(module)
+
+        spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+_finder = _AfterImport()
+
+
+def when_imported(name: str, patch: Callable[[Any], None]) -> None:
+    """Call `patch` with this module as soon as it is loaded, which may be now or never."""
+    if name in sys.modules:
+        patch(sys.modules[name])
+        return
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+    _finder.patches.setdefault(name, []).append(patch)

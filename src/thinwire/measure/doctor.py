@@ -123,7 +123,13 @@ def _summarize(found: Survey, what: str) -> Examination:
     absent = [rank for rank in range(found.size) if rank not in facts]
     at_once = any(wire.at_once for wire in found.wires)
     return Examination(
-        size=found.size, ranks=found.ranks, absent=absent, pairs=pairs, at_once=at_once, steps=steps
+        size=found.size,
+        ranks=found.ranks,
+        absent=absent,
+        pairs=pairs,
+        at_once=at_once,
+        steps=steps,
+        blocked=found.blocked,
     )
 
 

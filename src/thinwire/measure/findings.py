@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from thinwire.measure.results import Examination, Facts, Finding, Level, Pair, StepTime
 from thinwire.units import format_rate, format_size, format_time
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, is_loopback
+from thinwire.wire.process_group import OPEN_PORTS
 
 _MAX_CLOCK_OFFSET = 0.1
 _MAX_LISTED = 8
@@ -35,11 +36,11 @@ def find_all(examination: Examination) -> list[Finding]:
 
 
 def _run_checks(examination: Examination, hosts: list[_Host]) -> Iterator[Finding]:
-    for check in (_absent, _versions, _pairs, _slow_links, _slow_ranks):
+    for check in (_absent, _versions, _pairs, _frameworks, _slow_links, _slow_ranks):
         yield from check(examination)
     if len(hosts) > 1:
         yield from _clocks(examination, hosts)
-        for across_hosts in (_loopback, _masters, _own_names, _thread_counts, _ports):
+        for across_hosts in (_loopback, _masters, _own_names, _backends, _thread_counts, _ports):
             yield from across_hosts(hosts)
     for host in hosts:
         memory = _memory(host, examination.steps)
@@ -194,14 +195,37 @@ def _own_names(hosts: list[_Host]) -> Iterator[Finding]:
     for host in hosts:
         own, interface = host.facts.own_name, host.facts.interface
         if own.addresses and all(map(is_loopback, own.addresses)) and interface.name:
-            yield _look(
+            yield _note(
                 "names",
                 f"its own name {own.name!r} is {own.addresses[0]}",
-                why="thinwire doesn't use it, but torch's gloo would listen there (DDP, "
-                "wire.collectives=native)",
-                todo=f"GLOO_SOCKET_IFNAME={interface.name} there, or fix /etc/hosts",
+                why=f"torch's gloo would listen there; thinwire makes it take {interface.name}",
+                todo="import thinwire at the top of the script; a script without thinwire needs "
+                f"GLOO_SOCKET_IFNAME={interface.name}",
                 where=host.label,
             )
+
+
+def _backends(hosts: list[_Host]) -> Iterator[Finding]:
+    without = [host.label for host in hosts if not host.facts.gpus]
+    if 0 < len(without) < len(hosts):
+        yield _note(
+            "backends",
+            f"some hosts have a GPU, but not {', '.join(without)}",
+            why="a framework would start NCCL on some and gloo on others; thinwire makes all take "
+            "gloo",
+            todo="import thinwire at the top of the script",
+        )
+
+
+def _frameworks(examination: Examination) -> Iterator[Finding]:
+    for problem in examination.blocked:
+        yield _look(
+            "frameworks",
+            problem,
+            why="a script with a Trainer, Accelerate, Lightning or DDP may not start; a loop with "
+            "tw.distribute is not affected",
+            todo=OPEN_PORTS if "cannot reach" in problem else "correct or unset the variable",
+        )
 
 
 def _pairs(examination: Examination) -> Iterator[Finding]:
@@ -370,7 +394,8 @@ def _names(host: _Host) -> Iterator[Finding]:
             "note" if host.alone else "look",
             "names",
             f"its own name {own.name!r} does not resolve ({own.problem})",
-            why="thinwire doesn't need it, but torch's gloo does (DDP, wire.collectives=native)",
+            why="thinwire doesn't need it, but torchrun's c10d rendezvous does, and so does "
+            "gloo in a script without thinwire",
             todo=f"add a line to its /etc/hosts: {host.facts.interface.address or 'ADDRESS'} "
             f"{own.name}",
         )

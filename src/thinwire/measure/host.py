@@ -78,20 +78,23 @@ def with_timeout(do: Callable[[], T], seconds: float) -> T:
     return outcome.result()
 
 
-def gather_facts(place: Place | None, wanted: str | None, one_host: bool = False) -> Facts:
+def gather_facts(
+    place: Place | None, wanted: str | None, one_host: bool = False, toward: str | None = None
+) -> Facts:
     """The facts of this process.
 
     Args:
         place: in its group; None without one.
         wanted: the interface or address to use; by default the one that leads to the master.
         one_host: all ranks are on this machine, so the default is the loopback interface.
+        toward: another host's address. Its route counts where the master's name is loopback here.
     """
     interface = interface_facts(
         "127.0.0.1" if one_host else place.master if place else None, wanted
     )
     if place and not one_host and interface.kind == "loopback":
         # Debian maps a host's own name to a loopback address, which a run across hosts avoids too.
-        outward = interface_facts(None, wanted)
+        outward = interface_facts(toward, wanted)
         interface = outward if outward.address else interface
     total, available = memory_facts()
     hostname = socket.gethostname()

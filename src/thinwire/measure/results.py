@@ -241,7 +241,8 @@ class AllToAll(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class Survey(msgspec.Struct, kw_only=True):
-    """All measurements. `lost` says why a rank is absent or dropped out."""
+    """All measurements. `lost` says why a rank is absent or dropped out, and `blocked` what would
+    keep gloo or NCCL from connecting."""
 
     schema: int = SCHEMA
     size: int = 1
@@ -252,6 +253,7 @@ class Survey(msgspec.Struct, kw_only=True):
     crowd: AllToAll | None = None
     finished: bool = False
     began: str = ""
+    blocked: list[str] = []
 
     @property
     def problems(self) -> list[str]:
@@ -322,6 +324,7 @@ class Examination(msgspec.Struct, kw_only=True):
     pairs: list[Pair] = []
     at_once: bool = False
     steps: dict[int, StepTime] = {}
+    blocked: list[str] = []
     findings: list[Finding] = []
 
     @property

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import socket
 import time
 from abc import ABC, abstractmethod
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -20,8 +21,9 @@ from thinwire.measure.host import gather_facts
 from thinwire.measure.links import MARGIN, Contact, LinkMeter, ramp_of, rounds
 from thinwire.measure.request import Request
 from thinwire.measure.results import AllToAll, Computing, Facts, Survey, Wire
-from thinwire.wire._address import is_loopback
+from thinwire.wire._address import ANY_PORT, is_loopback, listen
 from thinwire.wire._generation import Notes
+from thinwire.wire.process_group import failed_calls, gloo_address
 from thinwire.wire.rendezvous import Place, open_store, place_from_environment, reachable_master
 
 _FACTS_LIMIT = 60.0  # beyond all timeouts of `gather_facts` together
@@ -53,7 +55,7 @@ def survey(request: Request, watcher: Watcher) -> Survey | None:
     connecting = request.wire.connect * (place.size + 1)
     all_to_all = connecting + 10 * request.crowd + 60.0
     pairs = len(rounds(range(place.size))) * request.pair_limit
-    longest = 3 * (request.deadline + request.compute_limit) + _FACTS_LIMIT + pairs + all_to_all
+    longest = 3 * (request.deadline + request.compute_limit) + 2 * _FACTS_LIMIT + pairs + all_to_all
     with Watchdog(longest, f"rank {place.rank}: the rendezvous store stopped responding") as watch:
         store = open_store(place, reachable_master(place), time.monotonic() + request.deadline)
         with contextlib.closing(_Rank(request, place)) as rank:
@@ -87,11 +89,12 @@ def _survey_alone(request: Request, place: Place | None, watcher: Watcher) -> Su
 
 
 class _Command(msgspec.Struct, frozen=True):
-    action: Literal["describe", "compute", "pair", "connect", "all to all"]
+    action: Literal["describe", "compute", "pair", "listen", "call", "connect", "all to all"]
     peers: list[Contact] = []
     seconds: float = 0.0
     local_ranks: int = 1
     one_host: bool = False
+    toward: str | None = None
 
 
 class _Description(msgspec.Struct, frozen=True):
@@ -105,6 +108,7 @@ class _Rank:
     def __init__(self, request: Request, place: Place):
         self._request, self._place = request, place
         self._links: LinkMeter | None = None
+        self._like_gloo: socket.socket | None = None
         try:
             self._compute = ComputeMeter(request, request.load())
         except InputError as error:
@@ -113,11 +117,13 @@ class _Rank:
     def close(self) -> None:
         if self._links is not None:
             self._links.close()
+        if self._like_gloo is not None:
+            self._like_gloo.close()
 
     def execute(self, values: Any) -> object:
         command, links = msgspec.convert(values, _Command), self._links
         if command.action == "describe":
-            return self._describe(command.one_host)
+            return self._describe(command.one_host, command.toward)
         if command.action == "compute":
             try:
                 self._compute.measure(command.local_ranks)
@@ -128,12 +134,29 @@ class _Rank:
         if command.action == "pair":
             (peer,) = command.peers
             return links.measure(peer) if peer.rank < self._place.rank else links.answer(peer.rank)
+        if command.action == "listen":
+            return self._listen_like_gloo(links.contact)
+        if command.action == "call":
+            return self._call_like_gloo(*command.peers)
         if command.action == "connect":
             return AllToAll(problems=links.connect_all(command.peers, command.seconds))
         return links.all_to_all(command.seconds)
 
-    def _describe(self, one_host: bool) -> _Description:
-        facts = gather_facts(self._place, self._request.interface, one_host)
+    def _listen_like_gloo(self, own: Contact) -> Contact | str:
+        """Where it listens now, or why it can't."""
+        try:
+            address = gloo_address(own.rank, own.address)
+            self._like_gloo = listen(address, self._place.size, ANY_PORT)
+        except RendezvousError as error:
+            return str(error)
+        return replace(own, address=address, port=self._like_gloo.getsockname()[1])
+
+    def _call_like_gloo(self, own: Contact, *peers: Contact) -> list[str]:
+        calls = {peer.rank: (peer.address, peer.port) for peer in peers}
+        return list(failed_calls(own.rank, own.address, calls, self._request.wire.connect).values())
+
+    def _describe(self, one_host: bool, toward: str | None) -> _Description:
+        facts = gather_facts(self._place, self._request.interface, one_host, toward)
         interface = facts.interface
         try:
             if interface.address:
@@ -165,6 +188,7 @@ class _Leader:
             for pairs in schedule:
                 self._measure_pairs(pairs)
             if quick:
+                self._try_ports_of_frameworks()
                 self._measure_compute()
             else:
                 self._measure_all_to_all(connecting)
@@ -186,8 +210,14 @@ class _Leader:
         hosts = group.wait_for_ranks(request.deadline, lambda text: self._watcher.say(text, 0, 1))
         if request.refusal:
             raise InputError(request.refusal)
-        commands = dict.fromkeys(hosts, _Command("describe", one_host=len({*hosts.values()}) == 1))
-        replies = group.run("describing its machine", commands, _FACTS_LIMIT, _Description)
+        replies: dict[int, _Description] = {}
+        # The first host last: as in a run, it may learn its network from another's address.
+        for first in (False, True):
+            addresses = (reply.facts.interface.address for reply in replies.values())
+            toward = next((each for each in addresses if each and not is_loopback(each)), None)
+            command = _Command("describe", one_host=len({*hosts.values()}) == 1, toward=toward)
+            commands = {r: command for r, host in hosts.items() if (host == hosts[0]) == first}
+            group.run("describing its machine", commands, _FACTS_LIMIT, _Description, replies)
         self._contacts = {rank: reply.contact for rank, reply in replies.items() if reply.contact}
         ranks = self._found.ranks = [replies[rank].facts for rank in sorted(replies)]
         if ranks[0].model_problem and len({facts.model_problem for facts in ranks}) == 1:
@@ -223,6 +253,27 @@ class _Leader:
                 wire = wires.get(high) or wires.get(low) or Wire(low=low, high=high, problem=silent)
                 found.wires.append(replace(wire, at_once=len(pairs) > 1))
         self._keep()
+
+    def _try_ports_of_frameworks(self) -> None:
+        """gloo and NCCL take any port and call in either direction, unlike thinwire's own wire."""
+        group, found = self._group, self._found
+        firsts = sorted({facts.host: facts.rank for facts in reversed(found.ranks)}.values())
+        good = [(w.low, w.high) for w in found.wires if not w.problem]
+        pairs = [pair for pair in good if all(rank in firsts for rank in pair)]
+        if not pairs:
+            return
+        limit = self._request.pair_limit
+        commands = {rank: _Command("listen") for pair in pairs for rank in pair}
+        replies = group.run("listening", commands, limit, cast(Any, Contact | str))
+        found.blocked = [reply for reply in replies.values() if isinstance(reply, str)]
+        calls = {rank: [reply] for rank, reply in replies.items() if isinstance(reply, Contact)}
+        for low, high in pairs:
+            if low in calls and high in calls:
+                calls[low].append(replies[high])
+                calls[high].append(replies[low])
+        commands = {rank: _Command("call", peers) for rank, peers in calls.items()}
+        for problems in group.run("calling other hosts", commands, limit, list[str]).values():
+            found.blocked += problems
 
     def _measure_all_to_all(self, connecting: float) -> None:
         """Shared links show only when all ranks send at once."""

@@ -154,7 +154,8 @@ def _environment(machine: Machine, elastic: Elastic | None) -> dict[str, str]:
         return {**found, **machine.env}
     found["THINWIRE_INTERFACE"] = machine.interface
     if not machine.interface.replace(".", "").isdigit() and ":" not in machine.interface:
-        found["GLOO_SOCKET_IFNAME"] = machine.interface  # it takes names only
+        # These take names only. For an address, each rank finds the name itself.
+        found |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), machine.interface)
     return {**found, **machine.env}
 
 

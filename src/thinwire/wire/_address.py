@@ -27,6 +27,9 @@ HOW_TO_CHOOSE = (
 PORTS = "THINWIRE_PORTS"
 """The variable that names the ports at which processes listen."""
 
+ANY_PORT = range(1)
+"""Leaves the choice of a port to the system, as gloo and NCCL do."""
+
 _SIOCGIFADDR = 0xC0206921 if sys.platform == "darwin" else 0x8915
 _IF_INET6 = Path("/proc/net/if_inet6")
 _UNUSABLE = 0x08 | 0x40  # a duplicate, or not yet known to be none
@@ -230,7 +233,7 @@ def open_ports() -> range:
     """
     text = os.environ.get(PORTS, "").strip()
     if not text:
-        return range(1)
+        return ANY_PORT
     low, dash, high = text.partition("-")
     with contextlib.suppress(ValueError):
         ports = range(int(low), int(high if dash else low) + 1)
@@ -239,14 +242,14 @@ def open_ports() -> range:
     raise RendezvousError(f"{PORTS} = {text!r}: a range of ports such as 29600-29631 is needed")
 
 
-def listen(address: str, backlog: int) -> socket.socket:
-    """A socket that listens at an address of this machine, at the first free port of those that
-    THINWIRE_PORTS names, or at one of the system's choice.
+def listen(address: str, backlog: int, ports: range | None = None) -> socket.socket:
+    """A socket that listens at an address of this machine, at the first free one of `ports`. By
+    default those are the ones that THINWIRE_PORTS names, or else one of the system's choice.
 
     Raises:
         RendezvousError: none is free.
     """
-    ports, failed = open_ports(), None
+    ports, failed = ports or open_ports(), None
     for port in ports:
         try:
             listener = _bound(address, port)
@@ -285,6 +288,17 @@ def dial(address: str, port: int, source: str, timeout: float) -> socket.socket:
         address = f"{address.partition('%')[0]}%{zone}"
     own = _name(source, 0) if _family(source) == _family(address) else None
     return socket.create_connection((address, port), timeout=timeout, source_address=own)
+
+
+def why_no_connection(address: str, port: int, source: str, timeout: float) -> str:
+    """Why `dial` fails with these arguments; empty if it succeeds."""
+    try:
+        dial(address, port, source, timeout).close()
+    except TimeoutError:
+        return f"no answer within {timeout:g} s"
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
 
 
 def _bound(address: str, port: int) -> socket.socket:

@@ -223,7 +223,8 @@ class Generation:
 
         It is taken over from a process of this host that runs no more, or that the same launcher
         has restarted since. Whether one of another host still runs can't be seen: if it does not,
-        the launcher is starting all anew, and rank 0 will draw the next number.
+        the launcher is starting all anew, and rank 0 will draw the next number. So it will if this
+        process had the place itself, and makes a second process group.
 
         Args:
             key: of the place.
@@ -236,7 +237,7 @@ class Generation:
         held = self._notes.replace(key, b"", card)
         while held != card:
             other = msgspec.json.decode(held, type=Card)
-            if other.host != own.host:
+            if other.host != own.host or (other.pid, other.born) == (own.pid, own.born):
                 return ""
             if not _is_over(other, own):
                 return f"process {other.pid} of this host"

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -45,7 +46,7 @@ T = TypeVar("T")
 logger = logging.getLogger("thinwire.wire")
 
 _FAREWELL = 3.0
-_CONNECTING = 60.0
+_CONNECTING = 30.0
 """Seconds in which all must have connected once they have come."""
 
 _num_meetings = 0
@@ -114,6 +115,33 @@ def meet(
     _number = generation.number
     meeting.store = PrefixStore(notes.prefix + generation.key("run"), store)
     return meeting
+
+
+Share = Callable[[str, bytes], list[bytes]]
+"""Takes a topic and this rank's note on it, and waits for the notes of all ranks, by rank."""
+
+
+def confer(
+    store: Store,
+    place: Place,
+    interface: str | None,
+    deadline: float,
+    talk: Callable[[list[Contact], Share], T],
+) -> T:
+    """Meet as `meet` does, but in a given store, and talk there instead of connecting.
+
+    Args:
+        store: that all ranks have opened.
+        place: of this process.
+        interface: as for `meet`.
+        deadline: seconds until all must have come.
+        talk: gets each rank's host and the address that `meet` would take. If it raises a
+            RendezvousError on one rank, the ranks that wait for that one raise the same.
+    """
+    notes = Notes(store, place)
+    generation = Generation(notes, place, "thinwire-conference")
+    until = time.monotonic() + deadline
+    return _Rendezvous(place, notes, generation, until, 20.0, None).confer(interface, talk)
 
 
 class _Rendezvous:
@@ -185,6 +213,34 @@ class _Rendezvous:
             names=names,
             late_join=self._late_join,
         )
+
+    def confer(self, interface: str | None, talk: Callable[[list[Contact], Share], T]) -> T:
+        place = self._place
+        interface = interface or os.environ.get("THINWIRE_INTERFACE") or None
+        try:
+            address = choose_address(interface, place.master)
+            with listen(address, 1) as listener:
+                mine = self._card(address, listener, interface is not None, {})
+                cards = self._follow(mine) if place.rank else self._lead(mine)
+                assert isinstance(cards, list)
+                self._until = time.monotonic() + 2 * _CONNECTING
+                cards, other = self._leave_loopback(cards, listener)
+                other.close()
+            return talk(cards, self._share)
+        except RendezvousError as error:
+            if self._taken:
+                raise
+            raise RendezvousError(self._tell_all(str(error))) from None
+
+    def _share(self, topic: str, note: bytes) -> list[bytes]:
+        """Rank 0 collects the notes, so that the others each wait for one key only."""
+        notes, key = self._notes, self._generation.key
+        notes.set(key(f"{topic}/{self._place.rank}"), note)
+        if self._place.rank == 0:
+            keys = [key(f"{topic}/{rank}") for rank in range(self._place.size)]
+            found = [self._wait(partial(notes.get, each)) for each in keys]
+            notes.set(key(topic), msgspec.json.encode(found))
+        return msgspec.json.decode(self._wait(partial(notes.get, key(topic))), type=list[bytes])
 
     def _card(
         self, address: str, listener: socket.socket, chosen: bool, settings: Mapping[str, str]
@@ -300,6 +356,8 @@ class _Rendezvous:
         place, text = self._place, self._notes.refusals()
         if names_loopback(place.master) and not (place.agent_store or place.one_host):
             text += f"; with MASTER_ADDR = {place.master} only ranks of this machine can connect"
+        elif place.port and not place.one_host:
+            text += f"; they must be able to reach {place.master}:{place.port}"
         return text
 
     def _warn(self, elapsed: float) -> None:

@@ -12,19 +12,20 @@ from datetime import timedelta
 from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 from thinwire.errors import RendezvousError
-from thinwire.wire._address import is_loopback, names_loopback
-from thinwire.wire._place import Place
+from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
+from thinwire.wire._place import Place, torchrun_endpoint
 
-__all__ = ["host_store", "open_store", "reachable_master"]
+__all__ = ["await_store", "host_store", "open_store", "reachable_master"]
 
 logger = logging.getLogger("thinwire.wire")
 
 _WARN_AFTER = 10.0
 _TIMEOUT = 60.0
+_AGENT_ANSWERS = 30.0
 
 _NAME_MASTER = (
     "give torchrun an address of the first host that others can reach: by --master-addr or, with "
-    "--rdzv-backend c10d, by --local-addr on the first host"
+    "--rdzv-backend c10d, by --local-addr on each host"
 )
 
 _hosted: dict[tuple[int, int], TCPStore] = {}
@@ -33,7 +34,9 @@ script's next training before rank 0 does."""
 
 
 def reachable_master(place: Place) -> str:
-    """MASTER_ADDR, or loopback where it is this host's own name and nobody resolves that."""
+    """MASTER_ADDR, or an address of rank 0's host where that name doesn't lead there."""
+    if found := master_by_endpoint(place):
+        return found
     try:
         socket.getaddrinfo(place.master, place.port)
     except OSError as error:
@@ -43,6 +46,54 @@ def reachable_master(place: Place) -> str:
             f"MASTER_ADDR = {place.master!r} cannot be resolved ({error}); {_NAME_MASTER}"
         ) from error
     return place.master
+
+
+def master_by_endpoint(place: Place) -> str:
+    """The address of rank 0's host, where torchrun has named it in a way that is of no use here.
+
+    With `--rdzv-backend c10d`, MASTER_ADDR is the name that rank 0's host has for itself. Other
+    hosts may not know that name, or have the same one. They all reach the rendezvous endpoint,
+    though, so rank 0 leaves its address there. The result is empty where MASTER_ADDR has to do.
+    """
+    endpoint = torchrun_endpoint() if place.agent_store and not place.one_host else None
+    if endpoint is None or endpoint[1] == place.port or _leads_elsewhere(place.master):
+        return ""
+    key, until = f"thinwire/master/{place.port}", time.monotonic() + _AGENT_ANSWERS
+    with contextlib.suppress(OSError, RuntimeError):
+        store = TCPStore(*endpoint, timeout=timedelta(seconds=10), wait_for_workers=False)
+        source = source_address(endpoint[0])
+        if place.rank == 0 and not is_loopback(source):
+            store.set(key, source)
+        if os.environ.get("GROUP_RANK") == "0":
+            return ""
+        if not why_no_connection(endpoint[0], place.port, source, 5.0):
+            return endpoint[0]
+        while time.monotonic() < until:
+            if store.check([key]):
+                return store.get(key).decode()
+            time.sleep(0.2)
+    return ""
+
+
+def _leads_elsewhere(name: str) -> bool:
+    """Whether a name has an address here, and that isn't loopback."""
+    try:
+        return not is_loopback(str(socket.getaddrinfo(name, None)[0][4][0]))
+    except OSError:
+        return False
+
+
+def await_store(place: Place, deadline: float) -> str:
+    """Wait until the store answers, and say so if that takes long; returns its address.
+
+    Raises:
+        RendezvousError: it doesn't in time. torchrun's own store is there before any rank starts,
+            so that one gets only half a minute.
+    """
+    until = time.monotonic() + (min(deadline, _AGENT_ANSWERS) if place.agent_store else deadline)
+    master = master_by_endpoint(place) or place.master
+    _await_listener(place, master, f"MASTER_ADDR:MASTER_PORT = {place.master}:{place.port}", until)
+    return master
 
 
 def open_store(place: Place, master: str, until: float) -> TCPStore:
@@ -137,7 +188,10 @@ def _await_listener(place: Place, master: str, where: str, until: float) -> None
 
 
 def _loopback_hint(place: Place, master: str) -> str:
-    found = socket.getaddrinfo(master, place.port)[0][4][0]
+    try:
+        found = socket.getaddrinfo(master, place.port)[0][4][0]
+    except OSError:
+        return f"; {_NAME_MASTER}"
     if place.one_host or not is_loopback(str(found)):
         return ""
     return f"; {found} is this host itself: if rank 0 is on another, {_NAME_MASTER}"

@@ -1,0 +1,112 @@
+"""Has torch call `wire/process_group.py` whenever a script or its framework makes a process group.
+
+The hooks lie below `init_process_group`, because scripts import that function by name before they
+import thinwire. This module imports torch only once a group is being made.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from types import ModuleType
+from typing import Any
+
+from thinwire._base.importing import when_imported
+
+__all__ = ["watch_process_groups"]
+
+HOOKS = {
+    "torch.distributed.rendezvous": ("_create_c10d_store", "hostname port rank world_size timeout"),
+    "torch.distributed.distributed_c10d": (
+        "_new_process_group_helper",
+        "group_size group_rank global_ranks_in_group backend store backend_options timeout",
+    ),
+}
+"""By module, the private function that is wrapped and the arguments that it must have. If torch
+changes one, groups are made as they are without thinwire."""
+
+_Call = Callable[[], Any]
+
+
+@dataclass
+class _State:
+    watching: bool = False
+    interface: str | None = None
+    to_gloo: bool = False
+
+
+_state = _State()
+
+
+def watch_process_groups(interface: str | None = None) -> None:
+    """From now on, prepare the network of every default process group that spans hosts.
+
+    Args:
+        interface: name or address of the network that the script has chosen for thinwire.
+    """
+    _state.interface = interface or _state.interface
+    if _state.watching:
+        return
+    _state.watching = True
+    for module, around in zip(HOOKS, (_open_store, _make_group), strict=True):
+        when_imported(module, functools.partial(_wrap, around))
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    if getattr(c10d, "is_initialized", bool)():
+        from thinwire.wire.process_group import catch_up
+
+        catch_up(getattr(c10d, "_get_default_store", bool)(), _state.interface)
+
+
+def _wrap(around: Callable[[_Call, dict[str, Any]], Any], module: ModuleType) -> None:
+    """Make the module's function call `around(call, arguments)`, which may change the arguments."""
+    name, needed = HOOKS[module.__name__]
+    plain = getattr(module, name, None)
+    if plain is None or not set(needed.split()) <= inspect.signature(plain).parameters.keys():
+        return
+
+    @functools.wraps(plain)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        bound = inspect.signature(plain).bind(*args, **kwargs)
+        bound.apply_defaults()
+        return around(lambda: plain(*bound.args, **bound.kwargs), bound.arguments)
+
+    setattr(module, name, wrapper)
+
+
+def _seconds(timeout: timedelta | None) -> float:
+    return timeout.total_seconds() if timeout else 1800.0
+
+
+def _open_store(call: _Call, given: dict[str, Any]) -> Any:
+    from thinwire.wire.process_group import reaching_store
+
+    place = given["hostname"], given["port"], given["rank"], given["world_size"]
+    with reaching_store(*place, _seconds(given["timeout"])) as address:
+        given["hostname"] = address
+        return call()
+
+
+def _make_group(call: _Call, given: dict[str, Any]) -> Any:
+    from thinwire.wire.process_group import Agreement, agree
+
+    backend, agreement = str(given["backend"]), Agreement()
+    if not sys.modules["torch.distributed.distributed_c10d"].is_initialized():
+        place = given["store"], given["group_rank"], given["group_size"]
+        agreement = agree(*place, backend, _state.interface, _seconds(given["timeout"]))
+        _state.to_gloo = agreement.to_gloo
+    if _state.to_gloo and backend != "gloo":  # later groups follow the default one
+        given |= {"backend": "gloo", "backend_options": None}
+        _tell_accelerate()
+    return agreement.make(call)
+
+
+def _tell_accelerate() -> None:
+    """Accelerate keeps the name of the backend that it asked for, and picks collectives by it."""
+    state = getattr(sys.modules.get("accelerate.state"), "PartialState", None)
+    shared = getattr(state, "_shared_state", {})
+    if shared.get("backend"):
+        shared["backend"] = "gloo"
