@@ -11,30 +11,11 @@ from PIL import Image, ImageOps
 
 from thinwire.cli.fed import data
 from thinwire.errors import InputError
-from thinwire.vision import IGNORE, image_size, load_image, load_mask, read_images
+from thinwire.vision import IGNORE, image_size, load_image, load_mask
 
 SPOT = np.zeros((20, 40), np.uint8)
 SPOT[2:10, 4:20] = 1
 BOX = (0.1, 0.1, 0.5, 0.5)
-
-
-@pytest.fixture
-def make(tmp_path):
-    """Writes images by name, then other files with their contents, and reads the folder."""
-
-    def make(images, files=(), **options):
-        names = images.split() if isinstance(images, str) else images
-        for name, content in (dict.fromkeys(names, SPOT * 255) | dict(files)).items():
-            path = tmp_path / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if isinstance(content, str | bytes):
-                path.write_bytes(content.encode() if isinstance(content, str) else content)
-            else:
-                image = Image.fromarray(content) if isinstance(content, np.ndarray) else content
-                image.save(path, **options if name in names else {})
-        return read_images(tmp_path)
-
-    return make
 
 
 def exif(orientation):

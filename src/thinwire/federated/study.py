@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
+import msgspec
 import numpy as np
 import torch
 from PIL import Image
@@ -26,14 +27,25 @@ from thinwire.federated.machines import SITES
 from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings
 from thinwire.federated.simulation import Result, alone, central, simulate
+from thinwire.federated.store import Store
 from thinwire.report.heading import header
 from thinwire.report.record import Clients, Header, Run, Scores
 from thinwire.report.recorder import Recorder
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.tasks.digits import load_digits
 from thinwire.vision import ImageSet, read_images
-from thinwire.vision.metrics import METRICS
-from thinwire.vision.splits import class_counts, split_clients, train_test
+from thinwire.vision.assessment import assess, leading_metric, parts_of, with_constant_from
+from thinwire.vision.examples import write_examples
+from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
+from thinwire.vision.metrics import tally_labels
+from thinwire.vision.splits import (
+    LIKE_IID,
+    class_counts,
+    skew_note,
+    skews,
+    split_clients,
+    train_test,
+)
 from thinwire.vision.task import ModelSettings, VisionTask
 
 __all__ = ["Study", "train_images"]
@@ -41,7 +53,9 @@ __all__ = ["Study", "train_images"]
 MAX_ALONE = 10
 """Clients that are also trained alone."""
 
-_NUM_DRAWN = 12
+_RULES = {"rules of reading": 2}
+"""Stored with a run, so that it resumes on the same images when these rules change again."""
+
 _DIGITS_MODEL = {"model": "small", "size": 8}
 
 Progress: TypeAlias = Callable[[str, int, int, str], None]
@@ -98,25 +112,41 @@ def train_images(
         raise InputError(f"baselines = {unknown[0]!r}; valid: central, alone, none")
     # Checks the settings before any image is read.
     seed = Settings(**{key: value for key, value in rounds.items() if value is not None}).seed
+    if data is None and columns:
+        raise InputError(f"--{next(iter(columns))} has no effect on the digits: give PATH")
+
+    def counter(stage: str) -> Callable[[int, int], None]:
+        return lambda done, total: progress(stage, done, total, "")
+
     with contextlib.ExitStack() as stack:
         folder = None if out is None else Path(out)
-        if data is None:
+        legacy = _predates_rules(folder)
+        if shipped := data is None:
             data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
             model = model if "model" in (model or {}) else {**_DIGITS_MODEL, **(model or {})}
             split = "dirichlet:0.5" if split == "auto" else split
         if isinstance(data, str | Path):
-            data = read_images(data, progress=lambda done, total: progress("read", done, total, ""))
-        task, train, test = _train_and_test(data, task, seed)
-        for line in train.warnings():
+            data = read_images(data, progress=counter("read"), legacy=legacy, **columns or {})
+        elif columns:
+            raise InputError(f"{', '.join(columns)}: columns can be chosen only for a path")
+        assert data is not None
+        task, train, test = _train_and_test(
+            data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
+        )
+        parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
+        skew = skews(train, task, parts.values())
+        notes = train.warnings(notes=[*train.notes, skew_note(split, *skew)])
+        for line in notes:
             warn(line)
-        parts = split_clients(train, split, clients, seed=seed, task=task)
         counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
         chosen = ModelSettings(task=task, classes=train.classes_of(task), **model or {})
         vision = VisionTask(chosen, seed, device)
         settings = settings_for(vision, **rounds)
         settings.check_clients(len(parts))
         about = asdict(vision.settings) | {"split": split, "data checksum": _checksum(train, test)}
-        log = _Log(vision, settings, progress, warn)
+        about |= {} if legacy else _RULES
+        metric = leading_metric(task, class_counts(test, task).sum(0))
+        log = _Log(vision, settings, metric, (train, test), progress, warn)
         if folder:
             log.recorder = stack.enter_context(_open_record(folder))
             log.header = header(about | asdict(settings), cluster_to_toml(cluster or SITES))
@@ -135,10 +165,15 @@ def train_images(
 
         table = Clients(
             run=settings.name,
-            metric=METRICS[task],
+            metric=metric,
             classes=list(chosen.classes),
             sizes={name: len(part) for name, part in parts.items()},
             counts=[row.tolist() for row in counts.values()],
+            data="digits" if shipped else train.root.name,
+            notes=notes,
+            warnings=[note for note in notes if SCORES_TOO_HIGH in note or LIKE_IID in note],
+            skew=skew[0],
+            iid_skew=skew[1],
         )
         log.begin("federated", settings.name, list(parts), table)
         federated = log.end(simulate(workload, parts, settings, trace=True, **stage("federated")))
@@ -167,19 +202,39 @@ def _write_digits(folder: Path) -> Path:
     return folder
 
 
+def _predates_rules(folder: Path | None) -> bool:
+    """Whether the folder holds a run that was begun before runs stored their rules of reading."""
+    with contextlib.suppress(InputError):
+        without = dict.fromkeys(_RULES)
+        return bool(folder and Store(folder / "checkpoints" / "federated", without).load())
+    return False
+
+
 def _train_and_test(
-    data: ImageSet | tuple[ImageSet, ImageSet], task: str | None, seed: int
+    data: ImageSet | tuple[ImageSet, ImageSet],
+    task: str | None,
+    seed: int,
+    progress: Callable[[int, int], None],
+    *,
+    as_before: bool,
+    shipped: bool,
 ) -> tuple[str, ImageSet, ImageSet]:
+    """The task and both sets. The training set's notes say how they compare."""
     first = data[0] if isinstance(data, tuple) else data
     task = task or next(iter(first.tasks), "classification")
     if isinstance(data, tuple):
         train, test = (each.for_task(task) for each in data)
         test = test.with_classes(task, train.classes_of(task))
-    else:
+    elif as_before or shipped:
         train, test = train_test(data, seed=seed, task=task)
+    else:
+        train, test = hold_out(data, task=task, seed=seed, progress=progress)
     if not len(train) or not len(test):
         raise InputError(f"{first.root}: too few images for both a training and a test set")
-    return task, train, test
+    notes = compare_classes(train, test, task)
+    if isinstance(data, tuple) or (as_before and not shipped):  # these sets are not ours to change
+        notes += compare_copies(train, test, task, leave_out=False, progress=progress)[1]
+    return task, replace(train, notes=(*train.notes, *notes)), test
 
 
 def _checksum(*sets: ImageSet) -> int:
@@ -209,8 +264,7 @@ def _prepare(vision: VisionTask, train: ImageSet, test: ImageSet, progress: Prog
         done += count
         progress("features", done, len(records), "")
 
-    if vision.settings.frozen:
-        vision.prepare(records, advance)
+    vision.prepare(records, advance if vision.settings.frozen else None)
     for path, why in vision.skipped.items():
         raise InputError(f"{path}: {why}. Run again to have it skipped, or remove it")
 
@@ -236,22 +290,38 @@ def _export(vision: VisionTask, result: Result, test: ImageSet, folder: Path) ->
     vision.save(folder / "model", test.category_ids)
     if result.local:
         torch.save(result.local, folder / "model" / "local_layers.pt")
-    (drawn := folder / "predictions").mkdir(exist_ok=True)
-    side = 160 if vision.settings.task == "classification" else 256
-    for i, at in enumerate(np.unique(np.linspace(0, len(test) - 1, _NUM_DRAWN, dtype=int))):
-        vision.draw(test[int(at)], side).convert("RGB").save(drawn / f"{i:02}.jpg", quality=85)
+    write_examples(vision, test, folder / "predictions")
 
 
 def _known(scores: Mapping[str, float | None]) -> dict[str, float]:
     return {key: value for key, value in scores.items() if value is not None}
 
 
+def _assessed(vision: VisionTask, test: ImageSet, run: str) -> Scores:
+    """The scores of the task's model as it is now, with their intervals."""
+    task, classes = vision.settings.task, vision.settings.classes
+    if task != "classification":
+        parts = [vision.evaluate(part) for part in parts_of(test)]
+        return assess(parts[0].merge(*parts[1:]), classes, run, test=test, parts=parts)
+    truth, answers = test.labels(), vision.probabilities(test).argmax(1).numpy()
+    scores = assess(tally_labels(task, truth, answers, len(classes)), classes, run, test=test)
+    pairs = Counter(zip(truth.tolist(), answers.tolist(), strict=True))
+    return msgspec.structs.replace(scores, confusion=[(*p, n) for p, n in sorted(pairs.items())])
+
+
 class _Log:
     """Passes the rounds of one run after another to the record and to the user."""
 
     def __init__(
-        self, task: VisionTask, settings: Settings, progress: Progress, warn: Callable[[str], None]
+        self,
+        task: VisionTask,
+        settings: Settings,
+        metric: str,
+        sets: tuple[ImageSet, ImageSet],
+        progress: Progress,
+        warn: Callable[[str], None],
     ):
+        self._metric, (self._train, self._test) = metric, sets
         self._task, self._settings, self._progress, self._warn = task, settings, progress, warn
         self.recorder: Recorder | None = None
         self.header: Header | None = None
@@ -271,6 +341,7 @@ class _Log:
             num_params=size,
         )
         self._first, self._networked = [start, *lines], kind == "federated"
+        self._alone = kind == "alone"
         self._progress(label, 0, self._settings.rounds, "")
 
     def __call__(self, closed: Round) -> None:
@@ -287,16 +358,34 @@ class _Log:
         writer.step(number, time, closed.loss, sent=self._bytes)
         remark = f"loss {closed.loss:.3g}" if closed.clients else "no update"
         if closed.scores:
-            score = closed.scores["score"]
+            score = closed.scores["overall"][self._metric]
             writer.evaluation(
                 number, time, samples=self._seen, sent=self._bytes, accuracy=score, loss=math.nan
             )
-            remark += f", {closed.scores['metric']} {100 * score:.1f} %"
+            remark += f", {self._metric} {100 * score:.1f} %"
         for name, why in closed.left_out.items():
             if (name, why) not in self._warned:
                 self._warned.add((name, why))
                 self._warn(f"round {number}: {name} is left out: it {why}")
         self._progress(writer.run, number, self._settings.rounds, remark)
+
+    def _scores(self, result: Result) -> Scores:
+        run, task = self._writer.run, self._task
+        if self._alone:  # ten more passes over the test images aren't worth their intervals
+            overall, by_class = (_known(result.scores[key]) for key in ("overall", "by_class"))
+            return Scores(
+                run=run,
+                overall=overall,
+                by_class=by_class,
+                by_client={},
+                tested={},
+                metric=self._metric,
+            )
+        task.model.load_state_dict(result.model.state_dict())
+        scores = _assessed(task, self._test, run)
+        if self._networked:
+            scores = with_constant_from(scores, self._train, self._test, task.settings.task)
+        return scores
 
     def end(self, result: Result) -> Result:
         """Returns the result with a copy of the model, which the next run overwrites."""
@@ -305,15 +394,12 @@ class _Log:
             writer.note(result.time, note)
         if result.world.spans and not result.resumed:
             writer.timeline(result.world.spans, len(result.sent))
-        writer.write(
-            Scores(
-                run=writer.run,
-                overall=_known(result.scores["overall"]),
-                by_class=_known(result.scores["by_class"]),
-                by_client=_known({name: each["score"] for name, each in by_client.items()}),
-                tested={name: each["images"] for name, each in by_client.items()},
+        if self.recorder:
+            own = {name: each["overall"].get(self._metric) for name, each in by_client.items()}
+            tested = {name: each["images"] for name, each in by_client.items()}
+            writer.write(
+                msgspec.structs.replace(self._scores(result), by_client=_known(own), tested=tested)
             )
-        )
         totals = [
             Totals(sent=result.sent[name] * networked, computed=busy, waited=result.time - busy)
             for name, busy in result.computed.items()

@@ -136,24 +136,44 @@ class Sample(msgspec.Struct, tag_field="kind", tag="sample", kw_only=True):
 class Clients(msgspec.Struct, tag_field="kind", tag="clients", kw_only=True):
     """The run is a federation: `sizes` is each client's training images, `counts` its labels by
     class. In this record a step is a round, `sent` of a step or evaluation counts both directions,
-    and `Eval.accuracy` is the `metric`."""
+    and `Eval.accuracy` is the `metric`. `data` names the images' folder and `notes` say how they
+    were read and divided; `warnings` are the notes that belong beside the result. `skew` is that of
+    the clients' classes, and `iid_skew` that of a random split into the same sizes."""
 
     run: str
     metric: str
     classes: list[str]
     sizes: dict[str, int]
     counts: list[list[int]]
+    data: str = ""
+    notes: list[str] = []
+    warnings: list[str] = []
+    skew: float | None = None
+    iid_skew: float | None = None
 
 
 class Scores(msgspec.Struct, tag_field="kind", tag="scores", kw_only=True):
     """A final model's scores in 0..1, absent where there was nothing to score. `tested` is the
-    number of each client's test images."""
+    number of each client's test images.
+
+    `metric` is the key of `overall` that leads, and `images` counts the test images. `intervals`
+    and `class_intervals` are at 95 %. `class_counts` has the test images, pixels or boxes of each
+    class. `constant_scores` are those of always giving the `constant_answer`. `confusion` has a
+    true class, an answer and their count, for the pairs that occur."""
 
     run: str
     overall: dict[str, float]
     by_class: dict[str, float]
     by_client: dict[str, float]
     tested: dict[str, int]
+    metric: str = ""
+    images: int = 0
+    intervals: dict[str, tuple[float, float]] = {}
+    class_intervals: dict[str, tuple[float, float]] = {}
+    class_counts: dict[str, int] = {}
+    constant_answer: str = ""
+    constant_scores: dict[str, float] = {}
+    confusion: list[tuple[int, int, int]] = []
 
 
 class Note(msgspec.Struct, tag_field="kind", tag="note", kw_only=True):

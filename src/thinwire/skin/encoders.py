@@ -16,16 +16,16 @@ from thinwire.skin.settings import Member
 from thinwire.vision.backbones import load_backbone
 from thinwire.vision.decode import load_image
 from thinwire.vision.features import FeatureCache, to_pixels
-from thinwire.vision.images import Record
+from thinwire.vision.images import Levels, Record
 from thinwire.vision.networks import Backbone
 
 _SIDE = 512
 _MARGIN = 0.15
 
 
-def open_image(source: Record | str | Path | bytes) -> Image.Image:
+def open_image(source: Record | str | Path | bytes, levels: Levels | None = None) -> Image.Image:
     """The image, reduced if it is much larger than the members can use."""
-    image = load_image(source, at_least=_SIDE)
+    image = load_image(source, at_least=_SIDE, levels=levels)
     return image.reduce(max(1, max(image.size) // (2 * _SIDE)))
 
 

@@ -5,21 +5,19 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
 from scipy.cluster.hierarchy import DisjointSet
-from scipy.fft import dctn
 
 from thinwire.errors import InputError
 from thinwire.skin.progress import Progress, silent
-from thinwire.vision.decode import load_image
+from thinwire.vision.holdout import Fingerprints, compare_classes, fingerprints
 from thinwire.vision.images import ImageSet, Record
 
 NUM_FOLDS = 5
 TEST = -1
-# Of 256 bits. ISIC 2017's known repeats differ in at most 8.
-_NEAR = 24
 
 
 class Case(NamedTuple):
@@ -38,12 +36,10 @@ def split_cases(
 
     The test set is the data's own, else their validation set, else a fifth of the groups.
     """
-    records = images.for_task("classification").records
-    hashes = np.empty((len(records), 256), np.float32)
-    for i, record in enumerate(records):
-        hashes[i] = _perceptual_hash(record)
-        progress("Looking for duplicates", i + 1, len(records))
-    groups, repeats = _groups(records, hashes)
+    labelled = images.for_task("classification")
+    records = labelled.records
+    prints = fingerprints(records, partial(progress, "Looking for duplicates"))
+    groups, repeats = _groups(records, prints)
     labels = np.unique([str(record.label) for record in records], return_inverse=True)[1]
     splits = [record.split for record in records]
     if own := next((name for name in ("test", "val") if name in splits), None):
@@ -59,6 +55,8 @@ def split_cases(
             f"{images.root}: no image is left to train on. All are in the {own} split, or share a "
             "patient, lesion or picture with it. Correct the split, or remove it to have one drawn"
         )
+    sides = (labelled.subset(np.flatnonzero(side)) for side in (train, test))
+    notes += compare_classes(next(sides), next(sides), "classification")
     if unlabelled := len(images) - len(records):
         notes.append(f"Images left out for lack of a label: {unlabelled:,}.")
     if repeats:
@@ -70,6 +68,7 @@ def split_cases(
         )
     if not any(record.group for record in records):
         notes.append("The data name no patients. Scores are too high if one is on both sides.")
+    hashes = prints.hashes.astype(np.float32)
     folds = np.full(len(records), TEST)
     folds[train] = assign_folds(labels[train], groups[train], seed)
     return [
@@ -96,21 +95,12 @@ def assign_folds(labels: np.ndarray, groups: np.ndarray, seed: int) -> np.ndarra
     return folds
 
 
-def _perceptual_hash(record: Record) -> np.ndarray:
-    """The signs of the lowest 16 × 16 frequencies, which survive resizing and recolouring."""
-    grey = np.asarray(load_image(record, 128).convert("F").reduce(4), float)
-    # Frequencies that are absent have no sign, or all plain pictures would match.
-    return np.sign(np.asarray(dctn(grey))[:16, :16].round(3)).ravel()
-
-
-def _groups(records: Sequence[Record], hashes: np.ndarray) -> tuple[np.ndarray, int]:
+def _groups(records: Sequence[Record], prints: Fingerprints) -> tuple[np.ndarray, int]:
     """A group number for each image, and how many images repeat an earlier one."""
     sets = DisjointSet(range(len(records)))
-    for start in range(0, len(records), 512):
-        near = hashes[start : start + 512] @ hashes[: start + 512].T >= 256 - 2 * _NEAR
-        for i, row in enumerate(near, start):
-            for j in np.flatnonzero(row[:i])[:16]:  # bounded, for thousands of copies of one image
-                sets.merge(i, int(j))
+    for i, earlier in prints.near(slice(None), slice(None)):
+        for j in earlier[:16]:  # bounded, for thousands of copies of one image
+            sets.merge(i, int(j))
     repeats = len(records) - sets.n_subsets
     first: dict[str, int] = {}
     for i, record in enumerate(records):

@@ -15,13 +15,17 @@ from thinwire.skin.model import SkinModel
 from thinwire.skin.report import data_url, render
 
 MAX_BYTES = 100_000_000
+MAX_UPLOADS = 4
+"""Photos that are in memory at a time. Further ones wait unread, for `_PATIENCE` seconds."""
+
+_PATIENCE = 120
 _TOO_LARGE = f"larger than the limit of {MAX_BYTES // 10**6} MB"
 
 
 def page_server(model: SkinModel, port: int) -> ThreadingHTTPServer:
     """A server that listens on 127.0.0.1; port 0 takes a free one. Call its `serve_forever`."""
     page = render("skin_page.html", classes=model.classes, limit=MAX_BYTES, too_large=_TOO_LARGE)
-    one_at_a_time = threading.Lock()
+    one_at_a_time, uploads = threading.Lock(), threading.BoundedSemaphore(MAX_UPLOADS)
 
     class Handler(BaseHTTPRequestHandler):
         timeout = 30
@@ -38,12 +42,20 @@ def page_server(model: SkinModel, port: int) -> ThreadingHTTPServer:
                 return self._send(411, {"error": "send the image as the body, with its length"})
             if int(length) > MAX_BYTES:
                 return self._send(413, {"error": _TOO_LARGE})
-            photo = self.rfile.read(int(length))
+            if not uploads.acquire(timeout=_PATIENCE):
+                return self._send(503, {"error": "busy with other photos; try again"})
+            try:
+                result = self._answer(self.rfile.read(int(length)))
+            finally:
+                uploads.release()
+            self._send(400 if "error" in result else 200, result)
+
+        def _answer(self, photo: bytes) -> dict[str, Any]:
             with one_at_a_time:
                 (result,) = model.predict([photo])
                 if "error" not in result:  # browsers can't show every format that is read
                     result["picture"] = data_url(open_image(photo), 768)
-            self._send(400 if "error" in result else 200, result)
+            return result
 
         def _admit(self, path: str) -> bool:
             """Other sites that are open in the browser can reach loopback too."""

@@ -28,7 +28,20 @@ _X, _Y = Scale(low=0, high=1, start=46, end=420), Scale(low=0, high=1, start=338
 
 
 def headline(results: dict[str, Any]) -> str:
-    """The result in one sentence."""
+    """The result, and what a constant answer would score."""
+    return f"{_result(results)} {_yardstick(results)}"
+
+
+def _yardstick(results: dict[str, Any]) -> str:
+    tested = [name for name, count in results["census"]["test"].items() if count]
+    constant, balanced = 1 / max(1, len(tested)), results["balanced_accuracy"]
+    sentence = f"Always giving the same answer scores 0.500 and {constant:.1%}."
+    if balanced and balanced[1] <= constant:
+        return f"{sentence} These test images don't show that the model beats it."
+    return sentence
+
+
+def _result(results: dict[str, Any]) -> str:
     return (
         f"Mean AUC {score_words(results['auc'])} and balanced accuracy "
         f"{score_words(results['balanced_accuracy'], '.1%')} on "
@@ -70,7 +83,8 @@ def examples_of(site: Clinic, fit: Fit, reply: dict[str, Any]) -> dict[str, list
         return [example(i) for i in order[np.argsort(turn, kind="stable")[:_EXAMPLES]]]
 
     right = scores.calls == scores.labels
-    return {"Right": best(right), "Wrong": best(~right)}
+    inside = np.array([not site.cases[row].record.outside for row in rows], bool)
+    return {"Right": best(right & inside), "Wrong": best(~right & inside)}
 
 
 def render(template: str, **values: Any) -> str:
@@ -108,7 +122,8 @@ def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]
     return render(
         "skin_report.html",
         r=results,
-        headline=headline(results),
+        headline=_result(results),
+        yardstick=_yardstick(results),
         classes=classes,
         cells=cells,
         examples=examples,

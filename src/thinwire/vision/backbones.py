@@ -18,6 +18,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.tasks.table import import_named
 from thinwire.vision import networks
+from thinwire.vision.images import OWN_EXTREMES, Levels
 from thinwire.vision.networks import Backbone, Network, Spec, library_model, stored_name
 
 _FORMAT = 1
@@ -92,6 +93,13 @@ def read_config(folder: Path) -> Spec:
     if config.get("thinwire_format", _FORMAT) != _FORMAT:
         raise InputError(f"{folder} was saved by a newer thinwire; update this one")
     return config
+
+
+def stored_levels(config: Spec) -> Levels | None:
+    """How a model wants images of more than 8 bits scaled. Early models stored nothing on it."""
+    if "levels" not in config:
+        return OWN_EXTREMES if "thinwire_format" in config else None
+    return config["levels"] and (config["levels"][0], config["levels"][1])
 
 
 def _spec(library: str, name: str, arguments: Spec, size: int, dense: bool, stats: Spec) -> Spec:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -43,6 +44,7 @@ _TURNS = {
     8: Image.Transpose.ROTATE_90,
 }
 
+T = TypeVar("T")
 Source = Record | str | os.PathLike[str] | bytes
 Size = int | tuple[int, int] | None
 
@@ -227,7 +229,7 @@ def _turned(image: Image.Image, orientation: int) -> Image.Image:
 
 
 def common_levels(ranges: Iterable[Levels]) -> Levels:
-    """Black and white for images whose values have these ranges: 0..1, or 8, 12 or 16 bits.
+    """Black and white for images whose values have these ranges: 0..1, or 8, 12, 14 or 16 bits.
 
     >>> common_levels([(0, 200), (10, 3000)]), common_levels([(-1000, 400)])
     ((0, 4095), (-1000, 3095))
@@ -235,7 +237,20 @@ def common_levels(ranges: Iterable[Levels]) -> Levels:
     lows, highs = zip(*ranges, strict=True)
     black = min(0, *lows)
     top = max(highs) - black
-    return black, black + next((level for level in (1, 255, 4095, 65535) if top <= level), top)
+    if 1 < top < 32:  # standardized values, which would be nearly black as 8 bits
+        return black, black + top
+    return black, black + next(
+        (level for level in (1, 255, 4095, 16383, 65535) if top <= level), top
+    )
+
+
+def in_threads(work: Callable[[int], T], paths: Sequence[str]) -> Iterator[T]:
+    """`work(i)` for each of these image files, in order."""
+    with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
+        for start in range(0, len(paths), 256):
+            # Threads pay only where decoding, which releases the GIL, takes most of the time.
+            large = os.path.isfile(paths[start]) and os.path.getsize(paths[start]) > 30_000
+            yield from (pool.map if large else map)(work, range(start, len(paths))[:256])
 
 
 def _deep_values(image: Image.Image) -> np.ndarray | None:
@@ -254,7 +269,9 @@ def _range(values: np.ndarray) -> Levels:
 def _rgb(image: Image.Image, levels: Levels | None) -> Image.Image:
     if (values := _deep_values(image)) is not None:
         if levels == OWN_EXTREMES:
-            levels = common_levels([(float(values.min()), float(values.max()))])
+            values = values - min(values.min(), 0)
+            top = values.max()
+            levels = 0, next((level for level in (1, 255, 4095, 65535) if top <= level), top)
         black, white = levels or common_levels([_range(values)])
         values = (values - black) * (255 / (white - black))
         image = Image.fromarray(values.round().clip(0, 255).astype(np.uint8))

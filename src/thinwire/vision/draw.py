@@ -24,12 +24,14 @@ def annotate(
     """A copy of an image with boxes, coloured by their place in `classes`, and a tinted mask."""
     image = image.convert("RGB")
     if mask is not None:
-        tints = np.array([(*_colour(i - 1), 110 * (0 < i < IGNORE)) for i in range(256)], np.uint8)
+        tints = np.array(
+            [(*class_colour(i - 1), 110 * (0 < i < IGNORE)) for i in range(256)], np.uint8
+        )
         layer = Image.fromarray(tints[mask]).resize(image.size, Image.Resampling.NEAREST)
         image.paste(layer, mask=layer)
     draw = ImageDraw.Draw(image)
     for box in boxes:
-        colour = _colour(classes.index(box.label) if box.label in classes else 0)
+        colour = class_colour(classes.index(box.label) if box.label in classes else 0)
         corners = [value * side for value, side in zip(box[:4], image.size * 2, strict=True)]
         draw.rectangle(corners, outline=colour, width=2)
     for box in {box.label: box for box in boxes}.values():
@@ -40,10 +42,10 @@ def annotate(
 
 def sample_sheet(images: ImageSet, count: int = 18) -> Image.Image:
     """Images from all over the set, with their labels as training will see them."""
-    records = sorted(images, key=lambda record: record.label or "")
+    records = sorted((r for r in images if not r.outside), key=lambda record: record.label or "")
     chosen = np.linspace(0, len(records) - 1, min(count, len(records))).astype(int)
     columns = _WIDTH // _TILE
-    sheet, draw = _canvas(-(-len(chosen) // columns) * (_TILE + _LINE))
+    sheet, draw = _canvas(-(-len(chosen) // columns) * (_TILE + _LINE) or 1)
     for i, record in enumerate(records[index] for index in chosen):
         image = load_image(record, at_least=_TILE)
         scale = (_TILE - 8) / max(image.size)
@@ -72,11 +74,11 @@ def split_chart(
         x, y = _TILE, (row + 1.6) * _LINE
         draw.text((4, y), _short(name), "black")
         for i in np.flatnonzero(own).tolist():
-            draw.rectangle((x, y, x := x + own[i] * scale, y + _LINE - 5), _colour(i))
+            draw.rectangle((x, y, x := x + own[i] * scale, y + _LINE - 5), class_colour(i))
         draw.text((x + 6, y), f"{own.sum():,}", "black")
     for place, i in enumerate(named):
         x, y = place % columns * _TILE + 4, (len(counts) + 2.3 + place // columns) * _LINE
-        draw.rectangle((x, y + 2, x + 12, y + 14), _colour(i))
+        draw.rectangle((x, y + 2, x + 12, y + 14), class_colour(i))
         draw.text((x + 18, y), _short(classes[i]), "black")
     return chart
 
@@ -99,7 +101,8 @@ def _canvas(height: int) -> tuple[Image.Image, ImageDraw.ImageDraw]:
     return image, draw
 
 
-def _colour(index: int) -> tuple[int, ...]:
+def class_colour(index: int) -> tuple[int, ...]:
+    """Red, green and blue of a class, the same in every picture."""
     rgb = colorsys.hsv_to_rgb((0.58 + 0.382 * index) % 1, 0.7, (0.85, 0.95, 0.65)[index % 3])
     return tuple(round(255 * value) for value in rgb)
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.errors import InputError
-from thinwire.vision.images import Record
+from thinwire.vision.images import OWN_EXTREMES, Record
 from thinwire.vision.networks import to_pixels
 
 __all__ = ["FeatureCache", "MemoryCache", "image_key", "to_pixels"]
@@ -32,7 +32,8 @@ def image_key(record: Record) -> str:
         status = os.stat(record.path)
     except OSError:
         return record.path  # never cached, so the decoder reports the problem
-    return f"{record.path} {status.st_size} {status.st_mtime_ns}"
+    scale = "" if record.levels in (None, OWN_EXTREMES) else f" {record.levels}"
+    return f"{record.path} {status.st_size} {status.st_mtime_ns}{scale}"
 
 
 class MemoryCache(dict[Hashable, list[Tensor]]):

@@ -13,7 +13,9 @@ from thinwire.vision.decode import load_image, load_mask
 from thinwire.vision.draw import annotate
 from thinwire.vision.images import Box, Record
 
-_MIN_CONFIDENCE = 0.5
+MIN_CONFIDENCE = 0.5
+"""Of the boxes that are drawn."""
+
 _CAPTION, _GAP = 20, 4
 
 
@@ -38,26 +40,39 @@ class Prediction:
     category_ids: Tensor | None = None
 
 
+def truth_and_prediction(
+    record: Record,
+    found: Prediction,
+    classes: Sequence[str],
+    size: tuple[int, int],
+    frame: tuple[int, int],
+) -> list[Image.Image]:
+    """The image at `size`, with its labels and with a prediction in the pixels of `frame`."""
+    image = load_image(record, size)
+    if found.mask is not None:
+        masks = load_mask(record, size), found.mask.numpy()
+        return [annotate(image, mask=mask, classes=classes) for mask in masks]
+    if found.boxes is None or found.labels is None or found.scores is None:
+        return [image, image]
+    sure = found.scores >= MIN_CONFIDENCE
+    corners = (found.boxes[sure] / torch.tensor(frame * 2)).tolist()
+    labels = [classes[int(index)] for index in found.labels[sure]]
+    boxes = [Box(*box, label=label) for box, label in zip(corners, labels, strict=True)]
+    return [annotate(image, boxes=b, classes=classes) for b in (record.boxes or (), boxes)]
+
+
 def draw_prediction(
     record: Record, found: Prediction, classes: Sequence[str], size: tuple[int, int]
 ) -> Image.Image:
     """Two captioned panels of `size`: the truth, and a prediction that was decoded to that size."""
-    image = load_image(record, size)
-    panels, captions = [image, image], ["truth", "predicted"]
+    panels = truth_and_prediction(record, found, classes, size, size)
+    captions = ["truth", "predicted"]
     if found.probabilities is not None:
         best = int(found.probabilities.argmax())
         guess = f"{classes[best]} ({found.probabilities[best]:.0%})"
         captions = [f"truth: {record.label}", f"predicted: {guess}"]
-    elif found.mask is not None:
-        masks = load_mask(record, size), found.mask.numpy()
-        panels = [annotate(image, mask=mask, classes=classes) for mask in masks]
-    elif found.boxes is not None and found.labels is not None and found.scores is not None:
-        sure = found.scores >= _MIN_CONFIDENCE
-        corners = (found.boxes[sure] / torch.tensor(size * 2)).tolist()
-        labels = [classes[int(index)] for index in found.labels[sure]]
-        boxes = [Box(*box, label=label) for box, label in zip(corners, labels, strict=True)]
-        panels = [annotate(image, boxes=b, classes=classes) for b in (record.boxes or (), boxes)]
-        captions[1] = f"predicted, confidence at least {_MIN_CONFIDENCE}"
+    elif found.boxes is not None:
+        captions[1] = f"predicted, confidence at least {MIN_CONFIDENCE}"
     step = max(size) + _GAP
     sheet = Image.new("RGB", (2 * step - _GAP, size[1] + _CAPTION), "white")
     for place, (panel, caption) in enumerate(zip(panels, captions, strict=True)):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 from collections import Counter, defaultdict
+from collections.abc import Collection
 
 import numpy as np
 
@@ -11,6 +13,8 @@ from thinwire.errors import InputError, nearest
 from thinwire.vision.images import IGNORE, ImageSet, in_order
 from thinwire.vision.readers.columns import column_name
 from thinwire.vision.readers.folder import own_folders
+
+LIKE_IID = "This split is like iid"
 
 _RULES = ("auto", "iid", "dirichlet:ALPHA", "classes:COUNT", "column:NAME", "folder", "FILE.json")
 
@@ -23,6 +27,7 @@ def split_clients(
     seed: int = 0,
     task: str | None = None,
     min_size: int | None = None,
+    legacy: bool = False,
 ) -> dict[str, np.ndarray]:
     """The positions of each client's images, by client name.
 
@@ -35,6 +40,8 @@ def split_clients(
         seed: of the run.
         task: whose classes the rule goes by.
         min_size: the fewest images of a client; for Dirichlet 10, or half the mean if that is less.
+        legacy: Dirichlet treats an image with boxes or a mask as one of its rarest class, as it did
+            before runs stored their rules of reading.
 
     Raises:
         InputError: an unknown rule, or one that these images can't meet.
@@ -61,6 +68,11 @@ def split_clients(
         parts = divide(rule, targets, clients, seed, min_size=min_size, groups=_groups(images))
     except InputError as error:
         raise InputError(f"split {rule!r}: {error}") from None
+    task = task or next(iter(images.tasks), "classification")
+    if kind == "dirichlet" and task != "classification" and not legacy:
+        # `divide` has checked the rule, and that the images suffice.
+        even = _by_preference(images, task, float(rule.partition(":")[2]), clients, seed)
+        parts = even if min(map(len, even)) >= min_size else parts
     if unused := len(images) - sum(map(len, parts)):
         raise InputError(
             f"split {rule!r}: {clients} clients don't cover {len(np.unique(targets))} classes, and "
@@ -109,6 +121,67 @@ def classes_shown(images: ImageSet, task: str) -> list[list[int]]:
     if task == "segmentation":
         return [sorted(set(r.mask.index.values()) - {IGNORE}) if r.mask else [] for r in images]
     return [[index[r.label]] if r.label else [] for r in images]
+
+
+def skew(counts: np.ndarray) -> float:
+    """How far the clients' classes are from those of all, in 0..1; `counts` is clients by classes.
+
+    It is the total variation distance, averaged with each client's number of labels as its weight.
+
+    >>> skew(np.array([[5, 5], [1, 1]])), skew(np.array([[5, 0], [0, 5]]))
+    (0.0, 0.5)
+    """
+    total = max(1, counts.sum())
+    return float(abs(counts - np.outer(counts.sum(1), counts.sum(0) / total)).sum() / (2 * total))
+
+
+def skews(images: ImageSet, task: str, parts: Collection[np.ndarray]) -> tuple[float, float]:
+    """The skew of a split, and the mean skew of five random splits into the same sizes."""
+    counts = class_counts(images, task)[:, int(task == "segmentation") :]  # without the background
+    rng, ends = np.random.default_rng(0), np.cumsum([len(part) for part in parts])
+    splits = [parts, *(np.split(rng.permutation(len(images)), ends)[:-1] for _ in range(5))]
+    own, *random = (skew(np.array([counts[part].sum(0) for part in split])) for split in splits)
+    return own, float(np.mean(random))
+
+
+def skew_note(rule: str, own: float, random: float) -> str:
+    """The skew in words, with a warning if a rule that should skew the classes hasn't."""
+    note = f"The skew of the clients' classes is {own:.2f}; a random split has {random:.2f}."
+    if rule.startswith(("dirichlet", "classes")) and own < max(1.5 * random, random + 0.05):
+        return f"{note} {LIKE_IID}, so it can't show what uneven classes cost."
+    return note
+
+
+def _by_preference(
+    images: ImageSet, task: str, alpha: float, clients: int, seed: int
+) -> list[np.ndarray]:
+    """Equal parts, for which the clients take turns to pick an image that suits their preferences.
+
+    Dealing out each class, as for labels, fails where most images show the same few classes: one
+    client then gets nearly all images, with the mix of the whole set.
+    """
+    rng, counts = np.random.default_rng(seed), class_counts(images, task).astype(np.float32)
+    counts = counts[:, int(task == "segmentation") :]
+    if (counts.sum(0) > 0).sum() < 2 and "classification" in images.tasks:
+        counts = class_counts(images, "classification").astype(np.float32)
+    _, group = np.unique(_groups(images), return_inverse=True)
+    mixes = np.zeros((group.max() + 1, counts.shape[1]), np.float32)
+    np.add.at(mixes, group, counts)
+    mixes /= mixes.sum(1, keepdims=True).clip(1)
+    # Each class is shared out by a Dirichlet draw. An image goes by the shares of its classes.
+    shares = rng.dirichlet([alpha] * clients, counts.shape[1]).clip(1e-30)
+    liking = mixes @ np.log(shares)
+    liking += rng.gumbel(size=liking.shape)
+    liking -= liking.mean(1, keepdims=True)
+    wishes = [iter(np.argsort(-liking[:, client], kind="stable")) for client in range(clients)]
+    owner, sizes = np.full(len(mixes), -1), np.bincount(group)
+    turns = [(0, client) for client in range(clients)]
+    for _ in mixes:
+        held, client = turns[0]
+        pick = next(wish for wish in wishes[client] if owner[wish] < 0)
+        owner[pick] = client
+        heapq.heapreplace(turns, (held + sizes[pick], client))
+    return [np.flatnonzero(owner[group] == client) for client in range(clients)]
 
 
 def _main_classes(images: ImageSet, task: str | None, seed: int) -> np.ndarray:

@@ -9,9 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from thinwire.errors import InputError
 from thinwire.vision.draw import sample_sheet, split_chart, stacked
+from thinwire.vision.holdout import compare_classes, hold_out
 from thinwire.vision.images import ImageSet
-from thinwire.vision.splits import classes_shown, split_clients, train_test
+from thinwire.vision.splits import classes_shown, skew_note, skews, split_clients
 
 UNITS = {"classification": "images", "detection": "boxes", "segmentation": "masks"}
 
@@ -26,11 +28,17 @@ def summarize(
 ) -> dict[str, Any]:
     """The JSON of `thinwire fed data`. Clients are counted if asked for or named by the data."""
     labelled = images.for_task(task)
-    train, _ = train_test(labelled, seed=seed, task=task)
-    parts = {}
+    train, test = hold_out(images, task=task, seed=seed, progress=progress)
+    notes, parts, skew = list(train.notes), {}, (None, None)
+    try:
+        notes += compare_classes(train, test, task)
+    except InputError as error:
+        notes.append(f"Training will be refused: {error}.")
     if split or clients or len({record.client for record in train} - {None}) > 1:
         found = split_clients(train, split or "auto", clients, seed=seed, task=task)
         parts = {name: _counted(train.subset(part), task) for name, part in found.items()}
+        skew = skews(train, task, found.values())
+        notes.append(skew_note(split or "auto", *skew))
     splits = {name or "unsplit": labelled.split(name) for name in ("train", "val", "test", None)}
     return {
         "layout": images.layout,
@@ -45,9 +53,11 @@ def summarize(
         "groups": len({record.group for record in images} - {None}),
         "splits": {name: _counted(part, task) for name, part in splits.items() if part},
         "clients": parts,
+        "skew": skew[0],
+        "iid_skew": skew[1],
         "skipped": sum(flaw.skipped for flaw in images.flaws),
         "flaws": [flaw._asdict() for flaw in images.flaws],
-        "notes": images.notes,
+        "notes": notes,
     }
 
 

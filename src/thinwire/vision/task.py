@@ -18,10 +18,10 @@ from thinwire._base.torch_internals import BatchNorm
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.seeds import seed_for
-from thinwire.vision.backbones import load_network, read_config, save_network
+from thinwire.vision.backbones import load_network, read_config, save_network, stored_levels
 from thinwire.vision.decode import IGNORE, ImageError, image_size, load_image, load_mask
 from thinwire.vision.features import FeatureCache, MemoryCache, image_key
-from thinwire.vision.images import Record
+from thinwire.vision.images import Levels, Record
 from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_labels
 from thinwire.vision.networks import to_pixels
 from thinwire.vision.predictions import Prediction, draw_prediction
@@ -161,6 +161,7 @@ class VisionTask:
         recipe: default training settings.
         features: the cache, if the backbone is frozen.
         skipped: the files that `prepare` couldn't read, with the reasons.
+        levels: black and white of images of more than 8 bits, as in the images that it trained on.
     """
 
     def __init__(
@@ -194,6 +195,7 @@ class VisionTask:
             self.model = _HeadOnly(self.network.head, self.features.digest)
         self.model.to(device)
         self.skipped: dict[str, str] = {}
+        self.levels: Levels | None = stored_levels(self.network.spec)
         self._indices = {name: index for index, name in enumerate(s.classes)}
         self._decoded = MemoryCache(_DECODED_BYTES)
 
@@ -205,6 +207,7 @@ class VisionTask:
         `progress` is called with the number of images done since its last call.
         """
         records = list(records)
+        self.levels = next((record.levels for record in records if record.levels), self.levels)
         for chunk in self._chunks(records):
             try:
                 if self.features is not None:
@@ -260,13 +263,20 @@ class VisionTask:
                 matched.append(tally_boxes(self._boxes(record), rows, num_classes))
         return total.merge(*matched)
 
+    def probabilities(self, records: Iterable[Record]) -> Tensor:
+        """A classifier's probabilities, images by classes. It uses the cached features."""
+        chunks = self._chunks(list(records))
+        return torch.cat(
+            [self._infer(self.model, self._inputs(c)).softmax(1).cpu() for c in chunks]
+        )
+
     def predict(self, images: Iterable[Record | str | Path | Image.Image]) -> Iterator[Prediction]:
         """A prediction for each image, in its own pixels. Nothing is cached."""
         for image in images:
             if isinstance(image, Image.Image):
                 size = image.size
             else:
-                size, image = image_size(image), load_image(image, self.size)
+                size, image = image_size(image), load_image(image, self.size, levels=self.levels)
             yield self._predict(image, size)
 
     def draw(self, record: Record, side: int = 256) -> Image.Image:
@@ -292,7 +302,7 @@ class VisionTask:
 
         `category_ids` are the label files' numbers for the classes; detections then include them.
         """
-        extra = {}
+        extra: dict[str, Any] = {"levels": self.levels}
         if category_ids and self._indices.keys() <= category_ids.keys():
             extra["category_ids"] = [category_ids[name] for name in self._indices]
         save_network(self.network, Path(folder), extra)

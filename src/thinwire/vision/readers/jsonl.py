@@ -10,11 +10,11 @@ from thinwire._base.files import read_text
 from thinwire._base.tables import Row, Sheet
 from thinwire.errors import InputError
 from thinwire.vision.readers.documents import MAX_LABEL_FILE, parse_json
-from thinwire.vision.readers.folder import MAX_COLUMNS, Folder
+from thinwire.vision.readers.folder import Folder
 
 _CLASS_KEYS = ("category", "categories", "label", "labels", "category_id")
-_MAX_REPEATED = 100
-"""Keys of a line that is repeated for each of its boxes."""
+MAX_KEYS = 200
+"""Of all lines together, since every row gets a cell for each."""
 
 
 def read_lines(folder: Folder, file: str) -> Sheet:
@@ -25,11 +25,11 @@ def read_lines(folder: Folder, file: str) -> Sheet:
         with folder.reading(f"{file}:{number}"):
             for values in list(_rows(parse_json(line))) if line.strip() else ():
                 at = {columns.setdefault(key, len(columns)): x for key, x in values.items()}
-                if len(columns) <= MAX_COLUMNS // 10:
+                if len(columns) <= MAX_KEYS:
                     width = max(at, default=-1) + 1
                     rows.append(Row(number, [_cell(at.get(i)) for i in range(width)]))
-    if len(columns) > MAX_COLUMNS // 10:
-        raise InputError(f"has more than the limit of {MAX_COLUMNS // 10:,} keys")
+    if len(columns) > MAX_KEYS:
+        raise InputError(f"has more than the limit of {MAX_KEYS:,} keys")
     return Sheet(name=file, rows=[Row(0, list(columns)), *rows] if rows else [])
 
 
@@ -50,8 +50,8 @@ def _rows(item: Any) -> Iterator[dict[str, Any]]:
     own = {"image's label" if k == "label" else k: _cell(x) for k, x in item.items()}
     own |= {f"objects.{key}": None for key in objects if key not in ("bbox", named)}
     del own["objects"]
-    if len(own) > _MAX_REPEATED:
-        raise InputError(f"a line with boxes has more than the limit of {_MAX_REPEATED} keys")
+    if len(own) > MAX_KEYS:
+        raise InputError(f"a line with boxes has more than the limit of {MAX_KEYS} keys")
     for box, label in zip(boxes or [[]], labels or [None], strict=True):
         yield own | {"bbox": box, "label": label}
 

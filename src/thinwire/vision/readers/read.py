@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from thinwire.errors import InputError, nearest
-from thinwire.vision.decode import common_levels
+from thinwire.vision.decode import common_levels, in_threads
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record, in_order
 from thinwire.vision.readers import account
 from thinwire.vision.readers.check import checked
@@ -87,7 +85,9 @@ def read_images(
     if found == "folders" and entries and not (layout or label == FOLDER or legacy):
         account.refuse_guess(folder, [entry.record for entry in entries])
     records = []
-    for done, record in enumerate(_checked(folder, entries, check), start=1):
+    paths = [entry.record.path for entry in entries]
+    results = in_threads(lambda i: checked(folder, entries[i], decode=check), paths)
+    for done, record in enumerate(results, start=1):
         if record:
             records.append(record)
         if progress and (done % 100 == 0 or done == len(entries)):
@@ -180,16 +180,6 @@ def _placed(folder: Folder, record: Record, layout: str) -> Record:
 
 def _labelled(record: Record) -> bool:
     return bool(record.label or record.mask or record.boxes is not None)
-
-
-def _checked(folder: Folder, entries: list[Entry], decode: bool) -> Iterator[Record | None]:
-    check = partial(checked, folder, decode=decode)
-    with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
-        for start in range(0, len(entries), 256):
-            # Threads pay only where decoding, which releases the GIL, takes most of the time.
-            first = entries[start].record.path
-            large = os.path.isfile(first) and os.path.getsize(first) > 100_000
-            yield from (pool.map if large else map)(check, entries[start : start + 256])
 
 
 def _share_levels(folder: Folder, records: list[Record]) -> None:

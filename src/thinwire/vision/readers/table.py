@@ -255,7 +255,7 @@ def _account(folder: Folder, file: str, columns: _Columns, rows: Sequence[Row]) 
     header, unused = columns.header, columns.unused
     parts = [f"{r} from {header[i]!r}" for r, i in columns.at.items() if key_of(header[i]) != r]
     if columns.hot:
-        parts.append(f"label from {len(columns.hot)} columns of 0 and 1")
+        parts.append(f"label from 0 and 1 in {some(list(columns.hot.values()), 12)}")
     if columns.box and columns.form != "corners":
         parts.append(f"boxes as {columns.form}")
     said = [", ".join(parts)] if parts else []

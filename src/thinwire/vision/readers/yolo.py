@@ -130,11 +130,10 @@ def _splits(folder: Folder, file: Path, found: dict[str, Any]) -> dict[str, str]
                 folder.notes.append(f"{folder.relative(str(file))}: {key}: {place} has no images.")
     if not members["train"]:
         return {}
-    if members["val"] and set(members["val"]) <= set(members["train"]):
-        folder.notes.append(f"{file.name} validates on training images, so val is not used.")
-        members["val"] = []
-    if set(members["test"]) <= set(members["train"]):
-        members["test"] = []
+    for split in ("val", "test"):
+        if set(members[split]) >= set(members["train"]):
+            folder.notes.append(f"{file.name}: {split} names the training images and is not used.")
+            members[split] = []
     return {image: split for split, images in members.items() for image in images}
 
 

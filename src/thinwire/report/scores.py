@@ -1,0 +1,62 @@
+"""A model's scores in words: how sure they are, and whether they beat a constant answer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from thinwire.report.record import Scores
+from thinwire.report.words import join_words
+
+_MAX_NAMED = 5
+
+
+def share(score: float | None) -> str:
+    """A score in 0..1, or a dash."""
+    return "–" if score is None else f"{100 * score:.1f} %"
+
+
+def ends(interval: Sequence[float] | None) -> str:
+    """An interval in per cent, or "".
+
+    >>> ends((0.4, 0.625))
+    '40.0 to 62.5'
+    """
+    return f"{100 * interval[0]:.1f} to {100 * interval[1]:.1f}" if interval else ""
+
+
+def result(scores: Scores) -> str:
+    """The leading score, with its interval and its number of test images."""
+    interval = ends(scores.intervals.get(scores.metric))
+    return (
+        f"{share(scores.overall.get(scores.metric))} {scores.metric}"
+        + (f" (95 % interval {interval})" if interval else "")
+        + (f" on {scores.images:,} test image{'s' * (scores.images > 1)}" if scores.images else "")
+    )
+
+
+def yardstick(scores: Scores) -> str:
+    """What a constant answer scores, as a sentence; "" if the record doesn't say."""
+    if (constant := scores.constant_scores.get(scores.metric)) is None:
+        return ""
+    return f"Always {scores.constant_answer} scores {share(constant)}."
+
+
+def doubts(scores: Scores) -> list[str]:
+    """Sentences on what the leading score would hide."""
+    found = []
+    interval = scores.intervals.get(scores.metric)
+    if interval and interval[0] <= scores.constant_scores.get(scores.metric, -1):
+        found.append("These test images don't show that the model beats a constant answer.")
+    by_class = scores.by_class.items()
+    if missed := [name for name, x in by_class if not x and scores.class_counts.get(name, 1)]:
+        rest = [f"{len(missed) - _MAX_NAMED:,} more classes"] if missed[_MAX_NAMED:] else []
+        found.append(f"The model never finds {join_words([*missed[:_MAX_NAMED], *rest])}.")
+    return found
+
+
+def headline(scores: Scores, subject: str = "The model") -> str:
+    """All of the above, in whole sentences."""
+    if not scores.overall:
+        return "No test image has a label to score the model by."
+    sentences = f"{subject} reaches {result(scores)}.", yardstick(scores), *doubts(scores)
+    return " ".join(filter(None, sentences))

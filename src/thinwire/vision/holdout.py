@@ -1,0 +1,178 @@
+"""Training and test images compared for classes and copies, for `fed` and `skin` alike."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from thinwire.errors import InputError
+from thinwire.vision.decode import ImageError, in_threads, load_image
+from thinwire.vision.images import ImageSet, Record
+from thinwire.vision.readers.account import some
+from thinwire.vision.splits import classes_shown, train_test
+
+Progress = Callable[[int, int], object] | None
+
+# Of 256 bits. ISIC 2017's known repeats differ in at most 8.
+_NEAR = 24
+_MIN_CORRELATION = 0.98
+_MAX_CANDIDATES = 16
+"""For each image, so that thousands of copies of one picture don't take quadratic time."""
+
+_DCT = 2 * np.cos(np.pi * np.outer(np.arange(16), 2 * np.arange(32) + 1) / 64)
+
+
+@dataclass(frozen=True)
+class Fingerprints:
+    """What copies are recognized by, a row for each image.
+
+    Attributes:
+        hashes: the signs of the lowest 16 × 16 frequencies, which survive resizing and recolouring.
+        thumbnails: 16 × 16 × 3 pixels.
+    """
+
+    hashes: np.ndarray
+    thumbnails: np.ndarray
+
+    def near(self, rows: slice, among: slice) -> Iterator[tuple[int, np.ndarray]]:
+        """For each of `rows` that has any, the earlier rows of `among` with nearly its hash."""
+        first, last, _ = rows.indices(len(self.hashes))
+        others = self.hashes[among].astype(np.float32)
+        for start in range(first, last, 256):
+            block = self.hashes[start : min(start + 256, last)].astype(np.float32)
+            close = block @ others[: start + 256].T >= 256 - 2 * _NEAR
+            for i in np.flatnonzero(close.any(1)).tolist():
+                if len(found := np.flatnonzero(close[i, : start + i])):
+                    yield start + i, found
+
+    def alike(self, row: int, others: np.ndarray) -> np.ndarray:
+        """Those of `others` that also agree in colour and detail, up to brightness and contrast."""
+        agreement = self.hashes[others].astype(np.int32) @ self.hashes[row].astype(np.int32)
+        others = others[np.argsort(-agreement, kind="stable")[:_MAX_CANDIDATES]]
+        pixels = self.thumbnails[[row, *others]].astype(np.float32)
+        pixels -= pixels.mean(1, keepdims=True)
+        pixels /= np.linalg.norm(pixels, axis=1, keepdims=True) + 1e-6
+        return others[pixels[1:] @ pixels[0] >= _MIN_CORRELATION]
+
+
+def fingerprints(records: Sequence[Record], progress: Progress = None) -> Fingerprints:
+    """Decode each image once. One that can't be decoded is like no other."""
+    hashes = np.zeros((len(records), 256), np.int8)
+    thumbnails = np.zeros((len(records), 768), np.uint8)
+
+    def take(i: int) -> None:
+        try:
+            image = load_image(records[i], 128)
+        except ImageError:
+            return
+        grey = np.asarray(image.convert("F").reduce(4), float)
+        # Frequencies that are absent have no sign, or all plain pictures would match.
+        hashes[i] = np.sign((_DCT @ grey @ _DCT.T).round(3)).ravel()
+        thumbnails[i] = np.asarray(image.reduce(8)).ravel()
+
+    for done, _ in enumerate(in_threads(take, [record.path for record in records]), start=1):
+        if progress and (done % 100 == 0 or done == len(records)):
+            progress(done, len(records))
+    return Fingerprints(hashes, thumbnails)
+
+
+def compare_classes(train: ImageSet, test: ImageSet, task: str) -> list[str]:
+    """Notes on classes that only one of the sets has.
+
+    Raises:
+        InputError: they have no class in common, so any score would be zero.
+    """
+    names = train.classes_of(task)
+    first = int(task == "segmentation")  # the background is in both
+
+    def counted(images: ImageSet) -> Counter[str]:
+        shown = classes_shown(images, task)
+        return Counter(names[i] for each in shown for i in sorted(set(each)) if i >= first)
+
+    taught, tested = counted(train), counted(test)
+    if taught and tested and not taught.keys() & tested.keys():
+        raise InputError(
+            f"{train.root}: the training images have the classes {some(list(taught), 6)}, and the "
+            f"test images {some(list(tested), 6)}. Give both sets the same names"
+        )
+    notes = []
+    if unknown := [f"{name} ({n:,})" for name, n in tested.items() if name not in taught]:
+        notes.append(
+            f"Classes that only test images have, so no model learns them: {some(unknown, 8)}."
+        )
+    if tested and (untested := [name for name in taught if name not in tested]):
+        notes.append(
+            f"Classes that no test image has, so that no score covers them: {some(untested, 8)}."
+        )
+    return notes
+
+
+def compare_copies(
+    train: ImageSet, test: ImageSet, task: str, *, leave_out: bool, progress: Progress = None
+) -> tuple[ImageSet, list[str]]:
+    """The training images, by choice without those that copy a test image, and a note on them.
+
+    They stay if a class would be lost with them, or most of the set.
+    """
+    prints = fingerprints([*test, *train], progress)
+    copies: dict[int, int] = {}
+    for row, candidates in prints.near(slice(len(test), None), slice(len(test))):
+        if len(same := prints.alike(row, candidates)):
+            copies[row - len(test)] = int(same[0])
+    if not copies:
+        return train, []
+    one, other = next(iter(copies.items()))
+    pair = " and ".join(os.path.relpath(r.path, train.root) for r in (train[one], test[other]))
+    rest = train.subset(i for i in range(len(train)) if i not in copies)
+    before, after = ({c for each in classes_shown(x, task) for c in each} for x in (train, rest))
+    if leave_out and before == after and 2 * len(rest) >= len(train):
+        return rest, [
+            f"Training images left out for being copies of test images: {len(copies):,} (such as "
+            f"{pair})."
+        ]
+    return train, [
+        f"{SCORES_TOO_HIGH}: {len(copies):,} of {len(train):,} training images are copies of test "
+        f"images (such as {pair})."
+    ]
+
+
+SCORES_TOO_HIGH = "The scores are too high"
+"""How a note begins that belongs beside the result."""
+
+
+def hold_out(
+    images: ImageSet, *, task: str, seed: int = 0, progress: Progress = None
+) -> tuple[ImageSet, ImageSet]:
+    """`train_test`, without the training images that copy a test image.
+
+    The training set's `notes` also say where the test set came from, and what was left out.
+    """
+    labelled = images.for_task(task)
+    train, test = train_test(labelled, seed=seed, task=task)
+    notes = list(_origin(labelled, train, test))
+    if unlabelled := len(images) - len(labelled):
+        notes.append(f"Images left out for lack of labels for {task}: {unlabelled:,}.")
+    if train and test:
+        train, copies = compare_copies(train, test, task, leave_out=True, progress=progress)
+        notes += copies
+    return replace(train, notes=(*train.notes, *notes)), test
+
+
+def _origin(images: ImageSet, train: ImageSet, test: ImageSet) -> Iterator[str]:
+    sizes = Counter(record.split for record in images)
+    offered = sizes["train"] + sizes[None]
+    if not (offered and (sizes["test"] or sizes["val"])):
+        why = "no training set" if sizes["test"] or sizes["val"] else "no test set"
+        yield f"The data name {why}, so a fifth of all images is held out for testing."
+        return
+    yield f"The test set is the data's own {'test' if sizes['test'] else 'val'} split."
+    if sizes["test"] and sizes["val"]:
+        yield f"Images of the val split, which are not used: {sizes['val']:,}."
+    if sizes["train"] and sizes[None]:
+        yield f"Images in no split, which are trained on: {sizes[None]:,}."
+    if shared := offered - len(train):
+        yield f"Training images left out for sharing a patient with the test set: {shared:,}."
