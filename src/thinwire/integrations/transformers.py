@@ -7,6 +7,7 @@ import inspect
 import json
 import math
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._talk import Talk
 from thinwire.loop._wrappers import alive, ddp_in, replaced
 from thinwire.loop.ddp import HookSettings
+from thinwire.loop.launch import current_launch
 from thinwire.methods import Method
 
 try:
@@ -40,13 +42,11 @@ class ThinwireCallback(TrainerCallback):
     nothing.
 
     Args:
-        method: "auto" or another method, as for `tw.ddp_hook`.
+        method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk", and
+            "auto" under `thinwire serve`. A launcher's `--method` takes its place.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.
-
-    Attributes:
-        hook: of the last training; None before the first.
 
     Raises:
         InputError: an unknown method or setting.
@@ -55,12 +55,40 @@ class ThinwireCallback(TrainerCallback):
     def __init__(
         self,
         *,
-        method: str | Method = "gtopk",
+        method: str | Method | None = None,
         deadline: float = 300.0,
         interface: str | None = None,
         **settings: Any,
     ):
-        self._settings = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
+        arguments = {"deadline": deadline, "interface": interface, **settings}
+        if (role := current_launch().role) is not None:
+            self._events = role.trainer_events(self, {"method": method or "auto", **arguments})
+        else:
+            self._events = _RankEvents(self, HookSettings.of(method or "gtopk", **arguments))
+
+    @property
+    def hook(self) -> AbstractHook | None:
+        """The hook of the last training; None before the first, and in a served run."""
+        return self._events.hook if isinstance(self._events, _RankEvents) else None
+
+
+def _passed_on(event: str) -> Callable[..., Any]:
+    def method(self: ThinwireCallback, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._events, event)(*args, **kwargs)
+
+    return method
+
+
+for _event in vars(TrainerCallback):
+    if _event.startswith("on_"):
+        setattr(ThinwireCallback, _event, _passed_on(_event))
+
+
+class _RankEvents(TrainerCallback):
+    """What a `ThinwireCallback` does at the Trainer's events, in a rank of a distributed run."""
+
+    def __init__(self, callback: ThinwireCallback, settings: HookSettings):
+        self._callback, self._settings = callback, settings
         self.hook: AbstractHook | None = None
         self._paced: PacedTrainer | None = None
         self._sharing = contextlib.ExitStack()
@@ -83,8 +111,8 @@ class ThinwireCallback(TrainerCallback):
         hook = self.hook = self._settings.begin(wrapped, [trainer.optimizer])
         self._paced, self._folder = None, Path(trainer._get_output_dir(caller.get("trial")))
         # Last, to see what the others have asked for.
-        handler = trainer.callback_handler
-        handler.callbacks = [*(each for each in handler.callbacks if each is not self), self]
+        handler, ours = trainer.callback_handler, self._callback
+        handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
         steps = Talk(hook.comm).share(state.global_step, "first step")
         if len(set(steps)) > 1:
             raise InputError(

@@ -24,6 +24,7 @@ from thinwire.loop._loop import Loop
 from thinwire.loop._running import running, running_loop
 from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings, settings_of
 from thinwire.loop._stats import own_grads
+from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
@@ -88,6 +89,9 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
         InputError: between backward and step, a method that can't be gone on with, or something
             that can't be saved, naming it.
     """
+    if (role := current_launch().role) is not None:
+        role.skip_checkpoint()
+        return False
     if every < 0:
         raise InputError(f"every = {every}: a number of steps, or 0 for each call")
     if keep < 1:
@@ -119,6 +123,9 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
     Raises:
         InputError: on all ranks: no checkpoint is whole, or it is another training's.
     """
+    if (role := current_launch().role) is not None:
+        role.skip_checkpoint()
+        return Start(0, None, {k: v for k, v in values.items() if not has_state(v)})
     return _under_way("load()").load(folder, values)
 
 

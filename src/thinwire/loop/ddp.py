@@ -36,6 +36,7 @@ from thinwire.loop._wrappers import (
     unwrapped,
     why_unwrapped,
 )
+from thinwire.loop.launch import current_launch
 from thinwire.loop.public import choose_method, distribute, rank, size
 from thinwire.methods import DDP, SSGD, Method
 from thinwire.runtime.frozen import note_origin
@@ -122,6 +123,7 @@ def ddp_hook(
     else:  # the script makes its optimizer later
         hook.before_training = begin_late
     hook.undo.callback(add_forward_pre_hook(ddp_in(model) or model, on_forward, prepend=True))
+    current_launch().on_start(model)
     return hook
 
 
@@ -149,17 +151,20 @@ class HookSettings:
 
     @classmethod
     def of(cls, method: str | Method, **arguments: Any) -> HookSettings:
-        """From the arguments of `ddp_hook`.
+        """From the arguments of `ddp_hook`, with the launcher's method if it asks for one.
 
         Raises:
             InputError: an unknown method or setting, or an argument without effect.
         """
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
-        chosen, passes = choose_method(method, arguments)
+        launch = current_launch()
+        chosen, passes = choose_method(*launch.method_for(method, arguments))
         idle = [key for key in options if key not in ("deadline", "interface")]
         if chosen == DDP() and passes == 1 and not idle:
             chosen = SSGD()  # DDP's own buckets and all-reduce, so whatever DDP takes works
-        if idle and by_buckets(chosen):
+        if launch.method is not None and by_buckets(chosen):  # they were for the script's method
+            options = {key: value for key, value in options.items() if key not in idle}
+        elif idle and by_buckets(chosen):
             raise InputError(
                 f"{idle[0]} has no effect with ssgd, topk and gtopk, which work on DDP's buckets"
             )
@@ -169,6 +174,7 @@ class HookSettings:
         """Start the method for a trainer, whose DDP may have left out its first broadcast."""
         hook = self.attach(wrapped, compare=True)
         _begin(hook, [unwrapped(each) for each in optimizers])
+        current_launch().on_start(wrapped)
         return hook
 
     def attach(self, wrapped: nn.Module, compare: bool = False) -> AbstractHook:

@@ -15,6 +15,7 @@ from thinwire.loop._loop import Loop
 from thinwire.loop._running import running_loops
 from thinwire.loop._settings import settings_of
 from thinwire.loop._wrappers import alive, replaced, unwrapped
+from thinwire.loop.launch import current_launch
 from thinwire.worker.batches import split_batch
 
 _TRIES = 100
@@ -40,6 +41,9 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     Raises:
         InputError: a round was left early, or the ranks' learning rates have drifted apart.
     """
+    if (role := current_launch().role) is not None:
+        yield from role.rounds(steps)
+        return
     for hook in open_hooks:
         hook.before_training()
     loops = running_loops("rounds()")

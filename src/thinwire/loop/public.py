@@ -34,6 +34,7 @@ from thinwire.loop._running import Ended, at_exit, ended, running, running_loop
 from thinwire.loop._steps import rules_for
 from thinwire.loop._talk import connect_ranks
 from thinwire.loop.gradients import watch_gradients
+from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
@@ -84,7 +85,7 @@ def distribute(
     model: M,
     optimizer: O,
     *,
-    method: str | Method = "ssgd",
+    method: str | Method | None = None,
     name: str = "",
     seed: int = 0,
     clipping: Literal["auto", "exchanged", "own"] = "auto",
@@ -116,7 +117,8 @@ def distribute(
             dict are the same as ever. Trainable parameters of one dtype on one device cost no copy.
         optimizer: made from the model's parameters, or a list of such with parameters of their
             own, each stepped as without thinwire. Frozen parameters take no part.
-        method: "auto", a name in `thinwire methods`, `module:Class`, or a method.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
+            "ssgd", and "auto" under `thinwire serve`. A launcher's `--method` takes its place.
         name: of this pair, equal on all ranks; tells several pairs apart in messages.
         seed: of the method's random choices.
         clipping: what `torch.nn.utils.clip_grad_norm_` and `clip_grad_value_` act on between
@@ -150,15 +152,24 @@ def distribute(
     """
     for each in _listed(optimizer):
         refuse_prepared(model, each)
-    begin_loops(
-        model, _listed(optimizer), method=method, name=name, seed=seed, clipping=clipping,
-        non_finite=non_finite, deadline=deadline, warn_after=warn_after, interface=interface,
-        record=record, tensorboard=tensorboard, progress=progress, log_every=log_every, **settings,
+    launch = current_launch()
+    if method is None:
+        method = "ssgd" if launch.role is None else "auto"
+    method, settings = launch.method_for(method, settings)
+    arguments = dict(
+        method=method, name=name, seed=seed, clipping=clipping, non_finite=non_finite,
+        deadline=deadline, warn_after=warn_after, interface=interface, record=record,
+        tensorboard=tensorboard, progress=progress, log_every=log_every, **settings,
     )  # fmt: skip
+    if launch.role is not None:
+        launch.role.distribute(model, optimizer, arguments)
+    else:
+        begin_loops(model, _listed(optimizer), **arguments)
+        launch.on_start(model)
     return Distributed(model, optimizer)
 
 
-_DEFAULTS = dict(distribute.__kwdefaults__ or {})
+_DEFAULTS = dict(distribute.__kwdefaults__ or {}) | {"method": "ssgd"}
 
 
 def begin_loops(
@@ -275,7 +286,7 @@ def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Me
         )
     cls = load_method(method) if isinstance(method, str) else type(method)
     passes = 1
-    if cls.traits.kind == "overlapped" and "accumulate" not in cls.__dataclass_fields__:
+    if counts_passes(cls):
         settings = dict(settings)
         passes = settings.pop("accumulate", 1)
         if not isinstance(passes, int) or passes < 1:

@@ -14,11 +14,12 @@ from rich.console import Console
 from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.launch import counts_passes
 from thinwire.methods import build_method, load_method
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
-from thinwire.run._imposed import NEEDS_DISTRIBUTE, counts_passes, imposing
+from thinwire.run._imposed import NEEDS_DISTRIBUTE, imposing
 from thinwire.run.compare import Outcome, Stopped, method_specs
 from thinwire.run.folders import claim_folder
 from thinwire.run.pool import Failure

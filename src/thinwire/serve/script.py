@@ -1,4 +1,4 @@
-"""A user's script under `serve` and `join`: a world of one, with thinwire's lines replaced."""
+"""A user's script under `serve` and `join`: a world of one whose training a role takes over."""
 
 from __future__ import annotations
 
@@ -20,11 +20,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import thinwire.loop as tw
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._extras import has_state
 from thinwire.loop._loop import Loop
-from thinwire.loop._refuse import refuse_prepared
 from thinwire.loop._wrappers import alive
-from thinwire.loop.checkpoint import Start
+from thinwire.loop.launch import Launch, set_launch
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.methods import METHODS
 from thinwire.run._frameworks import when_imported
@@ -146,7 +144,7 @@ def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) 
             "and one thinwire join for each GPU"
         )
     path = Path(command[0])
-    lines = _Lines(path.name, role)
+    lines = ServedRole(path.name, role)
     lines.install()
     sys.argv, sys.path[0] = list(command), str(path.absolute().parent)
     try:
@@ -159,8 +157,8 @@ def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) 
     end_loops(lines.loops)
 
 
-class _Lines:
-    """What takes the place of thinwire's lines."""
+class ServedRole:
+    """The role in the launch context of a served script; see `thinwire.loop.launch.Role`."""
 
     def __init__(self, name: str, role: Callable[[Script], Pacing | None]):
         self.loops: list[Loop] = []
@@ -170,20 +168,19 @@ class _Lines:
         self._told = False
 
     def install(self) -> None:
-        for name in ("distribute", "rounds", "save", "load"):
-            for home in ("thinwire", getattr(tw, name).__module__, "thinwire.loop"):
-                setattr(sys.modules[home], name, getattr(self, name))
+        """Set the launch context, and watch the script from now on."""
+        set_launch(Launch(role=self))
         self._guard = register_optimizer_step_pre_hook(self._refuse_step)
-        when_imported("thinwire.integrations.transformers", self._replace_callback)
         when_imported("transformers.tokenization_utils_base", self._watch_tokenizers)
 
     def _refuse_step(self, *_: Any) -> NoReturn:
         raise InputError(f"{self._name} calls optimizer.step() without thinwire: {_NEEDED}")
 
-    def _replace_callback(self, module: Any) -> None:
+    def trainer_events(self, callback: Any, arguments: Mapping[str, Any]) -> Any:
+        """See `Role`."""
         from thinwire.serve.trainer import ServedCallback
 
-        module.ThinwireCallback = type("ThinwireCallback", (ServedCallback,), {"begin": self.begin})
+        return ServedCallback(callback, arguments, self.begin)
 
     def _watch_tokenizers(self, module: Any) -> None:
         """A script may have dropped its tokenizer by the time it trains."""
@@ -200,6 +197,7 @@ class _Lines:
     def begin(
         self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any], training: Training
     ) -> Pacing | None:
+        """Join the run, or serve all of it and return None."""
         if self.loops or isinstance(optimizer, list | tuple):
             raise InputError(f"{self._name} trains twice or has several optimizers: {_NEEDED}")
         self._guard.remove()
@@ -217,23 +215,19 @@ class _Lines:
             end_loops(self.loops)
         return self._pacing
 
-    def distribute(self, model: nn.Module, optimizer: Any, **arguments: Any) -> Any:
-        refuse_prepared(model, optimizer)
+    def distribute(self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any]) -> None:
+        """See `Role`."""
         if self.begin(model, optimizer, arguments, Training()) is None:
             sys.exit()  # the loop can't be skipped, so only workers run what follows it
-        return tw.Distributed(model, optimizer)
 
     def rounds(self, steps: int) -> Iterator[Iterator[int]]:
+        """See `Role`."""
         if self._pacing is None:
             raise InputError("call tw.rounds() after tw.distribute()")
         yield from self._pacing.rounds(steps)
 
-    def save(self, *_: Any, **values: Any) -> bool:
+    def skip_checkpoint(self) -> None:
+        """See `Role`."""
         if not self._told:
             self._told = True
             tell("tw.save() and tw.load() do nothing here: the server saves and resumes the run")
-        return False
-
-    def load(self, *_: Any, **values: Any) -> Start:
-        self.save()
-        return Start(0, None, {k: v for k, v in values.items() if not has_state(v)})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
@@ -20,12 +20,18 @@ from thinwire.tasks.fingerprint import data_fingerprint
 
 
 class ServedCallback(TrainerCallback):
-    """`Trainer.train` returns when the run is over, with its model on server and workers."""
+    """`Trainer.train` returns when the run is over, with its model on server and workers.
 
-    begin: Callable[..., Pacing | None]
+    Args:
+        callback: the Trainer's `ThinwireCallback`, which passes its events on to this one.
+        arguments: of that callback.
+        begin: serves the run or joins it; see `ServedRole.begin`.
+    """
 
-    def __init__(self, **arguments: Any):
-        self._arguments = arguments
+    def __init__(
+        self, callback: Any, arguments: Mapping[str, Any], begin: Callable[..., Pacing | None]
+    ):
+        self._callback, self._arguments, self.begin = callback, arguments, begin
         self._pacing: Pacing | None = None
         self.undo = contextlib.ExitStack()
 
@@ -35,7 +41,8 @@ class ServedCallback(TrainerCallback):
         self._trainer = trainer = caller["self"]
         _check(trainer, caller.get("resume_from_checkpoint"))
         handler, optimizer = trainer.callback_handler, unwrapped(trainer.optimizer)
-        handler.callbacks = [*(each for each in handler.callbacks if each is not self), self]
+        ours = self._callback
+        handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
         batch = args.train_batch_size * args.gradient_accumulation_steps
         loader, passes = kwargs["train_dataloader"], args.gradient_accumulation_steps
         self._epoch_steps = -(-len(loader) // passes) if has_length(loader) else state.max_steps

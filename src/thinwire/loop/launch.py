@@ -1,0 +1,102 @@
+"""The launch context: what the command that runs this script asks of thinwire's lines in it.
+
+`tw.distribute`, `tw.ddp_hook` and the callbacks ask `current_launch()` before they start:
+
+    python, torchrun                  nothing is asked, and the script's arguments hold
+    compare, run --method, launch     `method` takes the place of the script's method
+    serve, join                       `role` takes the training over
+
+A launcher sets the context once, before the script's first line.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from torch import nn
+
+from thinwire.methods import Method, load_method
+
+
+class Role(Protocol):
+    """The server or a worker of a served run. The script is then a world of one."""
+
+    def distribute(self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any]) -> None:
+        """Begin the training of an own loop, with the keyword arguments of `tw.distribute`."""
+        ...
+
+    def trainer_events(self, callback: Any, arguments: Mapping[str, Any]) -> Any:
+        """The `TrainerCallback` to which a `ThinwireCallback` passes the Trainer's events."""
+        ...
+
+    def rounds(self, steps: int) -> Iterator[Iterator[int]]:
+        """What `tw.rounds` yields."""
+        ...
+
+    def skip_checkpoint(self) -> None:
+        """The script has called `tw.save` or `tw.load`, whose work is the server's."""
+        ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class Launch:
+    """What a launcher asks for.
+
+    Args:
+        method: a name or `module:Class`, in place of the script's; None keeps the script's.
+        settings: of that method.
+        role: takes the training over; None where the script's ranks train by themselves.
+        on_start: called with the model, in its wrappers, whenever a method has begun to train it.
+    """
+
+    method: str | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    role: Role | None = None
+    on_start: Callable[[nn.Module], None] = lambda model: None
+
+    def method_for(
+        self, own: str | Method, settings: Mapping[str, Any]
+    ) -> tuple[str | Method, dict[str, Any]]:
+        """The method and settings to train with, given the script's own.
+
+        The script's settings hold only for the script's method.
+
+        >>> Launch(method="gtopk").method_for("gtopk", {"density": 0.1})
+        ('gtopk', {'density': 0.1})
+        >>> Launch(method="gtopk", settings={"density": 0.5}).method_for("gtopk", {"density": 0.1})
+        ('gtopk', {'density': 0.5})
+        >>> [Launch(method=m).method_for("wfbp", {"accumulate": 2}) for m in ("ddp", "ssgd")]
+        [('ddp', {'accumulate': 2}), ('ssgd', {})]
+        """
+        if self.method is None:
+            return own, dict(settings)
+        new, old = load_method(self.method), load_method(own) if isinstance(own, str) else type(own)
+        kept: dict[str, Any] = {}
+        if new is old:
+            fields = () if isinstance(own, str) else dataclasses.fields(own)
+            kept = {**{each.name: getattr(own, each.name) for each in fields}, **settings}
+        elif counts_passes(new) and counts_passes(old) and "accumulate" in settings:
+            kept = {"accumulate": settings["accumulate"]}
+        return self.method, {**kept, **self.settings}
+
+
+def counts_passes(cls: type[Method]) -> bool:
+    """Whether `accumulate` describes the loop, its backward passes a step, and not the method."""
+    return cls.traits.kind == "overlapped" and "accumulate" not in cls.__dataclass_fields__
+
+
+_current = Launch()
+
+
+def current_launch() -> Launch:
+    """The launch context of this process."""
+    return _current
+
+
+def set_launch(launch: Launch) -> None:
+    """Set the launch context of this process. Only launchers call this."""
+    global _current
+    _current = launch
