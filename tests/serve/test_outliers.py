@@ -9,7 +9,7 @@ import random
 import pytest
 import torch
 
-from thinwire.errors import InputError, NonFiniteError
+from thinwire.errors import NonFiniteError
 from thinwire.serve.outliers import MAX_DROPS, Update, UsualSize, gradient_norm, norm
 from thinwire.serve.protocol import Commit
 from thinwire.testing.toys import Moons
@@ -114,7 +114,7 @@ def test_a_worker_that_always_sends_too_much_is_sent_away_and_holds_up_nobody(la
             assert server.shard.lock.wait_for(lambda n=count: server.shard.commits == n, 120)
         assert lab.push(bad, 1000.0) is None
         waiting.result(120)
-    with pytest.raises(InputError, match="10 updates in a row were far outside the others"):
+    with pytest.raises(NonFiniteError, match="sent this worker away"):
         lab.push(bad, 1000.0)
     torch.testing.assert_close(lab.push(good)[1][1], start - MAX_DROPS)
 
@@ -141,7 +141,7 @@ def test_after_a_gradual_divergence_the_state_from_before_it_resumes(lab):
             lab.push(worker, 20.0 ** min(power, 20))
             server.save()
 
-    with pytest.raises((InputError, NonFiniteError), match="far outside"):
+    with pytest.raises(NonFiniteError, match="far outside"):
         diverge()
     assert server.status().saved > 5
     with pytest.raises(NonFiniteError, match=r"exploding.*continue from commit 5"):

@@ -192,6 +192,8 @@ class Client:
             pass
         except NonFiniteError as error:
             reason = DIVERGED
+            if any(link.dismissed for link in self.links):
+                raise
             raise NonFiniteError(reason) from error
         except Exception as error:
             reason = str(error) or type(error).__name__

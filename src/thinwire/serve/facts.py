@@ -150,7 +150,7 @@ def model_facts(model: nn.Module) -> dict[str, str]:
         for key, x in vars(module).items():
             if isinstance(x, float) or (key in constants and not isinstance(x, bool)):
                 values.setdefault(f"{kind.__name__}.{key}", []).append(x)
-    values = {k: x for k, x in values.items() if not k.endswith(("features", "channels"))}
+    values = {k: x for k, x in _shared(values).items() if not k.endswith(("features", "channels"))}
     return found | _facts("model ", {"layers": sorted(kinds), **values})
 
 

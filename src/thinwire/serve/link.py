@@ -13,7 +13,7 @@ from typing import NoReturn, TypeVar
 import torch
 from msgspec.structs import replace
 
-from thinwire.errors import DeadlineError, InputError, ThinwireError
+from thinwire.errors import DeadlineError, InputError, NonFiniteError, ThinwireError
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Buffers, Connection
 from thinwire.serve.facts import differences
@@ -174,6 +174,7 @@ class Link:
         worker: this worker's number at the shard.
         applied: the sequence number of its last commit that the shard has ever applied.
         dropped: how many of its commits the shard has dropped as far outside the others.
+        dismissed: whether the shard has sent it away for such commits.
         final: a script's buffers and parameters, once the run is over.
     """
 
@@ -187,6 +188,7 @@ class Link:
         hold: int,
     ):
         self.worker = self.applied = self.dropped = 0
+        self.dismissed = False
         self.final: _Tensors = ()
         self._dialer, self._offer, self._join, self._shard = dialer, offer, join, shard
         self._forms = [(x.shape, x.dtype) for x in like]
@@ -239,8 +241,13 @@ class Link:
                 return None
             state, reply = self._ask(commit, tensors)
             if state.dropped:
-                self.dropped += 1
+                self.dropped, self.dismissed = self.dropped + 1, state.dismissed
                 self._dialer.say(f"the server dropped an update: {printable(state.dropped)}")
+                if state.dismissed:
+                    raise NonFiniteError(
+                        "the server has sent this worker away, because its updates are far outside "
+                        "the others: check its data, loss and hardware, or lower the learning rate"
+                    )
                 return None
             self._keep(commit, tensors, state, give)
             while not reply:

@@ -113,7 +113,9 @@ class UsualSize:
 
     def check(self, worker: int, update: Update, workers: Collection[int]) -> Outlier | None:
         """None for an update that may be applied; `workers` are all that send updates now."""
-        limit = min(self._limit(update), self._ceiling)
+        limit = self._limit(update)
+        if self._ceiling < update.size <= limit:
+            return Outlier(f"its {self._kind} has grown gradually to size {update.size:.3g}", True)
         if update.size <= limit:
             return None
         streak = self._streaks.setdefault(worker, _Streak())
@@ -135,6 +137,7 @@ class UsualSize:
         # Another worker's first update may have been computed before the streak began.
         hopeless = not credible or streak.passed >= len(workers)
         final = hopeless and len(streak.sizes) >= MAX_DROPS
+        against += f" ({MAX_DROPS} such updates in a row)" * final
         return Outlier(f"its {self._kind} has size {update.size:.3g}, {against}", final)
 
     def record(self, worker: int, update: Update) -> None:

@@ -184,7 +184,7 @@ class Pacing:
         if (outlier := self._judge_gradient()) is None:
             return
         if outlier.final:
-            raise NonFiniteError(f"{DIVERGED}: {outlier.reason}")
+            raise NonFiniteError(f"this worker diverges: {outlier.reason}. Lower the learning rate")
         self._say(f"this worker dropped a step: {outlier.reason}")
         self._client.skipped = outlier.reason
         for param in self.loop.flat.params:

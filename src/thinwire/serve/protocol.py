@@ -211,7 +211,8 @@ class State(_Message, frozen=True):
     `applied` and `saved` are the worker's last commits in the model and on the disk, `position` the
     place of the former among all workers' commits, `samples` all workers' in the model, and `drawn`
     the end of the reserved batches. With `over`, a script gets the final model. `dropped` says why
-    the commit was not applied; the worker then starts again from the server's model.
+    the commit was not applied; the worker then starts again from the server's model, unless it is
+    `dismissed`.
     """
 
     applied: _Count = 0
@@ -222,6 +223,7 @@ class State(_Message, frozen=True):
     numbers: dict[str, str] = {}
     drawn: _Count = 0
     dropped: str = ""
+    dismissed: bool = False
 
 
 class Collect(_Message, frozen=True):

@@ -134,5 +134,7 @@ class Sessions:
                 state, tensors = shard.fetch(session)
             connection.send(state, tensors)
             del tensors  # the next commit can have their memory
-            if state.over:
+            if state.dismissed:
+                self._log.note(f"{session.member} is sent away for its updates")
+            if state.over or state.dismissed:
                 return

@@ -29,7 +29,7 @@ from thinwire.serve.center import ShardCenter
 from thinwire.serve.connection import Buffers
 from thinwire.serve.facts import short_digest
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
-from thinwire.serve.outliers import MAX_DROPS, Outlier
+from thinwire.serve.outliers import Outlier
 from thinwire.serve.protocol import (
     DIVERGED,
     Commit,
@@ -234,8 +234,7 @@ class Shard:
         A commit that is far outside the others is dropped, and the answer says so.
 
         Raises:
-            ProtocolError: it is malformed or a repetition, or too many have been dropped; the model
-                has not changed.
+            ProtocolError: it is malformed or a repetition; nothing has changed.
         """
         message, member = self._checked(commit, tensors), session.member
         measured = self.screening.measure(commit, tensors)
@@ -267,18 +266,14 @@ class Shard:
 
     def _drop(self, session: Session, outlier: Outlier) -> Answer:
         self.dropped += 1
-        if outlier.final:
-            raise ProtocolError(
-                f"{MAX_DROPS} updates in a row were far outside the others: {outlier.reason}. "
-                "Check this worker's data, loss and hardware, or lower the learning rate"
-            )
         # To the rule the worker leaves and comes back, so that nobody waits for this commit.
         with self._calling_rule():
             self._deliver(self._rule.left(session.member.number))
             self._tick()
             self._rule.joined(session.member.number)
         state, tensors = self._answer(session, ())
-        return msgspec.structs.replace(state, dropped=outlier.reason), tensors
+        verdict = {"dropped": outlier.reason, "dismissed": outlier.final}
+        return msgspec.structs.replace(state, **verdict), tensors
 
     def poll(self, session: Session, done: bool = False) -> Answer:
         """The rule's reply, if one is owed and comes soon. May wait.
