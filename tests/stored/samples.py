@@ -1,6 +1,6 @@
 """Stores what a version offers and writes; test_samples.py runs the same code on today's version.
 
-From the root of the version that is to be kept, here 9a843c7:
+From the root of the version that is to be kept, here 9a843c7 or 2bff574:
 
     PYTHONPATH=$PWD/src python .../tests/stored/samples.py .../tests/stored/9a843c7
 """
@@ -62,7 +62,8 @@ PLACE = "place scenario.toml --decisions 0"
 MODULES = ["cluster.links", "collectives.costs", "collectives.native", "compress.powersgd",
            "integrations.lightning", "integrations.transformers", "optim", "run.experiment",
            "seeds", "tasks.data", "tasks.digits", "testing.toys", "wire.sockets",
-           "worker"]  # fmt: skip
+           "worker", "vision.task", "federated.study", "integrations.flower",
+           "skin.model"]  # fmt: skip
 """Documented beside the packages."""
 
 
@@ -110,11 +111,14 @@ def thinwire(folder: Path, words: str) -> str:
     return out.getvalue()
 
 
-def loop(folder: Path, spec: str, resume: bool) -> list[float]:
+def loop(folder: Path, spec: str, resume: bool, same_base: bool) -> list[float]:
     """The final weights of a loop with a frozen layer, batch norm, dropout and a schedule."""
     torch.manual_seed(resume)
     model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 6),
                           nn.Tanh(), nn.Dropout(0.2), nn.Linear(6, 2))  # fmt: skip
+    if resume and same_base:  # format 2 stores only a digest of the frozen layer
+        torch.manual_seed(0)
+        model[0].reset_parameters()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     data = torch.rand(8 * 14, 4, generator=torch.Generator().manual_seed(1))
     kept = {
@@ -140,7 +144,7 @@ def weights(state) -> list[float]:
     return torch.cat([x.reshape(-1) for x in state.values()]).tolist()
 
 
-def task(folder: Path, spec: str, resume: bool) -> list[float]:
+def task(folder: Path, spec: str, resume: bool, _: bool) -> list[float]:
     """The final test loss of `thinwire run --resume`, on rank 0."""
     save, out = Store.save, folder / ("resumed" if resume else "record")
     given = {"train.epochs": 1, "train.batch": 8, "train.evals": 1, "train.momentum": 0.5}
@@ -153,16 +157,17 @@ def task(folder: Path, spec: str, resume: bool) -> list[float]:
     return [run.evals[-1].loss, run.end.steps + STOP * resume]
 
 
-def trainings(rank: int, size: int, folder: Path, resume: bool) -> dict[str, list[float]]:
+def trainings(rank: int, size: int, folder: Path, *how: bool) -> dict[str, list[float]]:
     return {
-        f"{train.__name__} {spec}": train(folder / f"{train.__name__}-{i}", spec, resume)
+        f"{train.__name__} {spec}": train(folder / f"{train.__name__}-{i}", spec, *how)
         for train, specs in ((loop, LOOPS), (task, SPECS))
         for i, spec in enumerate(specs)
     }
 
 
-def on_two_ranks(folder: Path, resume: bool):
-    return run_processes(trainings, 2, folder, resume, env={"OMP_NUM_THREADS": "1"}, deadline=600)
+def on_two_ranks(folder: Path, resume: bool, same_base: bool = False):
+    env = {"OMP_NUM_THREADS": "1"}
+    return run_processes(trainings, 2, folder, resume, same_base, env=env, deadline=600)
 
 
 def served(folder: Path, epochs: int) -> list[float]:

@@ -1,4 +1,4 @@
-"""What 9a843c7 offered still exists, and what it wrote opens and resumes to the same values."""
+"""What earlier versions offered still exists, and what they wrote resumes to the same values."""
 
 from __future__ import annotations
 
@@ -19,19 +19,25 @@ from thinwire.report import read_record, render
 from thinwire.run.settings import read_settings
 from thinwire.serve.keys import new_keys, read_keys
 
-OLD = Path(__file__).with_name("9a843c7")
 RUNNING_STATISTICS = slice(28, 36)
 """Batch norm's mean and variance among the weights of `samples.loop`."""
 
-_spec = importlib.util.spec_from_file_location("stored_samples", OLD.with_name("samples.py"))
+_spec = importlib.util.spec_from_file_location(
+    "stored_samples", Path(__file__).with_name("samples.py")
+)
 samples = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(samples)
 
 
+@pytest.fixture(scope="module", params=["9a843c7", "2bff574"])
+def old(request):
+    return Path(__file__).with_name(request.param)
+
+
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory):
+def runs(old, tmp_path_factory):
     folder = tmp_path_factory.mktemp("stored")
-    with tarfile.open(OLD / "runs.tar.xz") as archive:
+    with tarfile.open(old / "runs.tar.xz") as archive:
         for entry in archive:
             (folder / entry.name).parent.mkdir(parents=True, exist_ok=True)
             (folder / entry.name).write_bytes(archive.extractfile(entry).read())
@@ -43,8 +49,8 @@ def ends(runs):
     return json.loads((runs / "ends.json").read_text())
 
 
-def offered(kind):
-    lines = re.findall(r"(.*)\((.*)\)", (OLD / f"{kind}.txt").read_text())
+def offered(old, kind):
+    lines = re.findall(r"(.*)\((.*)\)", (old / f"{kind}.txt").read_text())
     return {key: words.split() for key, words in lines}
 
 
@@ -65,25 +71,27 @@ def accepts(now, then):
 
 
 @pytest.mark.slow
-def test_every_name_takes_the_arguments_that_it_took():
-    then = offered("names")
+def test_every_name_takes_the_arguments_that_it_took(old):
+    then = offered(old, "names")
     now = samples.names(dict.fromkeys(key.partition(":")[0] for key in then))
     assert [key for key in then if key not in now or not accepts(now[key], then[key])] == []
 
 
-def test_every_verb_has_the_flags_that_it_had():
-    now = samples.flags()
-    assert [(k, x) for k, flags in offered("flags").items() for x in flags if x not in now[k]] == []
-    assert offered("flags").keys() <= now.keys()
+def test_every_verb_has_the_flags_that_it_had(old):
+    now, then = samples.flags(), offered(old, "flags")
+    assert [(k, x) for k, flags in then.items() for x in flags if x not in now[k]] == []
+    assert then.keys() <= now.keys()
 
 
 @pytest.mark.slow
 @pytest.mark.distributed
-def test_checkpoints_of_loops_and_tasks_lead_where_they_did(runs, ends):
-    for now, then in zip(samples.on_two_ranks(runs, True), ends["trainings"], strict=True):
+def test_checkpoints_of_loops_and_tasks_lead_where_they_did(old, runs, ends):
+    resumed = samples.on_two_ranks(runs, True, same_base=old.name == "2bff574")
+    for now, then in zip(resumed, ends["trainings"], strict=True):
         assert isinstance(now, dict), now
         for name in then:
-            if name.startswith(("loop fedavg", "loop astw")):  # 9a843c7 didn't average these
+            # 9a843c7 didn't average these.
+            if old.name == "9a843c7" and name.startswith(("loop fedavg", "loop astw")):
                 del now[name][RUNNING_STATISTICS], then[name][RUNNING_STATISTICS]
         assert [name for name in then if now[name] != close(then[name])] == []
 

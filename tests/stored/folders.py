@@ -1,0 +1,430 @@
+"""Stores the folders that a version leaves under frameworks, `serve`, `fed` and `skin`.
+
+Each training is stopped early and stored. A copy is then resumed, and where it ends is stored too.
+test_folders.py resumes with today's version. From the root of the version that is to be kept, here
+2bff574:
+
+    PYTHONPATH=$PWD/src python .../tests/stored/samples.py .../tests/stored/2bff574
+    PYTHONPATH=$PWD/src python .../tests/stored/folders.py .../tests/stored/2bff574
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import json
+import os
+import platform
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import warnings
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import torch
+from torch import nn
+
+import thinwire as tw
+from thinwire.testing.processes import run_processes
+
+STOP, STEPS = 6, 10
+"""The checkpoint lies inside the second round."""
+
+METHODS = [{"method": "diloco", "every": 4}, {"method": "topk", "density": 0.25}]
+X = torch.rand(STEPS * 2 * 4, 6, generator=torch.Generator().manual_seed(0))
+ROWS = [{"x": x, "labels": x.sum().sin()} for x in X]
+
+
+def weights(state) -> list[float]:
+    """Up to 300 of the floating-point values, evenly spread."""
+    values = torch.cat([x.flatten() for _, x in sorted(state.items()) if x.is_floating_point()])
+    return values[:: len(values) // 300 + 1].tolist()
+
+
+def saved_weights(path: str) -> list[float]:
+    from safetensors.torch import load_file
+
+    return weights(load_file(path) if path.endswith(".safetensors") else torch.load(path))
+
+
+# Frameworks.
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.base = nn.Linear(6, 6).requires_grad_(False)
+        self.layers = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
+
+    def forward(self, x, labels):
+        return {"loss": nn.functional.mse_loss(self.layers(self.base(x))[:, 0], labels)}
+
+    def sgd(self):
+        return torch.optim.SGD(self.layers.parameters(), lr=0.05, momentum=0.5)
+
+
+def batch(step: int):
+    return torch.utils.data.default_collate(ROWS[8 * step + 4 * tw.rank() :][:4])
+
+
+def in_trainer(folder: str, method: dict, resume: bool) -> Net:
+    from transformers import Trainer, TrainingArguments
+
+    from thinwire.integrations.transformers import ThinwireCallback, last_checkpoint
+
+    model, folder = Net(), f"{folder}/host{tw.rank()}"
+    args = TrainingArguments(
+        folder, use_cpu=True, max_steps=STEPS, per_device_train_batch_size=4, save_steps=STOP,
+        save_on_each_node=True, disable_tqdm=True, report_to="none",
+    )  # fmt: skip
+    trainer = Trainer(model, args, train_dataset=ROWS, optimizers=(model.sgd(), None),
+                      callbacks=[ThinwireCallback(**method)])  # fmt: skip
+    checkpoint = last_checkpoint(folder)
+    assert checkpoint == (f"{folder}/checkpoint-{STOP}" if resume else None)
+    trainer.train(checkpoint)
+    torch.distributed.barrier()
+    shutil.rmtree(f"{folder}/checkpoint-{STEPS}", ignore_errors=True)
+    return model
+
+
+def in_lightning(folder: str, method: dict, resume: bool) -> Net:
+    import lightning as L
+
+    from thinwire.integrations.lightning import ThinwireCallback
+
+    class Module(Net, L.LightningModule):
+        def training_step(self, _, index):
+            return self(**batch(self.global_step))["loss"]
+
+        def configure_optimizers(self):
+            return self.sgd()
+
+    saver = L.pytorch.callbacks.ModelCheckpoint(folder, "{step}", every_n_train_steps=STOP)
+    trainer = L.Trainer(
+        accelerator="cpu", devices=1, num_nodes=2, strategy="ddp", max_steps=STEPS, logger=False,
+        callbacks=[ThinwireCallback(**method), saver], enable_progress_bar=False,
+        enable_model_summary=False,
+    )  # fmt: skip
+    checkpoint = f"{folder}/step={STOP}.ckpt" if resume else None
+    trainer.fit(model := Module(), range(STEPS), ckpt_path=checkpoint)
+    return model
+
+
+def in_accelerate(folder: str, method: dict, resume: bool) -> Net:
+    from accelerate import Accelerator
+
+    accelerator, net = Accelerator(cpu=True), Net()
+    model, optimizer = accelerator.prepare(net, net.sgd())
+    hook = tw.ddp_hook(model, **method)
+    if resume:
+        accelerator.load_state(folder)
+    for step in range(STOP * resume, STEPS):
+        accelerator.backward(model(**batch(step))["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+        if step + 1 == STOP:
+            with hook.shared():
+                accelerator.save_state(folder)
+    tw.finish()
+    return net
+
+
+def host(rank: int, size: int, folder: Path, resume: bool) -> dict[str, list[float]]:
+    os.chdir(folder)
+    warnings.simplefilter("ignore")
+    torch.distributed.init_process_group("gloo")
+    ends = {}
+    for train, method in itertools.product((in_trainer, in_lightning, in_accelerate), METHODS):
+        name = f"{train.__name__[3:]}-{method['method']}"
+        ends[name] = weights(train(name, method, resume).state_dict())
+    return ends
+
+
+def frameworks(resume: bool):
+    """The final weights of each framework and method, on two hosts."""
+    common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "stored"}
+    env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(2)]
+    return run_processes(host, 2, Path.cwd(), resume, env_of=env_of, deadline=600)
+
+
+# Served scripts. The first worker dies after twelve steps.
+
+OWN_LOOP = """
+import os, torch, thinwire as tw
+
+torch.manual_seed(0)
+loader = tw.shard(torch.utils.data.DataLoader(torch.rand(24, 4), batch_size=4))
+base = torch.nn.Linear(4, 4).requires_grad_(False)
+model = torch.nn.Sequential(base, torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model[1:].parameters(), lr=0.05)
+tw.distribute(model, optimizer, method="localsgd", every=3, pace="equal")
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+tw.load("unused", loader=loader)
+for epoch in range(loader.epoch, 3):
+    if epoch == 2 and os.environ["DIES"]:
+        os._exit(9)
+    for x in loader:
+        optimizer.zero_grad()
+        (model(x) - x[:, :1]).square().mean().backward()
+        optimizer.step()
+    scheduler.step()
+tw.finish()
+torch.save(model.state_dict(), "end.pt")
+"""
+
+TRAINER = """
+import os, torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from thinwire.integrations.transformers import ThinwireCallback
+
+class Net(torch.nn.Sequential):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+
+class Dies(TrainerCallback):
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step == 13 and os.environ["DIES"]:
+            os._exit(9)
+
+torch.manual_seed(0)
+rows = [{"x": x, "labels": x[:1]} for x in torch.rand(24, 4)]
+model = Net(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 1))
+args = TrainingArguments("out", max_steps=18, per_device_train_batch_size=4, learning_rate=0.05,
+                         use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True)
+callbacks = [ThinwireCallback(method="localsgd", every=3, pace="equal"), Dies()]
+Trainer(model, args, train_dataset=rows, callbacks=callbacks).train()
+torch.save(model.state_dict(), "end.pt")
+"""
+
+
+@contextlib.contextmanager
+def started(words: str, **env: str):
+    command = [sys.executable, "-m", "thinwire", *words.split()]
+    with subprocess.Popen(command, env=os.environ | env) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+def served(script: str, resume: bool) -> list[float]:
+    Path("train.py").write_text(script)
+    address, token = free_address(), {"THINWIRE_TOKEN": "0" * 32}
+    serve = f"serve train.py --listen {address} --out run --page off --timeout 300"
+    with (
+        started(serve, DIES="", **token) as server,
+        started(f"join {address} train.py --name w", DIES="" if resume else "1", **token) as worker,
+    ):
+        assert worker.wait(400) == (0 if resume else 9)
+        if not resume:
+            server.terminate()
+        assert server.wait(400) == (0 if resume else 130)
+    return saved_weights("end.pt") if resume else []
+
+
+def served_loop(resume: bool):
+    return served(OWN_LOOP, resume)
+
+
+def served_trainer(resume: bool):
+    return served(TRAINER, resume)
+
+
+# Images.
+
+
+def draw_sites() -> None:
+    from PIL import Image
+
+    rng = np.random.default_rng(0)
+    for site, label, i in itertools.product(("north", "south"), "abc", range(6)):
+        path = Path("data", site, "train" if i > 1 else "test", label)
+        path.mkdir(parents=True, exist_ok=True)
+        pixels = rng.integers(0, 100, (8, 8, 3), np.uint8)
+        pixels[..., "abc".index(label)] += 150
+        Image.fromarray(pixels).save(path / f"{i}.png")
+
+
+def tiny_transformer() -> str:
+    """Transformers renames the weights of this kind between its versions."""
+    from transformers import Dinov2Config, Dinov2Model
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 1, "mlp_ratio": 1}
+    Dinov2Model(Dinov2Config(image_size=32, patch_size=8, **sizes)).save_pretrained("dino")
+    Path("dino/preprocessor_config.json").write_text(
+        json.dumps({"image_mean": [0.5] * 3, "image_std": [0.25] * 3})
+    )
+    return "dino"
+
+
+def fed_simulation(resume: bool):
+    """A stopped run, and what two finished models predict."""
+    from thinwire.federated.study import train_images
+    from thinwire.vision.task import VisionTask
+
+    def stop(stage, done, *_):
+        if stage.startswith("Fed") and done == 2 and not resume:
+            raise KeyboardInterrupt
+
+    small = {"model": "small", "size": 8}
+    if not resume:
+        draw_sites()
+        for name, model in (("small", small), ("dino", {"model": tiny_transformer(), "size": 32})):
+            train_images("data", model=model, rounds=1, baselines=()).task.save(f"{name}-model")
+        shutil.rmtree("dino")
+    with contextlib.suppress(KeyboardInterrupt):
+        train_images("data", model=small | {"frozen": True}, rounds=3, up="topk:0.1", baselines=(),
+                     server="adam", out="run", progress=stop)  # fmt: skip
+    if not resume:
+        return None
+    files = sorted(Path("data/north/test").rglob("*.png"))
+    ends = {"run": saved_weights("run/model/model.safetensors")}
+    for name in ("small-model", "dino-model"):
+        found = VisionTask.load(Path(name)).predict(files)
+        ends[name] = torch.stack([each.probabilities for each in found]).flatten().tolist()
+    return ends
+
+
+def known_key(number: int):
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    return ec.derive_private_key(number, ec.SECP256R1())
+
+
+def set_private_keys(present: bool) -> None:
+    """The private keys are the numbers 1, 2 and 3, and are left out of the stored files."""
+    from cryptography.hazmat.primitives import serialization as s
+
+    for number, name in enumerate(("server", "north", "south"), 1):
+        path, form = Path(f"keys/{name}.key"), (s.Encoding.PEM, s.PrivateFormat.PKCS8)
+        key = known_key(number).private_bytes(*form, s.NoEncryption()).decode() if present else ""
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"key": key}, indent=2))
+        path.chmod(0o600)
+
+
+def fed_deployed(resume: bool):
+    """The keys and folders of a server and two sites after two rounds; the third follows."""
+    if not resume:
+        from thinwire.federated.flower import keys
+
+        draw_sites()
+        with patch.object(keys, "new_key", map(known_key, itertools.count(1)).__next__):
+            keys.new_keys(Path("keys"), ["north", "south"])
+    set_private_keys(True)
+    address = free_address()
+    options = f"--model small --size 8 --frozen --rounds {2 + resume} --server adam --up topk:0.1"
+    client = f"fed client {address} data/{{0}} --keys keys/{{0}}.key --wait 300 --device cpu"
+    with (
+        started(f"fed server --listen {address} --keys keys/server.key {options}") as server,
+        started(client.format("north")) as north,
+        started(client.format("south")) as south,
+    ):
+        assert [each.wait(400) for each in (server, north, south)] == [0, 0, 0]
+    set_private_keys(False)
+    return saved_weights("runs/fed-server/model/model.safetensors")
+
+
+def draw_lesions() -> None:
+    from PIL import Image, ImageDraw
+
+    Path("data").mkdir()
+    colours, rng = {"nevus": (120, 80, 50), "melanoma": (40, 40, 70)}, np.random.default_rng(0)
+    rows = ["image,label,split,x0,y0,x1,y1"]
+    for i, label in zip(range(60), itertools.cycle(colours)):
+        skin = rng.normal((215, 170, 150), 20, (6, 6, 3)).clip(0, 255).astype(np.uint8)
+        image = Image.fromarray(skin).resize((48, 36), Image.Resampling.NEAREST)
+        corner = rng.integers(2, (22, 16))
+        box = [*corner.tolist(), *(corner + rng.integers((15, 11), (24, 18))).tolist()]
+        ImageDraw.Draw(image).ellipse(box, tuple(rng.normal(colours[label], 25).astype(int)))
+        image.save(f"data/{i}.png")
+        rows.append(",".join(map(str, [f"{i}.png", label, "test" if i < 12 else "train", *box])))
+    Path("data/labels.csv").write_text("\n".join(rows))
+
+
+def skin(resume: bool):
+    """What a finished ensemble predicts, and a fine-tuning that is stopped in its second epoch."""
+    from thinwire.skin.model import load_model
+    from thinwire.skin.settings import FineTuning, members_of
+    from thinwire.skin.training import train
+    from thinwire.vision import read_images
+
+    steps = []
+
+    def stop(stage, done, total):
+        steps.extend([done] * (stage == "Fine-tuning"))
+        if len(steps) == 4 and not resume:
+            raise KeyboardInterrupt
+
+    with tempfile.TemporaryDirectory() as cache, patch.dict(os.environ, XDG_CACHE_HOME=cache):
+        if not resume:
+            draw_lesions()
+            members = members_of(None, ["small@32", f"{tiny_transformer()}@32"])
+            train(read_images("data"), Path("model"), members)
+            shutil.rmtree("dino")
+        members, tuning = members_of(None, ["small@32:whole"]), FineTuning(epochs=2, batch=16)
+        with contextlib.suppress(KeyboardInterrupt):
+            train(read_images("data"), Path("tuned"), members, fine_tuning=tuning, progress=stop)
+        tw.finish()
+    if not resume:
+        return None
+    files, ends = [Path(f"data/{i}.png") for i in range(4)], {"steps": steps}
+    for name in ("model", "tuned"):
+        found = list(load_model(Path(name)).predict(files))
+        ends[name] = [each["probabilities"]["nevus"] for each in found]
+        ends[f"{name} novelty"] = [each["novelty"] for each in found]
+        ends[f"{name} boxes"] = [x for each in found for x in each["box"] or ()]
+    return ends
+
+
+TRAININGS = (frameworks, served_loop, served_trainer, fed_simulation, fed_deployed, skin)
+
+
+def pack(source: Path, target: Path) -> None:
+    """Without pages, which are drawn again, and without the names and paths of this machine."""
+    with tarfile.open(target, "w:xz") as archive:
+        for file in sorted(source.rglob("*")):
+            if file.is_file() and file.suffix not in (".html", ".pyc", ".log"):
+                data = file.read_bytes()
+                if file.suffix == ".jsonl":
+                    data = re.sub(rb'(?<=[" ])\.*/[\w./-]+/', b"", data)
+                    data = data.replace(f'"{platform.node()}'.encode(), b'"host')
+                entry = tarfile.TarInfo(str(file.relative_to(source)))
+                entry.size = len(data)
+                archive.addfile(entry, io.BytesIO(data))
+
+
+def unpack(source: Path, target: Path) -> None:
+    with tarfile.open(source) as archive:
+        for entry in archive:
+            (target / entry.name).parent.mkdir(parents=True, exist_ok=True)
+            (target / entry.name).write_bytes(archive.extractfile(entry).read())
+
+
+def main(folder: Path, *names: str) -> None:
+    """Write the named trainings, by default all."""
+    for train in [each for each in TRAININGS if each.__name__ in names or not names]:
+        archive = folder / f"{train.__name__}.tar.xz"
+        with tempfile.TemporaryDirectory() as first, contextlib.chdir(first):
+            train(False)
+            pack(Path(first), archive)
+        with tempfile.TemporaryDirectory() as copy, contextlib.chdir(copy):
+            unpack(archive, Path(copy))
+            (folder / f"{train.__name__}.json").write_text(json.dumps(train(True)))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).resolve(), *sys.argv[2:])
