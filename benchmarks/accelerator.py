@@ -1,9 +1,9 @@
 """What thinwire does with models on an accelerator: parity with the CPU, selection, whole steps.
 
-    python benchmarks/accelerator.py [--json FILE] [--bench-only | --checks-only]
+    python benchmarks/accelerator.py [--json FILE] [--bench-only|--checks-only|--frameworks-only]
 
-Runs on any machine in at most eight minutes. Without an accelerator it goes through the same parts
-on the CPU, with small models, and says what that leaves unchecked.
+Runs on any machine in about ten minutes or less. Without an accelerator it goes through the same
+parts on the CPU, with small models, and says what that leaves unchecked.
 
 1. Parity: 13 methods train a small model on the device and on the CPU, two processes. Where the
    device rounds differently, the difference is held to 1e-4 of the largest parameter. Then what
@@ -16,6 +16,8 @@ on the CPU, with small models, and says what that leaves unchecked.
    its own, and DistributedDataParallel takes NCCL.
 4. Meters and `thinwire bench`: power at rest and at work, a few rows in every precision that the
    device has, and a large matrix product beside `torch.utils.benchmark`. No clock is set.
+5. Frameworks: Transformers' Trainer and Lightning, each with plain DDP and with two methods. It
+   compares their models, and the card's peak memory in the steps and while a checkpoint is written.
 
 Times are medians with the least and the most.
 """
@@ -40,6 +42,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.benchmark import Timer
 
 import thinwire as tw
+from _accelerator_frameworks import print_frameworks
 from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.printing import page
@@ -413,6 +416,7 @@ def main() -> None:
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--checks-only", action="store_true", help="the checks against plain torch")
     only.add_argument("--bench-only", action="store_true", help="part 4 alone")
+    only.add_argument("--frameworks-only", action="store_true", help="part 5 alone")
     args = parser.parse_args()
     began, device = time.perf_counter(), device_of(0)
     real = device.type != "cpu"
@@ -424,9 +428,15 @@ def main() -> None:
         print("NOT checked without one: everything about its speed, its rounding and its streams")
     found: dict[str, Any] = {"device": name, "cards": cards, "group": group}
 
-    if not (args.bench_only or args.checks_only):
+    everything = not (args.bench_only or args.checks_only or args.frameworks_only)
+    if everything:
         found |= training(device, cards, group)
-    found |= print_checks() if args.checks_only else meters_and_bench(device)
+    if args.checks_only:
+        found |= print_checks()
+    if everything or args.bench_only:
+        found |= meters_and_bench(device)
+    if everything or args.frameworks_only:
+        found |= print_frameworks(cards * (device.type == "cuda"), group)
     print(f"took {time.perf_counter() - began:.0f} s")
     if args.json:
         args.json.write_text(json.dumps(found, indent=2) + "\n")
