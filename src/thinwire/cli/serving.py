@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Annotated
 
+import click
 import typer
 from click.core import ParameterSource
+from typer.core import TyperCommand
 
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
 from thinwire.errors import InputError, nearest
@@ -15,13 +18,15 @@ from thinwire.units import parse_size
 
 __all__ = ["add_to"]
 
-_DEVICES = "cpu (default), cuda, cuda:1, xpu, mps or auto."
+_DEVICES = "cpu, cuda, cuda:1, xpu, mps; for a script also all. Default: the first accelerator."
+_FOR_TASKS = ("task", "data", "seed", "shards", "shard")
 _GIVEN = ParameterSource.COMMANDLINE
 _Script = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[SCRIPT [-- ARGUMENTS]]",
-        help="With tw.distribute, or a Trainer with ThinwireCallback. Default: a task.",
+        metavar="[SCRIPT [ARGS]...]",
+        help="A file or -m MODULE that trains by a Trainer of transformers or calls "
+        "tw.distribute. Default: a task.",
         show_default=False,
     ),
 ]
@@ -30,25 +35,94 @@ _Script = Annotated[
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
     for verb in (serve, join):
-        passes_on = {"ignore_unknown_options": True}
-        app.command(rich_help_panel="Workers that come and go", context_settings=passes_on)(verb)
+        app.command(
+            cls=_ScriptCommand,
+            rich_help_panel="Workers that come and go",
+            context_settings={"ignore_unknown_options": True},
+        )(verb)
+
+
+class _ScriptCommand(TyperCommand):
+    """Divides the words after a script between the script and the verb."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """See click."""
+        options = [x for x in self.get_params(ctx) if x.param_type_name == "option"]
+        start = self._find_script(args, _words_taken(options))
+        if start is None:
+            return super().parse_args(ctx, args)
+        end = start + 1 + (args[start] == "-m")
+        before, script, after = args[:start], args[start:end], args[end:]
+        if self._has_options_after(before, script[0], after):
+            taken = _words_taken([x for x in options if x.name not in _FOR_TASKS])
+            while after and after[0] != "--":
+                count = _length(after[0], taken)
+                if count > len(after):
+                    raise click.UsageError(f"Option '{after[0]}' requires an argument.", ctx)
+                (before if count else script).extend(after[: count or 1])
+                after = after[count or 1 :]
+        script += after[after[:1] == ["--"] :]
+        return super().parse_args(ctx, [*before, "--", *script])
+
+    def _find_script(self, args: list[str], taken: dict[str, int]) -> int | None:
+        """Where the script or -m stands; None without one, and after -- or an unknown option."""
+        index, addresses = 0, int(self.name == "join")
+        while index < len(args):
+            if count := _length(args[index], taken):
+                index += count
+            elif args[index].startswith("-") and args[index] != "-m":
+                return None
+            elif addresses:
+                index, addresses = index + 1, 0
+            else:
+                return index
+        return None
+
+    def _has_options_after(self, before: list[str], script: str, after: list[str]) -> bool:
+        """Whether the verb's options may follow the script, as they always could for a script with
+        thinwire's line. All that follows a module or an unedited script is the script's."""
+        if script == "-m":
+            return False
+        if {"--", "--keys", "--listen"} & {word.partition("=")[0] for word in after}:
+            return True
+        if self.name == "serve" and "--method" not in [word.partition("=")[0] for word in before]:
+            return True
+        with contextlib.suppress(OSError):
+            return b"thinwire" in Path(script).read_bytes()
+        return True
+
+
+def _words_taken(options: list[click.Parameter]) -> dict[str, int]:
+    """By each name of an option, the words that it takes together with its value."""
+    return {name: 2 - getattr(x, "is_flag", False) for x in options for name in x.opts}
+
+
+def _length(word: str, taken: dict[str, int]) -> int:
+    """The words of the option that begins with this word; 0 if it is none."""
+    joined = word.partition("=")[0] if word.startswith("--") else word[:2]
+    return taken.get(word, int(joined in taken))
 
 
 def _check_script(context: typer.Context, script: list[str] | None) -> None:
-    """Refuse a missing file, and options that have no effect with or without a script."""
+    """Refuse options that have no effect with or without a script."""
     given = [x for x in context.params if context.get_parameter_source(x) is _GIVEN]
     if not script:
         if "steps" in given:
             raise InputError("--steps is for scripts; a task takes --set train.epochs=N")
         return
-    if script[0].startswith("-"):
+    if script[0].startswith("-") and script[0] != "-m":
         options = [name for param in context.command.params for name in param.opts]
         raise InputError(f"no such option: {script[0]}; {nearest(script[0], options[1:])}")
-    if not Path(script[0]).is_file():
-        raise InputError(f"{script[0]}: no such file; give a Python script, or a task with --task")
-    for name in ("task", "data", "seed", "shards", "shard", "device"):
+    if script[0] != "-m" and not Path(script[0]).is_file():
+        raise InputError(
+            f"{script[0]}: no such file; give a Python script, -m and a module, or a task with "
+            "--task"
+        )
+    for name in _FOR_TASKS:
         if name in given:
-            raise InputError(f"--{name} is for tasks; put the script's own options after --")
+            raise InputError(
+                f"--{name} is for tasks; a script's own options follow the script"
+            )
 
 
 def serve(
@@ -59,7 +133,8 @@ def serve(
         str | None,
         typer.Option(
             help="diloco, localsgd or a parameter-server method, with settings after colons. "
-            "Default: the script's, or asgd for a task."
+            "With it, a Trainer needs no line of thinwire. Default: the script's, or asgd for a "
+            "task."
         ),
     ] = None,
     steps: Annotated[
@@ -109,12 +184,13 @@ def serve(
     ] = None,
     shard: Annotated[int, typer.Option(min=0, help="Which of --shards this is, from 0.")] = 0,
     device: Annotated[
-        str | None, typer.Option(help=f"Under torchrun, for the workers: {_DEVICES}")
+        str | None, typer.Option(help=f"For a script, or for workers under torchrun: {_DEVICES}")
     ] = None,
 ) -> None:
     """Run a parameter server that workers may join and leave at any time.
 
-        thinwire serve train.py --out runs/lab
+        thinwire serve --method auto --out runs/lab train.py --learning_rate 1e-4
+
         thinwire serve --task digits --out runs/lab
 
     It prints the `thinwire join` command for the workers. Together they do the training that the
@@ -193,7 +269,7 @@ def join(
 ) -> None:
     """Work for a `thinwire serve` until its run is over. Stop and start it at any time.
 
-        thinwire join 127.0.0.1 train.py --keys runs/lab/token
+        thinwire join 127.0.0.1 --keys runs/lab/token train.py --learning_rate 1e-4
 
     The method comes from the server; code and data never travel. The worker opens every connection,
     so it works behind NAT.
@@ -222,6 +298,6 @@ def join(
         hold=size,
     )
     if script:
-        launch.join_script(script, settings, keys)
+        launch.join_script(script, settings, keys, device)
     else:
         launch.join(settings, keys, device)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import socket
 import sys
@@ -26,9 +27,12 @@ from thinwire.errors import InputError
 from thinwire.report.screen import redrawn
 from thinwire.run.devices import choose_device
 from thinwire.run.folders import claim_folder
+from thinwire.run.program import Program
+from thinwire.run.settings import MethodSpec
 from thinwire.serve.address import DEFAULT_PORT, Address
+from thinwire.serve.cards import show_one_card
 from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.job import AbstractSetup, Setup, trusted
+from thinwire.serve.job import AbstractSetup, Setup, served, trusted
 from thinwire.serve.pacing import Pacing
 from thinwire.serve.page import LivePage
 from thinwire.serve.protocol import ENDLESS, MAX_NAME, Job
@@ -80,27 +84,42 @@ def join(settings: ClientSettings, keys: Path | None, device: str | None) -> Non
         _work(_client(settings, _keys(keys), device))
 
 
-def join_script(command: Sequence[str], settings: ClientSettings, keys: Path | None) -> None:
-    """Run a script as a worker."""
+def join_script(
+    command: Sequence[str], settings: ClientSettings, keys: Path | None, device: str | None = None
+) -> None:
+    """Run a script as a worker. A Trainer needs no line of thinwire."""
+    program = _prepared(command, device)
     found, say = _keys(keys), _printer(_console())
 
     def work(script: Script) -> Pacing:
         client = Client(settings, found, say, lambda offer: script.accept(offer, settings.method))
         return Pacing(script.loop, client, say)
 
-    run_script(command, work)
+    run_script(program, work, serving=False, imposing=True)
 
 
 def serve_script(
     request: Serving, method: str | None, given: Mapping[str, Any], steps: int | None
 ) -> None:
-    """Run a script up to its training, and serve that."""
+    """Run a script up to its training, and serve that. With a method, a Trainer needs no line."""
+    program = _prepared(request.script, request.device)
+    if method:  # before the script spends minutes on its model and data
+        spec = MethodSpec.parse(method)
+        served(spec.name, spec.settings)
 
     def host(script: Script) -> None:
         with interrupted_once():
-            _serve(request, script.propose(method, given, steps), None)
+            script.report_loss(_serve(request, script.propose(method, given, steps), None))
 
-    run_script(request.script, host)
+    run_script(program, host, serving=True, imposing=bool(method))
+
+
+def _prepared(command: Sequence[str], device: str | None) -> Program:
+    """Check that the script is there, and choose the card that it sees."""
+    (program := Program.of(command)).check()
+    chooses = any(re.search(r"\b(cuda|xpu):[1-9]", word) for word in program.arguments)
+    show_one_card("all" if device is None and chooses else device)
+    return program
 
 
 def serve(request: Serving, job: Job) -> None:
@@ -174,7 +193,8 @@ def _printer(console: Console) -> Callable[[str], None]:
     return lambda line: console.out(line, highlight=False)
 
 
-def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None) -> None:
+def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None) -> float:
+    """Serve until the run is over, and return its mean training loss."""
     settings, key_file, console = request.settings, request.keys, _console()
     shared = key_file or keys_from_environment() or settings.shards or worker
     keys = _keys(key_file) if shared else None
@@ -206,6 +226,7 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
     say(server.status().line())
     if not settings.shard:
         say(f"model:  {server.model_path}\nreport: thinwire report {shlex.quote(str(folder))}")
+    return server.shard.mean_loss
 
 
 def _allow_many_connections() -> None:
@@ -246,7 +267,7 @@ def _directions(
         words += [option, name] if ":" in name else []
     words += ["--data", request.data] if request.data else []
     words += request.script[:1]
-    if any(word.startswith("-") for word in request.script):
+    if "-m" not in request.script[:1] and any(word.startswith("-") for word in request.script):
         words.append("--")
     words += request.script[1:]
     train = [f"{key} {job.train[key]}" for key in _SHOWN if job.train]

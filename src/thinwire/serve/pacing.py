@@ -61,6 +61,7 @@ class Training:
     evaluate: Callable[[], tuple[float, float] | None] = lambda: None
     facts: dict[str, str] = field(default_factory=dict)
     remarks: dict[str, str] = field(default_factory=dict)
+    report_loss: Callable[[float], None] = lambda loss: None
 
 
 class Pacing:

@@ -5,11 +5,9 @@ from __future__ import annotations
 import copy
 import gc
 import inspect
-import runpy
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
@@ -23,16 +21,25 @@ from thinwire.errors import InputError
 from thinwire.loop._loop import Loop
 from thinwire.loop._wrappers import alive
 from thinwire.loop.launch import Launch, set_launch
+from thinwire.loop.pacing import _schedulers_of
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.methods import METHODS
 from thinwire.run._frameworks import when_imported
+from thinwire.run._imposed import add_trainer_callback
+from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
+from thinwire.serve.facts import (
+    file_digest,
+    model_facts,
+    optimizer_facts,
+    schedule_facts,
+    short_digest,
+)
 from thinwire.serve.job import (
     AbstractSetup,
     changed_settings,
     sendable,
     served,
-    short_digest,
     split_settings,
     trusted,
 )
@@ -44,8 +51,9 @@ from thinwire.tasks.fingerprint import VOCABULARY, data_fingerprint
 _OPTIONS = inspect.signature(tw.distribute).parameters
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _NEEDED = (
-    "serve and join need one call of tw.distribute(model, optimizer) before the first step, "
-    "or a transformers Trainer with ThinwireCallback"
+    "serve and join need one call of tw.distribute(model, optimizer) before the first step, or a "
+    "Trainer of transformers. A Trainer without ThinwireCallback needs the server's --method, as "
+    "in thinwire serve --method auto SCRIPT"
 )
 
 
@@ -68,11 +76,14 @@ class Script(AbstractSetup):
             names = {each: name for name, each in METHODS.items()}
             method = names.get(kind, f"{kind.__module__}:{kind.__name__}")
         self._own = MethodSpec(name=method, settings=settings)
-        adapters = [
-            f"r={getattr(each, 'r', None)}, alpha={getattr(each, 'lora_alpha', None)}"
-            for each in getattr(loop.model, "peft_config", {}).values()
-        ]
-        self._identify("", {"adapter shape": "; ".join(adapters) or "none", **training.facts})
+        facts = {
+            **optimizer_facts(loop.optimizer, loop.flat),
+            **schedule_facts(each for each, _ in _schedulers_of([loop])),
+            **model_facts(loop.model),
+        }
+        text = file_digest(getattr(sys.modules["__main__"], "__file__", None) or "")
+        self.command = repr([text, *((word, file_digest(word)) for word in sys.argv[1:])])
+        self._identify("", training.facts | facts, {**training.remarks, "the script's text": text})
 
     def propose(self, method: str | None, given: Mapping[str, Any], steps: int | None) -> Script:
         """On the server: the script's method, unless the command line changes it."""
@@ -126,6 +137,10 @@ class Script(AbstractSetup):
         """See `AbstractSetup`."""
         return self._training.evaluate()
 
+    def report_loss(self, loss: float) -> None:
+        """On the server, at the end: tell the script the mean training loss of the run."""
+        self._training.report_loss(loss)
+
 
 def _scheduled(optimizer: torch.optim.Optimizer) -> list[tuple[dict[str, Any], str]]:
     return [
@@ -133,36 +148,47 @@ def _scheduled(optimizer: torch.optim.Optimizer) -> list[tuple[dict[str, Any], s
     ]
 
 
-def run_script(command: Sequence[str], role: Callable[[Script], Pacing | None]) -> None:
+def run_script(
+    program: Program, role: Callable[[Script], Pacing | None], *, serving: bool, imposing: bool
+) -> None:
     """Run a script in this process, and call `role` when its training begins.
 
-    A worker's role returns at once, the server's with None when the training is complete.
+    Args:
+        program: the script and its arguments.
+        role: a worker's returns at once, the server's with None when the training is complete.
+        serving: whether this is the server.
+        imposing: whether a Trainer without `ThinwireCallback` is given one.
+
+    Raises:
+        InputError: the script trains without thinwire, or not at all.
     """
     if tw.size() > 1:
         raise InputError(
             "a script can't be served or joined under torchrun: start thinwire serve directly, "
             "and one thinwire join for each GPU"
         )
-    path = Path(command[0])
-    lines = ServedRole(path.name, role)
+    lines = ServedRole(program.name, role, serving)
     lines.install()
-    sys.argv, sys.path[0] = list(command), str(path.absolute().parent)
+    if imposing:
+        add_trainer_callback()
     try:
-        runpy.run_path(command[0], run_name="__main__")
+        program.run()
     except BaseException as error:
-        end_loops(lines.loops, None if isinstance(error, SystemExit) and not error.code else error)
-        raise
+        succeeded = isinstance(error, SystemExit) and not error.code
+        end_loops(lines.loops, None if succeeded else error)
+        if lines.loops or not succeeded or {"-h", "--help"} & set(program.arguments):
+            raise
     if not lines.loops:
-        raise InputError(f"{path} ended without training: {_NEEDED}")
+        raise InputError(f"{program.name} ended without training: {_NEEDED}")
     end_loops(lines.loops)
 
 
 class ServedRole:
     """The role in the launch context of a served script; see `thinwire.loop.launch.Role`."""
 
-    def __init__(self, name: str, role: Callable[[Script], Pacing | None]):
+    def __init__(self, name: str, role: Callable[[Script], Pacing | None], serving: bool):
         self.loops: list[Loop] = []
-        self._name, self._role = name, role
+        self._name, self._role, self._serving = name, role, serving
         self._pacing: Pacing | None = None
         self._vocabularies: set[str] = set()
         self._told = False
@@ -178,8 +204,10 @@ class ServedRole:
 
     def trainer_events(self, callback: Any, arguments: Mapping[str, Any]) -> Any:
         """See `Role`."""
-        from thinwire.serve.trainer import ServedCallback
+        from thinwire.serve.trainer import ServedCallback, check_version
 
+        if self._serving:
+            check_version()
         return ServedCallback(callback, arguments, self.begin)
 
     def _watch_tokenizers(self, module: Any) -> None:

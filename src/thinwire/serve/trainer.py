@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import transformers
 from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
 from transformers.trainer_utils import has_length
 
 from thinwire.errors import InputError
-from thinwire.integrations.transformers import _caller, _log_losses
+from thinwire.integrations.transformers import _caller
 from thinwire.loop._wrappers import refresh_scaled_steps, replaced, unwrapped
 from thinwire.loop.public import end_loops
+from thinwire.serve.facts import trainer_facts
 from thinwire.serve.pacing import Pacing, Training
 from thinwire.serve.protocol import ENDLESS
 from thinwire.tasks.fingerprint import data_fingerprint
+
+
+def check_version() -> None:
+    """Raise an InputError if a server could not keep this version's Trainer from training."""
+    if [int(x) for x in re.findall(r"\d+", transformers.__version__)[:2]] < [5, 3]:
+        raise InputError(
+            f"thinwire serve needs transformers 5.3 or newer for a Trainer, and this is "
+            f"{transformers.__version__}: pip install -U 'transformers>=5.3'"
+        )
 
 
 class ServedCallback(TrainerCallback):
@@ -53,24 +66,36 @@ class ServedCallback(TrainerCallback):
             batch=batch,
             eval_every=every.get(args.eval_strategy) or ENDLESS,
             evaluate=self._evaluate,
-            facts=facts | data_fingerprint(trainer.train_dataset),
+            facts=facts | trainer_facts(args) | data_fingerprint(trainer.train_dataset),
+            remarks={"autocast": "bfloat16" if args.bf16 else "float16" if args.fp16 else "off"},
+            report_loss=self._report_loss,
         )
         self._pacing = self.begin(trainer.model, optimizer, self._arguments, training)
         self.undo.enter_context(replaced(args, eval_on_start=False))
         if self._pacing is None:
             self.undo.enter_context(replaced(trainer, _run_epoch=lambda *_, **__: None))
             state.global_step, control.should_training_stop = state.max_steps, True
+            state.epoch = state.max_steps / self._epoch_steps
             return
         refresh_scaled_steps(optimizer)
-        _log_losses(trainer, self)  # pyright: ignore[reportArgumentType]
+        step = functools.partial(self._training_step, trainer.training_step)
+        self.undo.enter_context(replaced(trainer, training_step=step))
         plain: Any = getattr(loader, "base_dataloader", loader)
         self._pacing.begin(plain, training)
         self._jump(state, self._pacing.place)
 
-    def log(self, values: Any) -> None:
-        """Give the method the loss."""
+    def _training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Give the method and the server each batch's loss; callbacks get it only now and then."""
         assert self._pacing is not None
-        self._pacing.loop.log(values)
+        share = plain(*args, **kwargs)
+        loss = share * self._trainer.current_gradient_accumulation_steps
+        self._pacing.loop.log({"loss": loss})
+        self._pacing.count_loss(loss)
+        return share
+
+    def _report_loss(self, loss: float) -> None:
+        """The server's Trainer has taken no step; it divides this sum by the run's steps."""
+        self._trainer._total_loss_scalar = loss * self._trainer.state.max_steps
 
     def _evaluate(self) -> tuple[float, float] | None:
         trainer = self._trainer
@@ -97,7 +122,9 @@ class ServedCallback(TrainerCallback):
         """Take the run's step for the Trainer's."""
         pacing, before = self._pacing, state.global_step - 1
         if pacing is None:
-            raise InputError("this version of transformers is too old for a server: upgrade it")
+            raise InputError(
+                "a server can't skip this Trainer's own training loop"
+            )
         stopped = control.should_training_stop and state.global_step < state.max_steps
         self._jump(state, state.max_steps if pacing.over else pacing.place)
         state.epoch = state.global_step / self._epoch_steps
