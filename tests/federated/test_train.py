@@ -1,7 +1,10 @@
 """`thinwire fed train` on small folders: its report, its model, resuming and wrong input."""
 
+import csv
 import json
+import re
 import runpy
+import shutil
 
 import numpy as np
 import pytest
@@ -119,3 +122,35 @@ def test_wrong_options_are_named_and_leave_no_folder(data, wrong):
     with pytest.raises(InputError, match=wrong.split()[1]):
         command(data, wrong)
     assert not (data.parent / "run").exists()
+
+
+def test_uneven_classes_lead_with_the_balanced_score_and_names_stay_text(data):
+    table = (data / "labels.csv").read_text().replace("<i>north", "=SUM(1)\x1b[2J")
+    rows = table.replace("label", "finding").split("\n")
+    (data / "labels.csv").write_text(
+        "\n".join(r.replace("<u>green", "red") if i % 8 else r for i, r in enumerate(rows))
+    )
+    result, out = command(data, "--rounds 1 --label finding"), data.parent / "run"
+    first = " ".join(result.stdout.strip().split("\n\n")[0].split())
+    assert re.match(r"FedAvg reaches \S+ % balanced accuracy \(95 % .*\) on 16 test images", first)
+    assert "Always answering red scores 50.0 %" in first
+    assert "\x1b" not in result.output
+    with (out / "curves.csv").open(newline="") as file:
+        assert "'=SUM(1)\x1b[2J alone" in [row["label"] for row in csv.DictReader(file)]
+    page = (out / "report.html").read_text()
+    assert all(text in page for text in ("recall, federated", "true class", "label from"))
+    assert sum(n for _, _, n in read_record(out).runs[0].scores.confusion) == 16
+
+
+def test_a_run_that_stored_no_rules_resumes_with_its_split(data, monkeypatch):
+    shutil.copy(data / "1.png", data / "11.png")  # a training image that is also a test image
+    out, options = data.parent / "run", {"model": SMALL, "baselines": ()}
+    with monkeypatch.context() as early:
+        early.setattr("thinwire.federated.study._predates_rules", lambda folder: True)
+        train_images(data, out=out, rounds=1, **options)
+    for folder, size in (out, 10), (data.parent / "new", 9):
+        for rounds in (2, 3):
+            study = train_images(data, out=folder, rounds=rounds, **options)
+            assert read_record(folder).runs[0].clients.sizes["<i>north"] <= size
+        assert study.federated.resumed
+    assert read_record(out).runs[0].clients.sizes == SITES

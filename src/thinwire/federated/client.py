@@ -17,7 +17,7 @@ from torch import nn
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.settings import Settings, codec_of
 from thinwire.federated.weights import Weights, checksum, diverged
-from thinwire.federated.workload import Workload, seeded
+from thinwire.federated.workload import Workload, announced, seeded
 from thinwire.methods.averaging import pack, unpack
 from thinwire.seeds import seed_for
 
@@ -137,7 +137,7 @@ class Client:
             optimizer = kind(params, **options)
         anchors = [(p, p.detach().clone()) for p in self.weights.params] if s.proximal else []
         total, seen = 0.0, 0
-        for batch in batches(index_N, s, seed):
+        for batch in announced(self._workload, batches(index_N, s, seed)):
             optimizer.zero_grad()
             loss = self._workload.loss(model, batch)
             loss.backward()

@@ -33,6 +33,17 @@ class ImageWorkload:
         records = [self._train[i] for i in index.tolist()]
         return self._task.loss(self._task.batch(records, augment=True))
 
+    def examples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, list[str | None]]:
+        """The frozen backbone's features, the classes and the patients of these training images."""
+        records = [self._train[i] for i in index.tolist()]
+        batch = self._task.batch(records)
+        return batch.inputs[0].cpu(), batch.targets.cpu(), [record.group for record in records]
+
+    def prefetch(self, index: torch.Tensor) -> None:
+        """Begin to decode the training images of the next call of `loss`."""
+        if not self._task.settings.frozen:  # otherwise their features are there already
+            self._task.prefetch([self._train[i] for i in index.tolist()])
+
     def evaluate(self, model: nn.Module, index: torch.Tensor | None = None) -> dict[str, Any]:
         """See `Workload`. A client whose test images show no object has the score None."""
         assert model is self._task.model

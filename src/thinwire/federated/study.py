@@ -22,8 +22,10 @@ from PIL import Image
 
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
+from thinwire.federated import attendance
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.machines import SITES
+from thinwire.federated.privacy.patients import split_by_patient
 from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings
 from thinwire.federated.simulation import Result, alone, central, simulate
@@ -130,6 +132,10 @@ def train_images(
         elif columns:
             raise InputError(f"{', '.join(columns)}: columns can be chosen only for a path")
         assert data is not None
+        if rounds.get("epsilon") is not None and isinstance(data, ImageSet):
+            # Under a privacy budget, where a patient goes must not depend on the other patients.
+            task = task or next(iter(data.tasks), "classification")
+            data = split_by_patient(data.for_task(task), seed)
         task, train, test = _train_and_test(
             data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
         )
@@ -140,7 +146,7 @@ def train_images(
             warn(line)
         counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
         chosen = ModelSettings(task=task, classes=train.classes_of(task), **model or {})
-        vision = VisionTask(chosen, seed, device)
+        vision = VisionTask(chosen, seed, device, legacy=legacy)
         settings = settings_for(vision, **rounds)
         settings.check_clients(len(parts))
         about = asdict(vision.settings) | {"split": split, "data checksum": _checksum(train, test)}
@@ -176,7 +182,10 @@ def train_images(
             iid_skew=skew[1],
         )
         log.begin("federated", settings.name, list(parts), table)
-        federated = log.end(simulate(workload, parts, settings, trace=True, **stage("federated")))
+        result = simulate(workload, parts, settings, trace=True, **stage("federated"))
+        held = {name: [chosen.classes[i] for i in np.flatnonzero(n)] for name, n in counts.items()}
+        result.notes.extend(attendance.warnings(attendance.attendance(result.rounds, held)))
+        federated = log.end(result)
         if not any(each.clients for each in federated.rounds):
             raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
         if folder:
@@ -356,7 +365,8 @@ class _Log:
         self._seen += closed.seen
         self._bytes += (closed.up + closed.down) * self._networked
         writer.step(number, time, closed.loss, sent=self._bytes)
-        remark = f"loss {closed.loss:.3g}" if closed.clients else "no update"
+        loss = "noised gradient" if math.isnan(closed.loss) else f"loss {closed.loss:.3g}"
+        remark = loss if closed.clients else "no update"
         if closed.scores:
             score = closed.scores["overall"][self._metric]
             writer.evaluation(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import nn
@@ -29,6 +29,26 @@ class Workload(Protocol):
     def evaluate(self, model: Any, index: torch.Tensor | None = None, /) -> Mapping[str, Any]:
         """JSON values for these test samples, or all: "score" in 0..1, and any others."""
         ...
+
+
+@runtime_checkable
+class Prefetching(Protocol):
+    """A workload that can load a batch while the model computes the one before."""
+
+    def prefetch(self, index: torch.Tensor, /) -> None:
+        """Begin to load these training samples, and return at once."""
+        ...
+
+
+def announced(workload: Workload, batches: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """The batches. A `Prefetching` workload hears of each one step before it is due."""
+    waiting: list[torch.Tensor] = []
+    prefetch = workload.prefetch if isinstance(workload, Prefetching) else lambda _: None
+    for batch in batches:
+        prefetch(batch)
+        yield from waiting
+        waiting = [batch]
+    yield from waiting
 
 
 @dataclass(frozen=True)

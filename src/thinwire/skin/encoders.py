@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from thinwire.skin.detector import GRID, Corners, detect
 from thinwire.skin.settings import Member
-from thinwire.vision.backbones import load_backbone
+from thinwire.vision.backbones import load_backbone, stored_levels
 from thinwire.vision.decode import load_image
 from thinwire.vision.features import FeatureCache, to_pixels
 from thinwire.vision.images import Levels, Record
@@ -91,6 +91,17 @@ class Encoders:
         for backbone in self.distinct:
             backbone.eval().to(device)
         self._cache = cache(lambda *pooled: FeatureCache(_Pooled(*pooled), device=device, memory=0))
+
+    @property
+    def levels(self) -> Levels | None:
+        """How images of more than 8 bits are scaled. It is saved with the backbones."""
+        return stored_levels(self.backbones[0].spec)
+
+    def keep_levels(self, records: Iterable[Record]) -> None:
+        """Remember how these training images were scaled, so that predictions scale alike."""
+        levels = next((record.levels for record in records if record.levels), None)
+        for backbone in self.distinct:
+            backbone.spec["levels"] = levels
 
     def digests(self) -> list[str]:
         """A hash of each member's weights."""

@@ -29,7 +29,7 @@ class _Views(Dataset[tuple[list[Tensor], Tensor]]):
 
     def __init__(self, clinic: Clinic):
         # Not the clinic itself: where workers are spawned, this is pickled.
-        self.paths = [case.record.path for case in clinic.cases]
+        self.records = [case.record for case in clinic.cases]
         self.members, self.labels = clinic.encoders.members, clinic.labels
         self.rows = (clinic.folds > 0).nonzero()[:, 0].tolist()
         self.boxes, self.jitter = clinic.boxes(), v2.ColorJitter(0.2, 0.2, 0.2)
@@ -39,7 +39,7 @@ class _Views(Dataset[tuple[list[Tensor], Tensor]]):
 
     def __getitem__(self, index: int) -> tuple[list[Tensor], Tensor]:
         row, views = self.rows[index], []
-        image, box = open_image(self.paths[row]), next(iter(self.boxes[row]), None)
+        image, box = open_image(self.records[row]), next(iter(self.boxes[row]), None)
         for member in self.members:
             pixels = to_pixels(crop(image, box if member.view == "crop" else None), member.size)
             flip, turns = divmod(int(torch.randint(8, ())), 4)

@@ -54,7 +54,7 @@ def page_server(model: SkinModel, port: int) -> ThreadingHTTPServer:
             with one_at_a_time:
                 (result,) = model.predict([photo])
                 if "error" not in result:  # browsers can't show every format that is read
-                    result["picture"] = data_url(open_image(photo), 768)
+                    result["picture"] = data_url(open_image(photo, model.encoders.levels), 768)
             return result
 
         def _admit(self, path: str) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import difflib
 import json
+import tempfile
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -42,9 +44,18 @@ def load_backbone(
 
 
 def load_network(
-    name: str, task: str, classes: Sequence[str], size: int | None, pretrained: bool
+    name: str,
+    task: str,
+    classes: Sequence[str],
+    size: int | None,
+    pretrained: bool,
+    legacy: bool = False,
 ) -> Network:
-    """A network for `classes`. Its head is new, unless it was saved for the same classes."""
+    """A network for `classes`. Its head is new, unless it was saved for the same classes.
+
+    With `legacy`, the models of torchvision and transformers get 224 pixels, and the former
+    ImageNet's statistics and ordinary batch norm, whatever their weights were trained with.
+    """
     purpose = {"task": task, "label_names": list(classes), "num_classes": len(classes)}
     num_outputs = len(classes) + (task == "detection")
     folder = Path(name).expanduser()
@@ -53,11 +64,15 @@ def load_network(
         if pretrained and purpose.items() <= saved.items() and size in (None, saved["size"]):
             return networks.load(folder).train()
         if name.startswith("torchvision:"):
-            spec, model = _torchvision(name.partition(":")[2], task, num_outputs, size, pretrained)
+            spec, model = _torchvision(
+                name.partition(":")[2], task, num_outputs, size, pretrained, legacy
+            )
         elif ":" in name and not saved and not name.startswith(("hf:", "hf-hub:")):
             spec, model = _custom(name, num_outputs, size)
         else:
             spec, model = _find(name, size, pretrained, task != "classification")
+            if legacy and not size and spec["library"] == "transformers" and "levels" not in spec:
+                spec["size"] = 224
         network = Network(spec | purpose, model)
         if spec["library"] == "custom":
             _check_output(network)
@@ -153,10 +168,11 @@ def _saved(
         )
     described = config["library"], config["architecture"], config["model_args"]
     spec = _spec(*described, size or config["size"], config["dense"], config)
+    spec["levels"] = stored_levels(config)
     body = library_model(spec)
     if pretrained:
-        stored = load_file(folder / "model.safetensors")
-        body.load_state_dict({key: stored[f"backbone.body.{key}"] for key in body.state_dict()})
+        stored = networks.body_state(spec, body, load_file(folder / "model.safetensors"))
+        body.load_state_dict({key: stored[key] for key in body.state_dict()})
     return spec, body
 
 
@@ -213,26 +229,28 @@ def _transformers(
         )
     with needs("transformers", f"model {name}"):
         from transformers import AutoModel
-        from transformers.utils import logging
     processor = _model_json(name, "preprocessor_config.json")
     stats = {"mean": processor["image_mean"], "std": processor["image_std"]}
     unused = ("id2label", "label2id", "dtype", "torch_dtype")
     arguments = {key: value for key, value in config.items() if key not in unused}
-    spec = _spec("transformers", kind, arguments, size or 224, dense, stats)
-    had_bars = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()  # they would garble the caller's own
-    try:
+    spec = _spec("transformers", kind, arguments, size or _own_size(processor), dense, stats)
+    with networks.without_progress_bars():
         return spec, AutoModel.from_pretrained(name).float() if pretrained else library_model(spec)
-    finally:
-        if had_bars:
-            logging.enable_progress_bar()
+
+
+def _own_size(processor: Spec) -> int:
+    """The side that a model's image processor ends with."""
+    size = processor.get("do_center_crop") and processor.get("crop_size")
+    size = size or processor.get("size") or 224
+    return size if isinstance(size, int) else size.get("height") or size.get("shortest_edge", 224)
 
 
 def _torchvision(
-    name: str, task: str, num_outputs: int, size: int | None, pretrained: bool
+    name: str, task: str, num_outputs: int, size: int | None, pretrained: bool, legacy: bool
 ) -> tuple[Spec, Any]:
     with needs("torchvision", f"model {name}"):
         from torchvision import models
+        from torchvision.ops import FrozenBatchNorm2d
     valid = models.list_models(getattr(models, task, models), exclude=["mask*", "keypoint*"])
     if name not in valid:
         raise InputError(f"torchvision has no {task} model {name!r}; {nearest(name, valid)}")
@@ -240,17 +258,37 @@ def _torchvision(
     arguments: Spec = {"num_classes": num_outputs, "weights_backbone": None} if dense else {}
     if name in ("googlenet", "inception_v3"):
         arguments = {"aux_logits": False, "transform_input": True, "init_weights": True}
-    spec = _spec("torchvision", name, arguments, size or (320 if dense else 224), dense, _IMAGENET)
+    own: Spec = {"crop_size": [320 if dense else 224], **_IMAGENET}
+    if not legacy:
+        own |= vars(models.get_model_weights(name)["DEFAULT"].transforms())
+    spec = _spec("torchvision", name, arguments, size or own["crop_size"][0], dense, own)
+    if name.startswith("vit_") and not legacy:
+        arguments["image_size"] = spec["size"]
     model = library_model(spec)
     if task == "detection":
         spec |= {"mean": model.transform.image_mean, "std": model.transform.image_std}
         if size is None and model.transform.fixed_size:
             spec["size"] = model.transform.fixed_size[0]
-    if pretrained:
-        shapes = {key: value.shape for key, value in model.state_dict().items()}
-        weights = models.get_model(name, weights="DEFAULT").state_dict()
-        fitting = {key: value for key, value in weights.items() if value.shape == shapes.get(key)}
-        model.load_state_dict(fitting, strict=False)
+    if not pretrained:
+        return spec, model
+    theirs = models.get_model(name, weights="DEFAULT")
+    weights = theirs.state_dict()
+    if not legacy and any(isinstance(layer, FrozenBatchNorm2d) for layer in theirs.modules()):
+        spec["frozen_norm"] = True
+        model = networks.with_frozen_norm(model)
+    if "image_size" in arguments:
+        resize = models.vision_transformer.interpolate_embeddings
+        weights = resize(spec["size"], model.patch_size, weights)
+    shapes = {key: value.shape for key, value in model.state_dict().items()}
+    fitting = {key: value for key, value in weights.items() if value.shape == shapes.get(key)}
+    model.load_state_dict(fitting, strict=False)
+    unfit = [key for key in weights if key in shapes and key not in fitting]
+    if lost := [key for key in unfit if not dense or key.startswith("backbone.")]:
+        warnings.warn(
+            f"model {name}: these pretrained tensors don't fit and start from random values: "
+            f"{', '.join(lost[:5])}",
+            stacklevel=2,
+        )
     return spec, model
 
 
@@ -309,11 +347,28 @@ def _timm_classifier(network: Network) -> Spec:
 
 
 def _write(folder: Path, spec: Spec, state: dict[str, Tensor]) -> None:
+    if spec["library"] == "transformers":
+        state = _with_lasting_names(spec, state)
     # Cloned, because safetensors refuses tied weights.
     tensors = {key: value.cpu().contiguous().clone() for key, value in state.items()}
     _replace(folder / "model.safetensors", save(tensors))
-    config = json.dumps({"thinwire_format": _FORMAT} | spec, indent=2) + "\n"
+    config = (
+        json.dumps({"thinwire_format": _FORMAT, "levels": stored_levels(spec)} | spec, indent=2)
+        + "\n"
+    )
     _replace(folder / "config.json", config.encode())
+
+
+def _with_lasting_names(spec: Spec, state: dict[str, Tensor]) -> dict[str, Tensor]:
+    """The backbone's tensors named as in a checkpoint of transformers, which all versions read."""
+    prefix, body = "backbone.body.", library_model(spec)
+    body.load_state_dict(networks.body_state(spec, body, state))
+    rest = {key: value for key, value in state.items() if not key.startswith(prefix)}
+    with tempfile.TemporaryDirectory() as scratch, networks.without_progress_bars():
+        body.save_pretrained(scratch)
+        for file in Path(scratch).glob("*.safetensors"):
+            rest |= {prefix + key: value.clone() for key, value in load_file(file).items()}
+    return rest
 
 
 def _replace(file: Path, data: bytes) -> None:

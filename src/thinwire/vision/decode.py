@@ -244,12 +244,16 @@ def common_levels(ranges: Iterable[Levels]) -> Levels:
     )
 
 
+def worth_a_thread(path: str) -> bool:
+    """Threads pay only where decoding, which releases the GIL, takes most of the time."""
+    return os.path.isfile(path) and os.path.getsize(path) > 30_000
+
+
 def in_threads(work: Callable[[int], T], paths: Sequence[str]) -> Iterator[T]:
     """`work(i)` for each of these image files, in order."""
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
         for start in range(0, len(paths), 256):
-            # Threads pay only where decoding, which releases the GIL, takes most of the time.
-            large = os.path.isfile(paths[start]) and os.path.getsize(paths[start]) > 30_000
+            large = worth_a_thread(paths[start])
             yield from (pool.map if large else map)(work, range(start, len(paths))[:256])
 
 

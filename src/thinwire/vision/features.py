@@ -9,6 +9,7 @@ import sqlite3
 import warnings
 import weakref
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import safetensors.torch
@@ -89,6 +90,14 @@ class FeatureCache:
         self._memory = MemoryCache(memory)
         self._database: sqlite3.Connection | None = None
         self._readable = self._writable = True
+
+    def __contains__(self, key: str) -> bool:
+        if key in self._memory or not self._readable:
+            return key in self._memory
+        with suppress(OSError, sqlite3.Error):  # `get` reports these
+            query = "SELECT 1 FROM features WHERE key = ?"
+            return bool(self._open().execute(query, (os.fsencode(key),)).fetchall())
+        return False
 
     def get(
         self,

@@ -19,7 +19,7 @@ Progress = Callable[[int, int], object] | None
 
 # Of 256 bits. ISIC 2017's known repeats differ in at most 8.
 _NEAR = 24
-_MIN_CORRELATION = 0.98
+_MIN_CORRELATION = 0.9
 _MAX_CANDIDATES = 16
 """For each image, so that thousands of copies of one picture don't take quadratic time."""
 

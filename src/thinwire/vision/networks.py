@@ -13,6 +13,8 @@ It needs torch, Pillow, safetensors and the model's library; a detector also nee
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -43,10 +45,56 @@ def library_model(spec: Spec) -> Any:
     if spec["library"] == "torchvision":
         from torchvision.models import get_model
 
-        return get_model(name, weights=None, **arguments)
+        model = get_model(name, weights=None, **arguments)
+        return with_frozen_norm(model) if spec.get("frozen_norm") else model
     if spec["library"] == "small":
         return _SmallCNN(spec["dense"])
     raise ValueError(f"this network wraps {name}: call that, and pass its result as `model`")
+
+
+def with_frozen_norm(model: nn.Module) -> nn.Module:
+    """The model with fixed batch norm.
+
+    torchvision builds some detectors like this only when it loads their weights itself.
+    """
+    from torchvision.ops import FrozenBatchNorm2d
+
+    for name, layer in list(model.named_modules()):
+        if isinstance(layer, nn.BatchNorm2d):
+            model.set_submodule(name, FrozenBatchNorm2d(layer.num_features, layer.eps))
+    return model
+
+
+def body_state(spec: Spec, body: Any, stored: dict[str, Tensor]) -> dict[str, Tensor]:
+    """The backbone's stored tensors, under the names that the installed library gives them.
+
+    transformers renames its layers now and then, and converts names only in `from_pretrained`.
+    """
+    prefix = "backbone.body."
+    state = {key.removeprefix(prefix): x for key, x in stored.items() if key.startswith(prefix)}
+    if spec["library"] != "transformers" or state.keys() == body.state_dict().keys():
+        return state
+    with without_progress_bars():
+        loaded, found = type(body).from_pretrained(
+            None, config=body.config, state_dict=state, output_loading_info=True
+        )
+    if missing := sorted(found["missing_keys"]):
+        raise ValueError(f"it lacks {missing[0]}. Was it saved with a newer transformers?")
+    return loaded.state_dict()
+
+
+@contextmanager
+def without_progress_bars() -> Iterator[None]:
+    """Turn off the bars of transformers, which would garble the caller's own."""
+    from transformers.utils import logging
+
+    had_bars = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if had_bars:
+            logging.enable_progress_bar()
 
 
 class _SmallCNN(nn.Module):
@@ -319,6 +367,9 @@ def load(folder: str | Path, model: nn.Module | None = None) -> Network:
     spec = json.loads(Path(folder, "config.json").read_bytes())
     network = Network(spec, model)
     stored = load_file(Path(folder, "model.safetensors"))
+    if spec["library"] == "transformers":
+        body = body_state(spec, network.backbone.body, stored)
+        stored |= {f"backbone.body.{key}": value for key, value in body.items()}
     network.load_state_dict({key: stored[stored_name(spec, key)] for key in network.state_dict()})
     return network.eval()
 

@@ -18,6 +18,7 @@ from thinwire._base.torch_internals import BatchNorm
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.seeds import seed_for
+from thinwire.vision.ahead import DecodeAhead
 from thinwire.vision.backbones import load_network, read_config, save_network, stored_levels
 from thinwire.vision.decode import IGNORE, ImageError, image_size, load_image, load_mask
 from thinwire.vision.features import FeatureCache, MemoryCache, image_key
@@ -153,6 +154,7 @@ class VisionTask:
         seed: for the weights that aren't pretrained.
         device: where it computes.
         cache: the folder for a frozen backbone's features; see `FeatureCache`.
+        legacy: see `load_network`; for resuming a run that didn't store its rules of reading.
 
     Attributes:
         settings: with the defaults filled in.
@@ -170,11 +172,13 @@ class VisionTask:
         seed: int = 0,
         device: str | torch.device = "cpu",
         cache: str | Path | None = None,
+        *,
+        legacy: bool = False,
     ):
         s = settings
         with torch.random.fork_rng(devices=[], device_type="cpu"):
             torch.default_generator.manual_seed(seed_for(seed, "model"))
-            self.network = load_network(s.model, s.task, s.classes, s.size, s.pretrained)
+            self.network = load_network(s.model, s.task, s.classes, s.size, s.pretrained, legacy)
         library, self.size = self.network.spec["library"], self.network.backbone.size
         pretrained = s.pretrained and s.model != "small" and library != "custom"
         frozen = pretrained if s.frozen is None else s.frozen
@@ -198,6 +202,7 @@ class VisionTask:
         self.levels: Levels | None = stored_levels(self.network.spec)
         self._indices = {name: index for index, name in enumerate(s.classes)}
         self._decoded = MemoryCache(_DECODED_BYTES)
+        self._ahead = DecodeAhead(self.size)
 
     def prepare(
         self, records: Iterable[Record], progress: Callable[[int], object] | None = None
@@ -221,6 +226,13 @@ class VisionTask:
             if progress:
                 progress(len(chunk))
         return [record for record in records if record.path not in self.skipped]
+
+    def prefetch(self, records: Sequence[Record]) -> None:
+        """Begin to decode the images that the next batch will need, in threads."""
+        if self.features is None:
+            self._ahead.start(r for r in records if r.path not in self._decoded)
+        else:
+            self._ahead.start(r for r in records if image_key(r) not in self.features)
 
     def batch(self, records: Sequence[Record], augment: bool = False) -> Batch:
         """A training batch. Augmentation draws from torch's global generator."""
@@ -326,14 +338,18 @@ class VisionTask:
             return module(inputs)
 
     def _chunks(self, records: list[Record]) -> Iterator[list[Record]]:
-        """Evaluation batches of about half a million pixels."""
+        """Evaluation batches of about half a million pixels. The next is decoded meanwhile."""
         step = max(1, min(256, 2**19 // self.size**2))
-        return (records[start : start + step] for start in range(0, len(records), step))
+        for start in range(0, len(records), step):
+            self.prefetch(records[start : start + 2 * step])
+            yield records[start : start + step]
 
     def _inputs(
         self, records: Sequence[Record], flips: Sequence[bool] = (), strong: bool = False
     ) -> Any:
         flips = flips or [False] * len(records)
+        if self.features is None:
+            self.prefetch(records)
 
         def pixels(i: int) -> Tensor:
             image = self._pixels(records[i])
@@ -352,7 +368,7 @@ class VisionTask:
     def _pixels(self, record: Record) -> Tensor:
         if kept := self._decoded.get(record.path):
             return kept[0]
-        pixels = to_pixels(load_image(record, self.size), self.size).contiguous()
+        pixels = self._ahead.take(record)
         if self.features is None:
             self._decoded.keep(record.path, [pixels])
         return pixels
