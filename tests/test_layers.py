@@ -70,6 +70,7 @@ RESERVED = {
         "loop/_ddp_checkpoints.py",
         "run/_guards.py",
         "run/_ddp.py",
+        "run/_imposed.py",
     ),
     "greenlet": ("_base/fibers.py",),
 }

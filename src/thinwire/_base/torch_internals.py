@@ -36,7 +36,7 @@ PATCHES = (
     # In simulated ranks.
     "nn.parallel.DistributedDataParallel.__init__",
     "autograd.backward",
-    # In the ranks of `thinwire compare SCRIPT`.
+    # In the ranks of `thinwire compare SCRIPT` and `thinwire run --method M SCRIPT`.
     "nn.parallel.DistributedDataParallel.__call__",
     "Tensor.backward",
     # In the ranks of a split model, beside UNSCALE and "autograd.backward".
@@ -51,6 +51,7 @@ OVERWRITTEN = (
     "autograd.backward",
     "autograd.grad",
     "multiprocessing.spawn",
+    "multiprocessing.start_processes",
     "cuda.graph",
     "cuda.CUDAGraph",
     "cuda.make_graphed_callables",

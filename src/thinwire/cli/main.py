@@ -14,6 +14,7 @@ from typing import Annotated, NoReturn
 import click
 import typer
 
+from thinwire._base.printing import printable
 from thinwire._version import __version__
 from thinwire.cli import (
     bench,
@@ -118,6 +119,6 @@ def _code() -> int:
         close_streams()
         return 141
     except ThinwireError as error:
-        print(f"error: {error}", file=sys.stderr)
+        print(printable(f"error: {error}"), file=sys.stderr)
         return error.exit_code
     return result if isinstance(result, int) else 0

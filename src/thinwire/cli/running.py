@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import sys
 from pathlib import Path
 from typing import Annotated
 
 import click
 import typer
+from click.core import ParameterSource
 from typer.core import TyperCommand
 
 from thinwire.cli._arguments import refuse_others
@@ -26,7 +29,11 @@ def run(
     context: typer.Context,
     what: Annotated[
         list[str] | None,
-        typer.Argument(metavar="CLUSTER", help="A preset or TOML file that describes the hosts."),
+        typer.Argument(
+            metavar="CLUSTER | SCRIPT [ARGS]...",
+            help="For a task, a preset or TOML file that describes the hosts. Or a script, or -m "
+            "and a module, after --method.",
+        ),
     ] = None,
     cluster: Annotated[str, typer.Option("--cluster", "-c", hidden=True)] = "",
     workers: Annotated[int, typer.Option(min=0, hidden=True)] = 0,
@@ -77,7 +84,9 @@ def run(
         ),
     ] = False,
 ) -> int:
-    """Train a task on real machines, one process for each worker.
+    """Train your script or a task on real machines, one process for each worker.
+
+        torchrun --nproc-per-node 2 -m thinwire run --method auto train.py --epochs 5
 
         thinwire run office --processes 4 --method gtopk
 
@@ -85,12 +94,16 @@ def run(
 
     On several hosts, start the torchrun line on each with --nnodes, --node-rank, --master-addr.
 
-    Start your own script with torchrun or `thinwire launch`. `thinwire run --cluster office
-    train.py` is the same as `thinwire simulate office train.py`.
+    With --method, a script needs no line of thinwire if it trains with Transformers' Trainer,
+    Lightning, Accelerate or DistributedDataParallel. Everything after the script is the script's.
+
+    `thinwire run --cluster office train.py` is the same as `thinwire simulate office train.py`.
     """
     if cluster:
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
+    if what and _is_program(what[0]):
+        return _run_program(context, what, method, interface)
     refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
     from thinwire.run.real import Running, run_here, start_processes
 
@@ -124,7 +137,44 @@ class RunCommand(TyperCommand):
         """See click."""
         given = any(a in ("--cluster", "-c") or a.startswith("--cluster=") for a in args)
         ctx.allow_interspersed_args = not given
+        if (start := self._program_at(ctx, args)) is not None:
+            args = [*args[:start], "--", *args[start:]]
         return super().parse_args(ctx, args)
+
+    def _program_at(self, ctx: click.Context, args: list[str]) -> int | None:
+        """The place of the first word after the options, if it begins a program."""
+        options = [p for p in self.get_params(ctx) if isinstance(p, click.Option)]
+        with_value = [name for option in options if not option.is_flag for name in option.opts]
+        place = 0
+        while place < len(args) and args[place].startswith("-") and args[place] not in ("-m", "--"):
+            place += 2 if args[place] in with_value else 1
+        return place if place < len(args) and _is_program(args[place]) else None
+
+
+def _is_program(word: str) -> bool:
+    """Whether a word begins a program, and is not a cluster."""
+    if word == "-m" or word.endswith(".py"):
+        return True
+    return Path(word).is_file() and Path(word).read_bytes().startswith(b"#!")
+
+
+def _run_program(context: typer.Context, words: list[str], method: str, interface: str) -> int:
+    from thinwire.run.program import Program
+
+    program = Program.of(words)
+    if context.get_parameter_source("method") is not ParameterSource.COMMANDLINE:
+        script = shlex.join(words[: len(words) - len(program.arguments)])
+        raise InputError(
+            f"{program.target} is a script: thinwire simulate office {script} runs it on a virtual "
+            f"cluster, torchrun --nproc-per-node 4 {script} for real. To give it a method, put "
+            f"that first: torchrun --nproc-per-node 4 -m thinwire run --method auto {script}"
+        )
+    refuse_others(context, ("what", "method", "interface"), "with a script, which torchrun starts")
+    if interface:
+        os.environ["THINWIRE_INTERFACE"] = interface
+    from thinwire.run.unedited import run_with_method
+
+    return run_with_method(program, method)
 
 
 def _one_cluster(what: list[str]) -> str:
@@ -142,11 +192,21 @@ def _one_cluster(what: list[str]) -> str:
     return what[0]
 
 
+_LAUNCH_OPTIONS = ("--method", "--ssh", "--print", "--elastic", "--min-hosts", "--max-restarts")
+
+
 def launch(
     hosts: Annotated[Path, typer.Argument(metavar="HOSTS.TOML", help="The machines.")],
     command: Annotated[
         list[str] | None,
         typer.Argument(metavar="SCRIPT [ARGS]...", help="A script, or -m and a module."),
+    ] = None,
+    method: Annotated[
+        str | None,
+        typer.Option(
+            help="Train with this method, such as auto or localsgd:every=20. The script needs no "
+            "line of thinwire. Default: the script runs as it is."
+        ),
     ] = None,
     ssh: Annotated[
         bool, typer.Option("--ssh/--print", help="Start it over ssh, or print what to type.")
@@ -170,6 +230,8 @@ def launch(
 
         thinwire launch hosts.toml train.py --epochs 5
 
+        thinwire launch --method auto hosts.toml -m llamafactory.launcher lora.yaml
+
         thinwire launch --ssh hosts.toml -m thinwire doctor
 
         thinwire launch --ssh --elastic hosts.toml train.py
@@ -177,10 +239,17 @@ def launch(
     Over ssh the output of all is shown, labelled by host; when one fails, or at Ctrl-C, all are
     ended. The exit code is that of the first that failed. The script must lie on every host.
     """
-    from thinwire.run.launch import Elastic, launch_lines, load_hosts, run_over_ssh, token_advice
+    from thinwire.run.launch import (
+        Elastic,
+        launch_lines,
+        load_hosts,
+        run_over_ssh,
+        token_advice,
+        with_method,
+    )
 
     words = command or []
-    if words and words[0] in ("--ssh", "--print", "--elastic", "--min-hosts", "--max-restarts"):
+    if words and words[0].partition("=")[0] in _LAUNCH_OPTIONS:
         raise InputError(f"{words[0]} must come before {hosts}: what follows is the script's")
     if not words or (words[0].startswith("-") and (words[0] != "-m" or len(words) < 2)):
         raise click.UsageError("Missing argument 'SCRIPT': as in hosts.toml train.py, or -m module")
@@ -188,6 +257,8 @@ def launch(
     if given and not elastic:
         raise InputError("--min-hosts and --max-restarts have no effect without --elastic")
     found, restarts = load_hosts(hosts), Elastic(**given) if elastic else None
+    if method is not None:
+        words = with_method(words, method)
     if ssh:
         return run_over_ssh(found, words, elastic=restarts)
     for machine, line in zip(found.machines, launch_lines(found, words, restarts), strict=True):

@@ -1,59 +1,27 @@
-"""Tells Lightning and Accelerate of the simulated cluster, whatever machines a script was for."""
+"""Tells Lightning and Accelerate of the run's ranks, whatever machines a script was for."""
 
 from __future__ import annotations
 
 import functools
 import os
-import sys
-from collections.abc import Callable
-from importlib.machinery import ModuleSpec, PathFinder
+import re
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import torch
 
+from thinwire._base.importing import when_imported
+from thinwire.errors import InputError
+from thinwire.loop import size
+
 LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _FABRICS = ("lightning.fabric", "lightning_fabric")
-_SPAWNING = ("ddp_spawn", "ddp_fork", "ddp_notebook")
-
-
-class _AfterImport:
-    """A finder that patches modules as they load: importing them unasked would take seconds."""
-
-    def __init__(self) -> None:
-        self.patches: dict[str, list[Callable[[Any], None]]] = {}
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name in self.patches else None
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_patch(module: ModuleType) -> None:
-            execute(module)
-            for patch in self.patches[name]:
-                patch(module)
-
-        spec.loader.exec_module = execute_and_patch
-        return spec
-
-
-_finder = _AfterImport()
-
-
-def when_imported(name: str, patch: Callable[[Any], None]) -> None:
-    """Call `patch` with this module as soon as it is loaded, which may be now or never."""
-    if name in sys.modules:
-        patch(sys.modules[name])
-        return
-    if _finder not in sys.meta_path:
-        sys.meta_path.insert(0, _finder)
-    _finder.patches.setdefault(name, []).append(patch)
+_SPAWNING = re.compile("^(auto|ddp_spawn|ddp_fork|ddp_notebook)")
 
 
 def place_frameworks() -> None:
-    """Have frameworks in this process train with DDP, as one of the simulated ranks."""
+    """Have frameworks in this process train with DDP, as one of the run's ranks."""
     when_imported("accelerate.state", _place_accelerate)
     for name in LIGHTNINGS:
         when_imported(f"{name}.trainer.trainer", lambda module: _place(module.Trainer))
@@ -67,17 +35,31 @@ def _place_accelerate(module: ModuleType) -> None:
 
 
 def _place(cls: Any) -> None:
-    init = cls.__init__
+    init, placed_before = cls.__init__, False
 
     @functools.wraps(init)
     def placed(self: Any, *args: Any, **given: Any) -> None:
-        devices = int(os.environ["LOCAL_WORLD_SIZE"])
-        given |= {"devices": devices, "num_nodes": int(os.environ["WORLD_SIZE"]) // devices}
-        if given.get("strategy", "auto") in ("auto", *_SPAWNING):
-            given["strategy"] = "ddp"
+        nonlocal placed_before
+        strategy = given.get("strategy", "auto")
+        # Lightning advises a second Trainer with one device for the test, often on rank 0 only.
+        if not (placed_before and given.get("devices") == 1 and strategy == "auto"):
+            given |= _lightning_ranks()
+            if isinstance(strategy, str):
+                given["strategy"] = _SPAWNING.sub("ddp", strategy)
+        placed_before = True
         init(self, *args, **given)
 
     cls.__init__ = placed
+
+
+def _lightning_ranks() -> dict[str, int]:
+    devices = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    if size() % devices:
+        raise InputError(
+            f"Lightning needs equally many processes on every host, but this host has {devices} "
+            f"of {size()}. Give all hosts the same --nproc-per-node"
+        )
+    return {"devices": devices, "num_nodes": size() // devices}
 
 
 def redirect_outputs(folder: Path) -> None:

@@ -1,151 +1,202 @@
-"""Gives a script a launcher's method: sets the launch context, and adds the line if it has none."""
+"""Gives a script a launcher's method, for `thinwire compare` and `thinwire run --method`.
+
+The launch context gives the method to the script's own line of thinwire. A script without such a
+line gets one: a Trainer gets the callback, and any other DDP model gets `ddp_hook`.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import importlib
-import json
-import os
-import random
-import shutil
 import weakref
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
-import numpy as np
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from thinwire._base.flat import digest
-from thinwire._base.torch_internals import patch
-from thinwire.loop import ddp_hook, log
+from thinwire._base.importing import when_imported
+from thinwire._base.torch_internals import DDP_IGNORED, patch
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.loop import ddp_hook, keep_frozen, log
 from thinwire.loop._ddp_base import open_hooks
+from thinwire.loop._ddp_checkpoints import watch_loads
+from thinwire.loop._wrappers import optimizers_of
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import load_method
-from thinwire.run._frameworks import LIGHTNINGS, redirect_outputs, when_imported
+from thinwire.run._frameworks import LIGHTNINGS
 from thinwire.run.settings import MethodSpec
 
-NEEDS_DISTRIBUTE = (
-    "compare needs a script that calls tw.distribute(model, optimizer), or that trains with "
-    "DistributedDataParallel, Transformers' Trainer, Lightning, Accelerate or Fabric. For a plain "
-    "loop, see docs/guides/own_loop.md"
-)
 
-_VARIABLE = "THINWIRE_IMPOSED"
-_OUTPUT = "output"
-
-
-@contextlib.contextmanager
-def imposing(method: str, start: Path) -> Iterator[None]:
-    """Ranks that are started within use this method.
-
-    Args:
-        method: as `MethodSpec.parse` reads it.
-        start: where rank 0 writes a digest of the weights that its training starts from.
-            Trainers save beside it.
-    """
-    start.unlink(missing_ok=True)
-    shutil.rmtree(start.with_name(_OUTPUT), ignore_errors=True)  # of a run that was stopped
-    os.environ[_VARIABLE] = json.dumps([method, str(start.absolute())])
-    try:
-        yield
-    finally:
-        del os.environ[_VARIABLE]
-
-
-def impose(rank: int) -> None:
-    """Called in a rank's process before the script; does nothing outside a comparison."""
-    if _VARIABLE not in os.environ:
-        return
-    text, file = json.loads(os.environ.pop(_VARIABLE))
-    spec, start = MethodSpec.parse(text), Path(file)
-    load_method(spec.name)  # while the working folder is on the path
-    _Imposed(spec, start if rank == 0 else None).install()
-    redirect_outputs(start.with_name(_OUTPUT))
-    # A script without seeds of its own still gives every method the same model and data.
-    for seed in (torch.manual_seed, np.random.seed, random.seed):
-        seed(rank)
-
-
-class _Imposed:
-    """The patches of one rank's process.
+def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
+    """Have the script that runs next in this process train with a method.
 
     Args:
         spec: the method.
-        start: see `imposing`; None on other ranks than 0.
+        on_start: called with the model whenever the method has begun to train one.
     """
+    load_method(spec.name)  # while the working folder is on the path
+    hooking = _Hooking()
 
-    def __init__(self, spec: MethodSpec, start: Path | None):
-        self._spec = spec
-        self._start = start
-        self._hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._logs_loss = False
+    def started(model: nn.Module) -> None:
+        hooking.hooked.update(model.modules())
+        on_start(model)
 
-    def install(self) -> None:
-        """Patch torch now, and frameworks when the script imports them."""
-        spec = self._spec
-        set_launch(Launch(method=spec.name, settings=spec.settings, on_start=self._note_start))
-        self._hook_at_first_step()
-        self._log_losses()
-        when_imported("transformers.trainer", functools.partial(_add_callback, "transformers"))
-        for name in LIGHTNINGS:
-            when_imported(f"{name}.trainer.trainer", functools.partial(_add_callback, "lightning"))
-
-    def _hook_at_first_step(self) -> None:
-        """By then the script has made its optimizer, and has hooked the model if it ever will."""
-
-        @torch.compiler.disable
-        def hook(ddp: DistributedDataParallel) -> None:
-            if torch.is_grad_enabled() and ddp not in self._hooked:
-                ddp_hook(ddp)
-                self._logs_loss = True
-
-        def hooked_forward(forward: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
-            hook(ddp)
-            return forward(ddp, *args, **kwargs)
-
-        patch("nn.parallel.DistributedDataParallel.__call__", hooked_forward)
-
-    def _log_losses(self) -> None:
-        """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
-
-        def noting_scale(scale: Any, scaler: Any, outputs: Any) -> Any:
-            scaled = scale(scaler, outputs)
-            if isinstance(scaled, torch.Tensor):
-                vars(scaled)["_unscaled"] = outputs.detach()
-            return scaled
-
-        def logging_backward(backward: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
-            backward(loss, *args, **kwargs)
-            if self._logs_loss and open_hooks and loss.numel() == 1 and not loss.is_meta:
-                log(loss=vars(loss).get("_unscaled", loss))
-
-        patch("GradScaler.scale", noting_scale)
-        patch("Tensor.backward", logging_backward)
-
-    def _note_start(self, model: nn.Module) -> None:
-        self._hooked.update(model.modules())
-        if self._start is not None and not self._start.exists():
-            trained = (p.detach().flatten() for p in model.parameters() if p.requires_grad)
-            self._start.write_text(" ".join(map(digest, trained)))
+    set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started))
+    hooking.install()
+    # The baseline `ddp` keeps PyTorch's first broadcast.
+    wrap = functools.partial(_wrap, spec.name != "ddp")
+    patch("nn.parallel.DistributedDataParallel.__init__", wrap)
+    add_trainer_callback()
+    when_imported("accelerate.accelerator", _watch_accelerators)
+    for name in LIGHTNINGS:
+        when_imported(f"{name}.trainer.trainer", _add_to_lightning)
 
 
-def _add_callback(integration: str, module: Any) -> None:
-    """Give a Trainer the callback when it begins to train, unless it has one by then."""
-    verb = "train" if integration == "transformers" else "fit"
-    train = getattr(module.Trainer, verb)
+# Trainers.
+
+
+def add_trainer_callback() -> None:
+    """Give every Trainer of transformers the callback when it begins to train, unless it has it."""
+    when_imported("transformers.trainer", _add_to_transformers)
+
+
+def _add_to_transformers(module: Any) -> None:
+    train = module.Trainer.train
 
     @functools.wraps(train)
     def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        ours = importlib.import_module(f"thinwire.integrations.{integration}").ThinwireCallback
-        callbacks = getattr(trainer, "callback_handler", trainer).callbacks
-        if not any(isinstance(callback, ours) for callback in callbacks):
-            callbacks.append(ours())
-        if integration == "transformers" and trainer.args.eval_strategy != "no":
-            trainer.args.eval_on_start = True  # the target is a share of the fall from this loss
-        return train(trainer, *args, **kwargs)
+        integration = _give_callback("transformers", trainer.callback_handler.callbacks)
+        return integration.resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
 
-    setattr(module.Trainer, verb, with_callback)
+    module.Trainer.train = with_callback
+
+
+def _add_to_lightning(module: Any) -> None:
+    fit = module.Trainer.fit
+
+    @functools.wraps(fit)
+    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        _give_callback("lightning", trainer.callbacks)
+        return fit(trainer, *args, **kwargs)
+
+    module.Trainer.fit = with_callback
+
+
+def _give_callback(framework: str, callbacks: list[Any]) -> Any:
+    """Append the framework's `ThinwireCallback` if it is missing; returns its module."""
+    integration = importlib.import_module(f"thinwire.integrations.{framework}")
+    if not any(isinstance(each, integration.ThinwireCallback) for each in callbacks):
+        callbacks.append(integration.ThinwireCallback())
+    return integration
+
+
+# DistributedDataParallel, also inside Accelerate and Fabric.
+
+
+class _Hooking:
+    """Hooks each DDP model at its first training pass. By then the script has hooked it, if it
+    ever will.
+
+    Attributes:
+        hooked: the modules that a method trains or has trained, with their wrappers.
+    """
+
+    def __init__(self) -> None:
+        self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._logs_loss = False
+
+    def install(self) -> None:
+        """Patch torch for the rest of the process."""
+        hook = torch.compiler.disable(self._hook)
+
+        def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
+            hook(ddp)
+            return call(ddp, *args, **kwargs)
+
+        patch("nn.parallel.DistributedDataParallel.__call__", hooked_call)
+        patch("GradScaler.scale", _noting_scale)
+        patch("Tensor.backward", self._logging_backward)
+
+    def _hook(self, ddp: DistributedDataParallel) -> None:
+        if not torch.is_grad_enabled() or ddp in self.hooked or ddp in self._without_optimizer:
+            return
+        if not optimizers_of(ddp.module):  # a trial pass, or a teacher that is never trained
+            if not self._without_optimizer:
+                register_optimizer_step_pre_hook(self._on_step)
+            self._without_optimizer.add(ddp)
+            return
+        ddp_hook(ddp)
+        self._logs_loss = True
+
+    def _on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """A model that has got its optimizer takes this step by DDP, and is hooked for the next."""
+        if self._without_optimizer:
+            held = {id(param) for group in optimizer.param_groups for param in group["params"]}
+            for ddp in list(self._without_optimizer):
+                if any(id(param) in held for param in ddp.parameters()):
+                    self._without_optimizer.remove(ddp)
+
+    def _logging_backward(self, backward: Any, loss: Any, *args: Any, **kwargs: Any) -> None:
+        """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
+        backward(loss, *args, **kwargs)
+        if self._logs_loss and open_hooks and loss.numel() == 1 and not loss.is_meta:
+            log(loss=vars(loss).get("_unscaled", loss))
+
+
+def _watch_accelerators(module: Any) -> None:
+    """A script loads its checkpoint before the hook exists, which then needs to know the folder."""
+    init = module.Accelerator.__init__
+
+    @functools.wraps(init)
+    def watched(accelerator: Any, *args: Any, **kwargs: Any) -> None:
+        init(accelerator, *args, **kwargs)
+        watch_loads(accelerator)
+
+    module.Accelerator.__init__ = watched
+
+
+def _noting_scale(scale: Any, scaler: Any, outputs: Any) -> Any:
+    scaled = scale(scaler, outputs)
+    if isinstance(scaled, torch.Tensor):
+        vars(scaled)["_unscaled"] = outputs.detach()
+    return scaled
+
+
+def _gathered(own: torch.Tensor) -> torch.Tensor:
+    """Every rank's tensor, stacked on the host."""
+    parts = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, own)
+    return torch.stack(parts).cpu()
+
+
+def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+    """Build DDP, which begins by broadcasting rank 0's whole model."""
+    for earlier in [each for each in open_hooks if each.model is module]:
+        earlier.close()  # a second stage must begin with the model that all ranks share
+    whole_world = not (kwargs.get("process_group") or kwargs.get("device_mesh"))
+    if spares and whole_world and kwargs.get("init_sync", True) and dist.is_initialized():
+        _equalize_frozen(module)
+    init(ddp, module, *args, **kwargs)
+
+
+def _equalize_frozen(module: nn.Module) -> None:
+    """Send the frozen weights that differ from rank 0's, and keep DDP from sending the others."""
+    ignored = getattr(module, DDP_IGNORED, ())
+    frozen = [p for n, p in module.named_parameters() if not p.requires_grad and n not in ignored]
+    if not frozen or dist.get_world_size() == 1:
+        return
+    device = frozen[0].device
+    if (_gathered(torch.tensor([len(frozen)], device=device)) != len(frozen)).any():
+        return  # the models differ, as DDP is about to say
+    own = [int(fingerprint(param), 16) >> 1 for param in frozen]
+    digests = _gathered(torch.tensor(own, device=device))
+    for param, differs in zip(frozen, (digests != digests[0]).any(dim=0), strict=True):
+        if differs:
+            dist.broadcast(first := param.data.contiguous(), 0)
+            param.data.copy_(first)
+    keep_frozen(module)

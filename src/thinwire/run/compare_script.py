@@ -19,7 +19,7 @@ from thinwire.methods import build_method, load_method
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
-from thinwire.run._imposed import NEEDS_DISTRIBUTE, imposing
+from thinwire.run._compared import NEEDS_DISTRIBUTE, comparing
 from thinwire.run.compare import Outcome, Stopped, method_specs
 from thinwire.run.folders import claim_folder
 from thinwire.run.pool import Failure
@@ -118,7 +118,7 @@ def _run(request: Scripting, cluster: Cluster, method: str, recorder: Recorder, 
         with (
             open(os.devnull, "w", encoding="utf-8") as nowhere,
             contextlib.redirect_stdout(nowhere),
-            imposing(method, logs / _START),
+            comparing(method, logs / _START),
             recorded_run(request, cluster, recorder, logs, spec) as server,
         ):
             if not (logs / _START).exists():

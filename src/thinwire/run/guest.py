@@ -18,9 +18,9 @@ import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
 from thinwire._base.forks import die_with_starter
+from thinwire.run._compared import join_comparison
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._guards import install
-from thinwire.run._imposed import impose
 from thinwire.wire.virtual.remote import attach, session
 
 LINE = "THINWIRE_CLOCK"
@@ -91,7 +91,7 @@ def _execute(command: Sequence[str]) -> None:
     fd, rank, size = map(int, os.environ.pop(LINE).split(","))
     install(attach(fd, rank, size))
     place_frameworks()
-    impose(rank)
+    join_comparison(rank)
     script = command[0]
     sys.argv = list(command)
     folder = os.path.dirname(os.path.abspath(script))

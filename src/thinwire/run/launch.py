@@ -101,6 +101,23 @@ def launch_lines(hosts: Hosts, command: Sequence[str], elastic: Elastic | None =
     return lines
 
 
+def with_method(command: Sequence[str], method: str) -> list[str]:
+    """The command that runs a script with a method in place of its own.
+
+    >>> " ".join(with_method(["train.py", "--lr", "0.1"], "localsgd:every=20"))
+    '-m thinwire run --method localsgd:every=20 train.py --lr 0.1'
+
+    Raises:
+        InputError: an unknown method or setting.
+    """
+    from thinwire.run.settings import MethodSpec
+    from thinwire.run.unedited import check_method
+
+    if ":" not in MethodSpec.parse(method).name:  # a user's own method may lie on the hosts only
+        check_method(method)
+    return ["-m", "thinwire", "run", "--method", method, *command]
+
+
 def token_advice(hosts: Hosts) -> str:
     """How the printed lines get a token. Makes a token file if the user has no token."""
     if all(TOKEN_FILE in machine.env for machine in hosts.machines):
@@ -273,6 +290,7 @@ class _Launch:
             "workdir": machine.workdir,
             "env": {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)},
             "grace": self._limits.grace,
+            "master": [self._hosts.machines[0].address, self._hosts.port] if node else None,
         }
         program = f"{_SUPERVISOR.read_text()}\nsupervise({json.dumps(order)!r})\n".encode()
         python = _quoted_path(machine.python or "python3")

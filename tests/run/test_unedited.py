@@ -1,0 +1,266 @@
+"""`--method` on scripts without a line of thinwire: `thinwire run` under torchrun, and `launch`."""
+
+import os
+import shlex
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from thinwire.wire.store import host_store
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+COMMON = """
+import os, sys, torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+rank = int(os.environ["RANK"])
+torch.manual_seed(0)
+rows, net = torch.randn(184, 8), nn.Linear(8, 8)
+optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+def loss_of(model, x): return (model(x) - x).square().mean()
+def train(model, optimizer):
+    for x in rows[rank::2].split(4):
+        optimizer.zero_grad()
+        loss_of(model, x).backward()
+        optimizer.step()
+import atexit
+atexit.register(lambda: torch.save(net.weight.data.clone(), f"ended-{rank}.pt"))
+"""
+
+WRAP = """
+torch.distributed.init_process_group("gloo")
+model = nn.parallel.DistributedDataParallel(net)
+"""
+
+SAVE = """
+if rank == 0:
+    torch.save(model.module.state_dict(), "saved.pt")
+torch.distributed.destroy_process_group()
+"""
+
+DDP = WRAP + "train(model, optimizer)" + SAVE
+
+ACCELERATE = """
+import accelerate
+accelerator = accelerate.Accelerator()
+model, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(rows, 4))
+for x in loader:
+    optimizer.zero_grad()
+    accelerator.backward(loss_of(model, x))
+    optimizer.step()
+accelerator.wait_for_everyone()
+accelerator.save(accelerator.unwrap_model(model).state_dict(), "saved.pt")
+"""
+
+LIGHTNING = """
+import lightning as L
+class Model(L.LightningModule):
+    def training_step(self, x): return loss_of(self.net, x)
+    def configure_optimizers(self): return optimizer
+model = Model()
+model.net = net
+L.Trainer(max_epochs=1, logger=False, enable_checkpointing=False).fit(model, DataLoader(rows, 4))
+if rank == 0:
+    torch.save(net.state_dict(), "saved.pt")
+"""
+
+TRAINER = """
+from transformers import Trainer, TrainingArguments
+class Model(nn.Sequential):
+    def forward(self, labels): return {"loss": loss_of(self[0], labels)}
+args = TrainingArguments("trained", num_train_epochs=1, per_device_train_batch_size=4)
+data = [{"labels": x} for x in rows]
+Trainer(Model(net), args, train_dataset=data, optimizers=(optimizer, None)).train()
+if rank == 0:
+    torch.save(net.state_dict(), "saved.pt")
+"""
+
+LOCAL = "localsgd:every=8"
+
+
+def ranks(folder, script, *words, size=2):
+    """Run `thinwire run WORDS` as the ranks of one host; returns their exit codes and output."""
+    (folder / "t.py").write_text(COMMON + script)
+    store = host_store("127.0.0.1")
+    place = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1"}
+    place |= {"MASTER_PORT": store.port, "TORCHELASTIC_USE_AGENT_STORE": True}
+    place |= {"TORCHELASTIC_RUN_ID": "none"}
+    started = []
+    for rank in range(size):
+        own = {k: str(v) for k, v in (place | {"RANK": rank, "LOCAL_RANK": rank}).items()}
+        with (folder / f"log-{rank}").open("w") as log:
+            command = [sys.executable, "-m", "thinwire", "run", *words]
+            options = {"cwd": folder, "env": os.environ | own, "stdout": log, "stderr": log}
+            started.append(subprocess.Popen(command, **options))
+    try:
+        codes = [each.wait(300) for each in started]
+    finally:
+        for each in started:
+            each.kill()
+    return codes, "".join((folder / f"log-{rank}").read_text() for rank in range(size))
+
+
+def trained(folder, script, method):
+    """The weight that both ranks end with and that the script has saved."""
+    codes, output = ranks(folder, script, "--method", method, "t.py")
+    assert codes == [0, 0], output
+    assert f"t.py trains with {method.replace(':', ' ')} on 2 ranks" in output
+    first, second = (torch.load(folder / f"ended-{rank}.pt") for rank in (0, 1))
+    assert torch.equal(first, second)
+    torch.testing.assert_close(torch.load(folder / "saved.pt")["weight"], first)
+    return first
+
+
+def local_sgd(every, stages=1):
+    """The DDP script by hand: two models, averaged every so many steps and after each stage."""
+    torch.manual_seed(0)
+    rows, net = torch.randn(184, 8), torch.nn.Linear(8, 8)
+    params = [p.detach().expand(2, *p.shape).clone().requires_grad_() for p in net.parameters()]
+    batches = list(zip(rows[0::2].split(4), rows[1::2].split(4), strict=True))
+    for step, pair in list(enumerate(batches, start=1)) * stages:
+        x = torch.stack(pair)
+        loss = (x @ params[0].mT + params[1][:, None] - x).square().mean(dim=(1, 2)).sum()
+        for param, grad in zip(params, torch.autograd.grad(loss, params), strict=True):
+            param.data -= 0.1 * grad
+            if step % every == 0 or step == len(batches):
+                param.data[:] = param.data.mean(dim=0)
+    return params[0].data[0]
+
+
+def test_a_ddp_script_takes_the_methods_steps_and_saves_the_shared_model(tmp_path):
+    torch.testing.assert_close(trained(tmp_path, DDP, LOCAL), local_sgd(8))
+    assert not torch.allclose(local_sgd(8), local_sgd(1), atol=1e-4)
+
+
+@pytest.mark.usefixtures("frameworks")
+@pytest.mark.parametrize(
+    ("script", "method"),
+    [
+        pytest.param(DDP, "auto", id="ddp-auto"),
+        pytest.param(ACCELERATE, LOCAL, id="accelerate"),
+        pytest.param(LIGHTNING, LOCAL, id="lightning"),
+        pytest.param(TRAINER, "auto", id="trainer-auto"),
+    ],
+)
+def test_all_ranks_end_with_the_model_that_the_script_saves(tmp_path, script, method):
+    weight = trained(tmp_path, script, method)
+    assert weight.diagonal().mean() > 0.1  # it learns the identity, from a mean of 0
+
+
+def test_the_method_replaces_that_of_the_scripts_own_line(tmp_path):
+    script = """
+import thinwire as tw
+with tw.distribute(net, optimizer, method="gtopk", density=0.1):
+    train(net, optimizer)
+if rank == 0:
+    torch.save(net.state_dict(), "saved.pt")
+"""
+    torch.testing.assert_close(trained(tmp_path, script, LOCAL), local_sgd(8))
+
+
+def test_a_model_that_is_wrapped_again_trains_by_the_method_again(tmp_path):
+    again = "train(model, optimizer)\ndel model\nmodel = nn.parallel.DistributedDataParallel(net)\n"
+    script = WRAP + again + "train(model, optimizer)" + SAVE
+    torch.testing.assert_close(trained(tmp_path, script, LOCAL), local_sgd(8, stages=2))
+
+
+def test_a_trial_pass_may_come_before_the_optimizer(tmp_path):
+    late = "del optimizer\nmodel(rows).sum().backward()\n"
+    late += "train(model, torch.optim.SGD(net.parameters(), lr=0.1))"
+    trained(tmp_path, WRAP + late + SAVE, LOCAL)
+
+
+def test_only_frozen_weights_that_differ_are_broadcast(tmp_path):
+    frozen = """
+net.equal = nn.Parameter(torch.ones(1000), requires_grad=False)
+net.own = nn.Parameter(torch.full((3,), rank + 1.0), requires_grad=False)
+sizes = []
+plain, coalesced = torch.distributed.broadcast, torch.distributed._broadcast_coalesced
+torch.distributed.broadcast = lambda x, *a: (sizes.append(x.numel()), plain(x, *a))
+torch.distributed._broadcast_coalesced = lambda group, xs, *a: (
+    sizes.extend(x.numel() for x in xs), coalesced(group, xs, *a))
+"""
+    check = "assert net.own.tolist() == [1, 1, 1] and sorted(sizes) == [3, 8, 64], sizes\n"
+    trained(tmp_path, frozen + WRAP + check + "train(model, optimizer)" + SAVE, LOCAL)
+
+
+def test_everything_after_a_module_is_its_own(tmp_path):
+    script = "print('GOT', __name__, sys.argv[1:])" + DDP
+    theirs = ["--method", "x", "--", "-m", "--cluster", "c", "--seed", "3"]
+    codes, output = ranks(tmp_path, script, "--method", LOCAL, "-m", "t", *theirs, size=1)
+    assert codes == [0], output
+    assert f"GOT __main__ {theirs}" in output
+
+
+@pytest.mark.parametrize(
+    ("script", "said"),
+    [
+        ("train(net, optimizer); print('SAVED')", "has taken 10 optimizer steps without reaching"),
+        (WRAP + "train(model.module, optimizer); print('SAVED')", "has taken 10 optimizer steps"),
+        ("sys.exit(0)", "has ended without reaching a place where localsgd can act"),
+        ("torch.multiprocessing.spawn(print, nprocs=2)", "starts ranks of its own"),
+        ("import subprocess; subprocess.run(['torchrun', 'a.py'])", "reach: torchrun a.py"),
+    ],
+    ids=["plain loop", "past the wrapper", "no training", "spawn", "torchrun"],
+)
+def test_a_script_where_the_method_cannot_act_is_an_error(tmp_path, script, said):
+    codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")
+    assert codes == [2, 2], output
+    assert said in output
+    assert "SAVED" not in output
+
+
+def test_a_scripts_exception_is_shown_as_its_own_and_ends_the_other_rank(tmp_path):
+    script = WRAP + "train(model, optimizer)\nassert rank == 0, 'broken'\ntrain(model, optimizer)"
+    codes, _ = ranks(tmp_path, script, "--method", LOCAL, "t.py")
+    assert codes == [1, 1]
+    assert "broken" in (tmp_path / "log-0").read_text()
+    assert 'Traceback (most recent call last):\n  File "t.py"' in (tmp_path / "log-1").read_text()
+
+
+def thinwire(folder, line):
+    (folder / "t.py").touch()
+    (folder / "hosts.toml").write_text('[[hosts]]\nname = "a"\naddress = "10.0.0.1"\n')
+    command = [sys.executable, "-m", "thinwire", *shlex.split(line)]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120)
+
+
+@pytest.mark.parametrize(
+    ("line", "end"),
+    [
+        (
+            "--method auto hosts.toml t.py --method x",
+            "-m thinwire run --method auto t.py --method x",
+        ),
+        ("--method diloco hosts.toml -m a.b c", "-m thinwire run --method diloco -m a.b c"),
+        ("hosts.toml t.py --method x", "29500 t.py --method x"),
+    ],
+)
+def test_launch_imposes_a_method_only_where_it_is_given_one(tmp_path, line, end):
+    done = thinwire(tmp_path, f"launch {line}")
+    assert done.stdout.strip().endswith(end), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("launch --method localsdg hosts.toml t.py", "localsgd"),
+        ("launch --method localsgd:evry=2 hosts.toml t.py", "every"),
+        ("launch hosts.toml --method auto t.py", "--method must come before hosts.toml"),
+        ("run t.py --method auto", "put that first"),
+        (
+            "run --method auto t.py",
+            "torchrun --nproc-per-node 2 -m thinwire run --method auto t.py",
+        ),
+        ("run --method auto --seed 1 t.py", "--seed has no effect"),
+        ("run --method auto gone.py", "gone.py: no such file"),
+        ("run --method auto -m gone.cli", "has no module 'gone'"),
+    ],
+)
+def test_a_wrong_command_line_says_what_to_type(tmp_path, line, said):
+    done = thinwire(tmp_path, line)
+    assert done.returncode == 2
+    assert said in done.stderr
