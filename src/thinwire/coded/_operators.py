@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 import torch
 from torch.nn import functional, grad
@@ -56,6 +56,27 @@ class Matmul:
     ) -> None:
         """Add a multiple of `gradient` in place."""
         into.addmm_(error.T, x, alpha=factor)
+
+
+@dataclass(frozen=True)
+class TransposedMatmul:
+    """The master's operator of a linear layer that stores its weights as (inputs, outputs).
+
+    The workers get the transpose and use `Matmul`.
+    """
+
+    numbers: ClassVar[tuple[int, ...]] = ()
+    probe_sizes: ClassVar[tuple[tuple[int, ...], tuple[int, ...]]] = (), ()
+
+    def gradient(self, x: torch.Tensor, error: torch.Tensor) -> torch.Tensor:
+        """Of the weights, (channels of the input, channels of the error)."""
+        return x.T @ error
+
+    def add_gradient(
+        self, into: torch.Tensor, x: torch.Tensor, error: torch.Tensor, factor: float
+    ) -> None:
+        """See `Matmul`."""
+        into.addmm_(x.T, error, alpha=factor)
 
 
 @dataclass(frozen=True)
@@ -111,6 +132,8 @@ class Convolution:
 
 
 Operator: TypeAlias = Matmul | Convolution
+LayerOperator: TypeAlias = Operator | TransposedMatmul
+"""What the master may have for a layer."""
 
 
 def operator_from(numbers: Sequence[int]) -> Operator:

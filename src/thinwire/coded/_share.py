@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import torch
 
-from thinwire.coded._operators import Matmul, Operator
+from thinwire.coded._operators import LayerOperator, Matmul, Operator
 from thinwire.coded.code import Code
 
 Factors: TypeAlias = list[tuple[torch.Tensor, torch.Tensor]]
@@ -16,7 +16,7 @@ Factors: TypeAlias = list[tuple[torch.Tensor, torch.Tensor]]
 
 
 def sgd_step(
-    operator: Operator,
+    operator: LayerOperator,
     weight: torch.Tensor,
     velocity: torch.Tensor,
     factors: Factors,

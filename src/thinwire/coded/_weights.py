@@ -8,7 +8,7 @@ from typing import Any, TypedDict
 import torch
 
 from thinwire.coded._messages import Request
-from thinwire.coded._operators import Operator, int8_digits
+from thinwire.coded._operators import LayerOperator, TransposedMatmul, int8_digits
 from thinwire.coded._pool import Pool
 from thinwire.coded._share import Factors, sgd_step
 from thinwire.coded.code import Code, NotEnoughAnswersError
@@ -49,6 +49,10 @@ class CodedWeights:
         limits: likewise.
 
     Attributes:
+        shape: of the weights as the layer stores them. Weights, momentum and gradients come and go
+            in this shape.
+        outputs: channels of the layer's output.
+        inputs: channels of its input.
         by_row: code of the forward pass.
         by_column: code of the backward pass, if there is one.
         factors: the inputs and errors that the workers hold.
@@ -60,7 +64,7 @@ class CodedWeights:
         self,
         pool: Pool,
         like: torch.Tensor,
-        operator: Operator,
+        operator: LayerOperator,
         *,
         k: int,
         s: int = 2,
@@ -68,12 +72,13 @@ class CodedWeights:
         **limits: Any,
     ):
         self.shape, self.dtype, self.operator = like.shape, like.dtype, operator
+        self.outputs, self.inputs = self._turned(like).shape[:2]
 
         def made(rows: int) -> Code:
             return make_code(code, rows=rows, k=k, s=s, dtype=like.dtype, **limits)
 
-        self.by_row = made(like.shape[0])
-        self.by_column = made(like.shape[1]) if like.is_floating_point() else None
+        self.by_row = made(self.outputs)
+        self.by_column = made(self.inputs) if like.is_floating_point() else None
         if self.by_row.n > len(pool.ranks):
             raise InputError(
                 f"k = {k}, s = {s} with code {code!r} needs {self.by_row.n} workers; there are "
@@ -84,6 +89,10 @@ class CodedWeights:
         self.updates: list[tuple[Factors, Sequence[float]]] = []
         self._pool, self._code, self._index = pool, code, len(pool.codes)
         pool.codes.append(self.by_row)
+
+    def _turned(self, whole: torch.Tensor) -> torch.Tensor:
+        """Converts between the layer's shape and the workers', which has the outputs first."""
+        return whole.T if isinstance(self.operator, TransposedMatmul) else whole
 
     def post(self, request: Sequence[int], *tensors: torch.Tensor) -> None:
         """Send the layer's workers a request; the tensors must not be written afterwards."""
@@ -136,8 +145,10 @@ class CodedWeights:
             elif self.by_column is None:
                 parts += [int8_digits(part) for part in code.encode(whole)], nothing
             else:
-                parts += code.encode(whole), self.by_column.encode(whole.transpose(0, 1))
-        head = Request.HOLD, list(CODES).index(self._code), *self.shape[:2], code.k, code.s
+                rows = self._turned(whole)
+                parts += code.encode(rows), self.by_column.encode(rows.transpose(0, 1))
+        number = list(CODES).index(self._code)
+        head = Request.HOLD, number, self.outputs, self.inputs, code.k, code.s
         for machine in machines:
             request = *head, machine, *self.operator.numbers
             blocks = [part[machine].clone() for part in parts]
@@ -160,7 +171,7 @@ class CodedWeights:
             hint = "If they are lost, load a checkpoint; Master(backup_every=...) avoids that"
             raise NotEnoughAnswersError(f"{error}. {hint}", error.answered, error.missing) from None
         return [
-            self.by_row.decode(dict(zip(answers, parts, strict=True)))
+            self._turned(self.by_row.decode(dict(zip(answers, parts, strict=True)))).contiguous()
             if len(parts[0])
             else parts[0]
             for parts in zip(*answers.values(), strict=True)
@@ -195,10 +206,10 @@ class CodedWeights:
     def wait_audit(self) -> list[int]:
         """Machines whose products of random numbers contradict the others', see `Master.audit`."""
         size, out_size = self.operator.probe_sizes
-        self.post([Request.FORWARD, -1, False], self._probe(self.shape[1], *size))
+        self.post([Request.FORWARD, -1, False], self._probe(self.inputs, *size))
         found = self._wait_suspects(self.by_row)
         if self.by_column is not None:
-            error = self._probe(self.shape[0], *out_size)
+            error = self._probe(self.outputs, *out_size)
             self.post([Request.BACKWARD, -1, True, False, *size], error)
             found += self._wait_suspects(self.by_column)
         return found

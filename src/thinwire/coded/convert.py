@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Unpack
 
@@ -10,7 +11,7 @@ from torch import nn
 
 from thinwire.coded._weights import CodeOptions
 from thinwire.coded.int8 import CodedInt8Linear
-from thinwire.coded.layer import CodedConv2d, CodedLinear, Update
+from thinwire.coded.layer import CodedConv1D, CodedConv2d, CodedLinear, Update
 from thinwire.coded.master import Master
 from thinwire.coded.table import MIN_BLOCK
 from thinwire.errors import InputError
@@ -28,10 +29,12 @@ def code_layers(
     update: Update = "workers",
     **options: Unpack[CodeOptions],
 ) -> list[str]:
-    """Replace every large `nn.Linear` and `nn.Conv2d` by a coded layer with the same weights.
+    """Replace every large linear layer and `nn.Conv2d` by a coded layer with the same weights.
 
-    Frozen weights stay frozen. These stay with the master: layers with fewer than 16 inputs or
-    outputs, and convolutions in groups or padded with other than zeros.
+    Linear layers are `nn.Linear` and transformers' `Conv1D`. Frozen weights stay frozen. These stay
+    with the master: layers with fewer than 16 inputs or outputs, convolutions in groups or padded
+    with other than zeros, and layers that share their weights, as a language model's output layer
+    does with its embedding. The master announces the latter.
 
     Args:
         model: to be changed. Call it before the optimizer is made.
@@ -45,14 +48,20 @@ def code_layers(
         The names of the layers that were replaced.
 
     Raises:
-        InputError: none is large enough, two places share one layer, or a code is not sound.
+        InputError: no layer is large enough and has weights of its own, or a code is not sound.
     """
     found = _large(model, (nn.Linear, nn.Conv2d), smallest)
     # A layer in two places is listed twice, and so is a weight that two layers share.
-    weights = [id(weight) for _, weight in model.named_parameters(remove_duplicate=False)]
-    for name, layer in found.items():
-        if weights.count(id(layer.weight)) > 1:
-            raise InputError(f"layer {name!r} shares its weights with another: it can't be coded")
+    uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))
+    tied = [name for name, layer in found.items() if uses[id(layer.weight)] > 1]
+    if len(tied) == len(found):
+        raise InputError(
+            f"layer {tied[0]!r} shares its weights with another, so it can't be coded, and no "
+            f"layer with weights of its own has {smallest} or more. Give another smallest="
+        )
+    for name in tied:
+        del found[name]
+        master.announce(f"{name} shares its weights with another layer and stays with the master")
     with torch.random.fork_rng(devices=[]):
         made = {name: _coded(each, master, update, k=k, **options) for name, each in found.items()}
     return _replace(model, made)
@@ -66,9 +75,12 @@ def code_layers_int8(
     smallest: int = LARGE,
     **options: Unpack[CodeOptions],
 ) -> list[str]:
-    """As `code_layers`, for inference: every large `nn.Linear` becomes a `CodedInt8Linear`."""
+    """As `code_layers`, for inference: every large linear layer becomes a `CodedInt8Linear`."""
     found = _large(model, (nn.Linear,), smallest)
-    made = {name: CodedInt8Linear(master, each, k=k, **options) for name, each in found.items()}
+    made = {
+        name: CodedInt8Linear(master, _as_linear(layer), k=k, **options)
+        for name, layer in found.items()
+    }
     return _replace(model, made)
 
 
@@ -76,7 +88,7 @@ def _large(model: nn.Module, kinds: tuple[type, ...], smallest: int) -> dict[str
     layers: dict[str, Any] = {
         name: layer
         for name, layer in model.named_modules(remove_duplicate=False)
-        if name and type(layer) in kinds and _is_ordinary(layer)
+        if name and (type(layer) in kinds or _is_conv1d(layer)) and _is_ordinary(layer)
     }
     largest = max((layer.weight.numel() for layer in layers.values()), default=0)
     if largest < smallest:
@@ -86,6 +98,20 @@ def _large(model: nn.Module, kinds: tuple[type, ...], smallest: int) -> dict[str
             f"{largest}. Give another smallest="
         )
     return {name: layer for name, layer in layers.items() if layer.weight.numel() >= smallest}
+
+
+def _is_conv1d(layer: nn.Module) -> bool:
+    """It goes by the name, since importing transformers takes seconds."""
+    kind = type(layer)
+    return kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
+
+
+def _as_linear(layer: Any) -> nn.Linear:
+    if not _is_conv1d(layer):
+        return layer
+    linear = nn.Linear(*layer.weight.shape, device="meta")
+    linear.weight, linear.bias = nn.Parameter(layer.weight.detach().T.contiguous()), layer.bias
+    return linear
 
 
 def _is_ordinary(layer: nn.Module) -> bool:
@@ -98,6 +124,9 @@ def _is_ordinary(layer: nn.Module) -> bool:
 def _coded(layer: Any, master: Master, update: Update, **options: Any) -> nn.Module:
     weight = layer.weight
     options |= {"dtype": weight.dtype, "update": update if weight.requires_grad else "master"}
+    if _is_conv1d(layer):
+        del options["dtype"]
+        return CodedConv1D(master, layer, **options).train(layer.training)
     if isinstance(layer, nn.Linear):
         coded = CodedLinear(master, layer.in_features, layer.out_features, **options)
     else:

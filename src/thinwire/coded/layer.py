@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from thinwire.coded._messages import Request
-from thinwire.coded._operators import Convolution, Matmul, Operator
+from thinwire.coded._operators import Convolution, LayerOperator, Matmul, TransposedMatmul
 from thinwire.coded._remote import RemoteWeight, refuse
 from thinwire.coded._weights import CodeOptions
 from thinwire.coded.master import Call, Master
@@ -34,8 +34,8 @@ class AbstractCodedLayer(nn.Module):
     def __init__(
         self,
         master: Master,
-        like: nn.Linear | nn.Conv2d,
-        operator: Operator,
+        like: Any,
+        operator: LayerOperator,
         update: Update,
         k: int,
         options: CodeOptions,
@@ -52,7 +52,7 @@ class AbstractCodedLayer(nn.Module):
 
     def extra_repr(self) -> str:
         """For `print(model)`."""
-        return f"{self.coded.shape[1]}, {self.coded.shape[0]}, {self.coded.by_row}"
+        return f"{self.coded.inputs}, {self.coded.outputs}, {self.coded.by_row}"
 
     def _output(self, x: torch.Tensor) -> torch.Tensor:
         """For an input of (samples, channels, ...)."""
@@ -216,6 +216,37 @@ class CodedLinear(AbstractCodedLayer):
             NotEnoughAnswersError: fewer than k workers answer; it may be called again.
         """
         return self._output(as_samples(x, self.in_features)).view(*x.shape[:-1], self.out_features)
+
+
+class CodedConv1D(AbstractCodedLayer):
+    """The `Conv1D` of transformers' GPT-2, a linear layer whose weights are (inputs, outputs).
+
+    `code_layers` makes it. Its weights, gradient and momentum keep that shape, so the states of the
+    model and the optimizer are those of the plain model.
+
+    Args:
+        master: whose workers hold it.
+        layer: the plain layer, whose weights and bias it takes.
+        k: see `CodedLinear`.
+        update: likewise.
+        options: likewise.
+    """
+
+    def __init__(
+        self,
+        master: Master,
+        layer: nn.Module,
+        *,
+        k: int,
+        update: Update = "workers",
+        **options: Unpack[CodeOptions],
+    ):
+        super().__init__(master, layer, TransposedMatmul(), update, k, options)
+        self.nx, self.nf = self.coded.inputs, self.coded.outputs
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """As `CodedLinear`."""
+        return self._output(as_samples(x, self.nx)).view(*x.shape[:-1], self.nf)
 
 
 class CodedConv2d(AbstractCodedLayer):

@@ -12,7 +12,7 @@ from typing import NoReturn
 import torch
 
 from thinwire.coded._messages import Request
-from thinwire.coded._operators import Operator
+from thinwire.coded._operators import LayerOperator
 from thinwire.coded._pool import Pool, Status
 from thinwire.coded._remote import Remote, RemoteWeight
 from thinwire.coded._weights import CodedWeights, CodeOptions
@@ -140,13 +140,13 @@ class Master:
         self.pool.post(range(self.comm.size - 1), [Request.END])
 
     def add(
-        self, name: str, like: torch.Tensor, operator: Operator, k: int, options: CodeOptions
+        self, name: str, like: torch.Tensor, operator: LayerOperator, k: int, options: CodeOptions
     ) -> CodedWeights:
         """Make and announce the code of a new layer, which then loads its weights."""
         coded = CodedWeights(self.pool, like, operator, k=k, **options)
         self._layers.append(coded)
         self.announce(
-            f"{name}({like.shape[1]}, {like.shape[0]}), {coded.by_row.describe(like.dtype)}"
+            f"{name}({coded.inputs}, {coded.outputs}), {coded.by_row.describe(like.dtype)}"
         )
         return coded
 
