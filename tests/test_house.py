@@ -57,6 +57,7 @@ OPTIONAL = (
     "httpx",
     "uvicorn",
     "cryptography",
+    "opacus",
 )
 """Of the extras: imported where it is used, with an error that says what to install."""
 

@@ -131,7 +131,7 @@ def test_bad_sites_are_named_and_left_out_and_a_newcomer_is_used(data, tmp_path)
     assert (first["clients"], last["clients"]) == (["good"], ["good", "newcomer"])
     for why in (
         "dead disconnected",
-        "raising raised OSError: disk",
+        "raising raised OSError; its own log",
         "nan sent NaN",
         "garbled not a",
     ):

@@ -5,10 +5,11 @@ Each function imports what it alone needs: torch, Pillow or Flower.
 
 from __future__ import annotations
 
+import json
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,11 @@ if TYPE_CHECKING:
     from thinwire.vision.metrics import Scores
 
 MAX_ROWS = 25
+
+GRACE = 60.0
+"""Seconds for which a site that has disconnected is awaited, by default."""
+
+SKIN_OPTIONS = ("secure", "epsilon", "delta", "min_sites")
 
 _SIGN_OFF = {signal.SIGTERM: signal.default_int_handler}
 """SIGTERM acts as Ctrl-C does, so that a site signs off."""
@@ -49,6 +55,8 @@ def train(
     with needs("pillow", "thinwire fed train"):
         from thinwire.federated.study import train_images
 
+    if options.get("epsilon") is not None:
+        _check_beside_epsilon(path, options)
     folder = claim_folder(out, "fed")
     try:
         machines = load_cluster(cluster) if cluster else None
@@ -61,6 +69,15 @@ def train(
     return folder
 
 
+def _check_beside_epsilon(path: Path | None, options: dict[str, Any]) -> None:
+    from thinwire.federated.settings import Settings
+    from thinwire.federated.summed import check_typed
+
+    model = {**({} if path else {"model": "small"}), **(options.get("model") or {})}
+    rounds = {key: x for key, x in options.items() if key in vars(Settings()) and x is not None}
+    check_typed(options.get("task"), model, rounds)
+
+
 @handling(_SIGN_OFF)
 def serve(
     address: Address,
@@ -69,6 +86,7 @@ def serve(
     keys: Path | None = None,
     clients: int | None = None,
     wait: float = 3600,
+    grace: float = GRACE,
     task: str | None = None,
     model: dict[str, Any] | None = None,
     rounds: dict[str, Any] | None = None,
@@ -83,9 +101,10 @@ def serve(
         keys: the server's key file; needed off loopback.
         clients: sites to wait for; by default all that have keys, or 2.
         wait: seconds for sites to connect, prepare and score.
+        grace: seconds for a site that has disconnected to come back; at most `wait`.
         task: by default the first that the sites have labels for.
         model: fields of `ModelSettings`.
-        rounds: fields of `federated.Settings`.
+        rounds: fields of `federated.Settings`. The skin app takes only those of `SKIN_OPTIONS`.
         skin: the settings of the skin app, which then runs instead of the vision app.
         say: takes the progress.
     """
@@ -94,28 +113,36 @@ def serve(
     from thinwire.federated.flower.sites import Sites
     from thinwire.federated.flower.transport import check_local, superlink
     from thinwire.federated.settings import Settings
+    from thinwire.federated.summed import terms_of
 
+    settings = Settings(**rounds or {})
     secrets = read_keys(keys, ServerKeys) if keys else None
-    clients = clients or (len(secrets.sites) if secrets else 2)
+    clients = clients or (len(secrets.sites) if secrets else max(2, settings.min_sites))
     if secrets and clients > len(secrets.sites):
         raise InputError(f"--clients {clients}: {keys} has keys for {len(secrets.sites)} sites")
     if keys is None:
         check_local(address)
+    settings.check_clients(clients)
     if skin is not None:
         from thinwire.skin import deployed
 
         deployed.check(skin)
-        app, run = "skin", partial(deployed.serve, settings=skin, out=out, say=say)
+        app, terms = "skin", terms_of(settings, clients, "")
+
+        def run(sites: Sites) -> dict[str, Scores] | None:
+            sites.closed = True
+            return deployed.serve(sites, skin, out, say, settings, sites.names)
     else:
-        app, run = "vision", Coordinator(out, task, model or {}, rounds or {}).run
-        Settings(**rounds or {}).check_clients(clients)
+        coordinator = Coordinator(out, task, model or {}, rounds or {}, clients)
+        app, terms, run = "vision", coordinator.terms, coordinator.run
+    terms.summary()  # a budget that can't be met fails now
     with superlink(address, secrets) as link, _own_folder(out):
         say(f"Listening on {link.address} ({'TLS' if keys else 'this machine only'})")
         example = (
             f"HOST:{link.address.port} PATH --keys NAME.key" if keys else f"{link.address} PATH"
         )
         say(f"Waiting for {clients} of: thinwire fed client {example}")
-        connected = Sites(link, app, say, wait)
+        connected = Sites(link, app, say, wait, grace, terms)
         connected.wait_for(clients)
         scores = run(connected)
         connected.stop()
@@ -133,6 +160,9 @@ def join(
     device: str = "auto",
     model: str | None = None,
     wait: float = 3600,
+    secure: bool = False,
+    epsilon: float | None = None,
+    delta: float | None = None,
     read: Callable[[Path], ImageSet] | None = None,
     say: Callable[[str], None] = lambda text: None,
 ) -> None:
@@ -142,12 +172,18 @@ def join(
     takes the progress.
     """
     from thinwire.federated.flower.keys import SiteKeys, read_keys
-    from thinwire.federated.flower.rounds import Site
+    from thinwire.federated.flower.site import Site
     from thinwire.federated.flower.sites import attend
     from thinwire.federated.flower.transport import SuperNode, check_local
+    from thinwire.federated.privacy.gate import Gate
+    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.terms import Limits, Terms
     from thinwire.run.devices import choose_device
     from thinwire.vision import read_images
 
+    limits = Limits(secure=secure, epsilon=epsilon, delta=Limits.delta if delta is None else delta)
+    if name is not None:
+        _check_name(name)
     secrets = read_keys(keys, SiteKeys) if keys else None
     if keys is None:
         check_local(server)
@@ -155,18 +191,56 @@ def join(
     images = (read or read_images)(path)
     name = secrets.name if secrets else name or (images.root.name if path.is_dir() else path.stem)
     folder = out or Path(f"runs/site-{name}")
-    site = Site(images, folder, device, model, say)
+    _check_name(name)
+    ledger, offered = Ledger(ledger_file(name)), Terms()
+    gate = Gate(name, [r.path for r in images], limits, ledger, folder / "sent.jsonl", say)
 
-    def answer(app: str, request: Any) -> Any:
+    @cache
+    def site_of(app: str) -> Any:
         if app == "skin":
-            from thinwire.skin import deployed
+            from thinwire.skin.site import ClinicSite
 
-            return deployed.answer(request, images, folder, device)
-        return site.answer(request)
+            return ClinicSite(images, device, model, say, gate)
+        return Site(
+            images, folder, device, model, say, gate, lambda: read_images(path, legacy=True)
+        )
+
+    def greet(app: str, terms: Terms, hello: dict[str, Any]) -> None:
+        nonlocal offered
+        gate.announce(offered := terms, site_of(app).declare(terms))
+        gate.record("hello", hello)
 
     with _own_folder(folder):
         say("\n".join([*images.warnings(), f"{name}: {len(images):,} images ({images.layout})"]))
-        attend(SuperNode(server, secrets), name, answer, say, wait)
+        node = SuperNode(server, secrets, folder / ".session")
+        attend(node, name, lambda app, request: site_of(app).answer(request), say, wait, greet)
+        if offered.budget:
+            spent = ledger.spent(limits.delta)
+            say(f"All runs of {name} have spent ε = {spent:.3g} at δ = {limits.delta:g}")
+
+
+def _check_name(name: str) -> None:
+    """A site's name becomes that of a folder, and a row in the server's tables."""
+    if (
+        name == "all sites"
+        or not (0 < len(name) <= 64 and name.isprintable())
+        or {*name} & {*"/\\"}
+    ):
+        raise InputError(
+            f"the site name {name!r} can't be used: give --name, of 1 to 64 characters, no slash"
+        )
+
+
+def predict(
+    folder: Path, images: Sequence[Path], device: str = "auto", **options: Any
+) -> Iterator[dict[str, Any]]:
+    """The results of `federated.predicting.predict`, with its options."""
+    from thinwire.run.devices import choose_device
+
+    with needs("pillow", "thinwire fed predict"):
+        from thinwire.federated import predicting
+
+    return predicting.predict(folder, images, str(choose_device(device)), **options)
 
 
 @contextmanager
@@ -227,11 +301,15 @@ def _counts_table(header: list[str], rows: list[list[Any]]) -> Table:
     return table
 
 
-def scores_table(scores: dict[str, Scores]) -> Table:
-    """A row for each site that `serve` has scored."""
-    metrics = list(scores["all sites"].overall)
-    table = Table("site", "test images", *metrics)
-    for name, own in scores.items():
-        values = (f"{own.overall[m]:.1%}" if m in own.overall else "-" for m in metrics)
-        table.add_row(name, f"{own.images:,}", *values)
-    return table
+def scores_table(scores: dict[str, Scores], only: Sequence[str] = ()) -> Table:
+    """A row for each site that `serve` has scored. `only` is the second of `closing_lines`."""
+    from thinwire.federated.flower import results
+
+    return results.scores_table(scores, only)
+
+
+def closing_lines(out: Path) -> tuple[list[str], list[str]]:
+    """The summary of the run in `out`; and the sites that were scored, if some weren't."""
+    results = json.loads((out / "results.json").read_bytes())
+    scored = results["scored_by"]
+    return results["summary"], scored if set(results["sites"]) - set(scored) else []

@@ -71,6 +71,14 @@ def _prepare(device: str) -> str:
     return str(use_device(device))
 
 
+def closing_lines(results: dict[str, Any]) -> list[str]:
+    """Who is in a model that `train` has federated, and how they were protected."""
+    if "sites" not in results:
+        return []
+    protected = results["privacy"]["secure"] + bool(results["privacy"]["epsilon"])
+    return [f"In all rounds: {', '.join(results['sites'])}.", *results["protection"][:protected]]
+
+
 def results_table(results: dict[str, Any]) -> Table:
     """A row for each model that `train` has scored."""
     rows = {name: row for name, row in results["models"].items() if name not in ("whole", "crop")}

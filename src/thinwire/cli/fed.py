@@ -46,10 +46,23 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     "Rounds": {
         "rounds": (int, "Steps of the server; default 20."),
         "per_round": (int, "Clients that train at a time; default: all."),
+        "min_sites": (
+            int,
+            "Stop if a round has fewer. With --secure it is 2, and with --epsilon too it is all.",
+        ),
         "deadline": (float, "Seconds after which a client is left out of a round."),
         "up": (str, "Compress uploads: `topk:0.01`, `randk:0.1`, sign, int8, fp16 or bf16."),
         "down": (str, "Compress downloads, likewise."),
         "seed": (int, "Of the split, the model and the batches; default 0."),
+    },
+    "Privacy (docs/guides/privacy.md)": {
+        "secure": (bool, "Secure sums: the server sees only the total of the sites' updates."),
+        "epsilon": (
+            float,
+            "A budget of differential privacy for each patient, such as 3. It trains a "
+            "classifier's head on a frozen backbone, one step a round.",
+        ),
+        "delta": (float, "Of that budget; default 1e-5."),
     },
     "Variants of FedAvg": {
         "proximal": (float, "FedProx: the pull toward the global model, such as 0.01."),
@@ -107,7 +120,7 @@ def add_to(app: typer.Typer) -> None:
         rich_markup_mode="markdown",
         help="Federated learning on images that stay at their sites.",
     )
-    for verb in (data, train, server, client):
+    for verb in (data, train, server, client, predict):
         group.command()(verb)
     app.add_typer(group, name="fed", rich_help_panel="Images")
 
@@ -259,7 +272,12 @@ def train(
         say(f"To resume, repeat the command with --out {shlex.quote(str(stopped.folder))}")
         raise
     render(folder, console=page())
+    _print_model(folder)
+
+
+def _print_model(folder: Path) -> None:
     print(f"Model: {folder / 'model'}")
+    print(f"Try it: thinwire fed predict {shlex.quote(str(folder))} IMAGES")
 
 
 @contextlib.contextmanager
@@ -321,6 +339,12 @@ def server(
         float,
         typer.Option(min=1, metavar="SECONDS", help="For sites to connect, prepare and score."),
     ] = 3600,
+    grace: Annotated[
+        float,
+        typer.Option(
+            min=0, metavar="SECONDS", help="For a site that disconnects to return; at most --wait."
+        ),
+    ] = 60,
     app: Annotated[
         str, typer.Option(help="vision, or skin for the model of `thinwire skin`.")
     ] = "vision",
@@ -342,10 +366,13 @@ def server(
         return _write_keys(new_keys, sites, alone=not (keys or model or rounds or task or clients))
     if app not in _APPS:
         raise InputError(f"--app {app}: {nearest(app, _APPS)}")
-    if (model or rounds or task) if app == "skin" else set_:
-        raise InputError("--app skin takes only --set, and --app vision only the other options")
     from thinwire.api import fed
 
+    if (model or task or rounds.keys() - fed.SKIN_OPTIONS) if app == "skin" else set_:
+        raise InputError(
+            "--app skin takes only --set, --min-sites and the options of privacy, "
+            "and --app vision takes no --set"
+        )
     _silence_flower()
     settings = {key: value for key, _, value in (each.partition("=") for each in set_ or ())}
     scores = fed.serve(
@@ -354,15 +381,20 @@ def server(
         keys=keys,
         clients=clients,
         wait=wait,
+        grace=grace,
         task=task,
         model=model,
         rounds=rounds,
         skin=settings if app == "skin" else None,
         say=_say,
     )
-    if scores:
-        page().print(fed.scores_table(scores))
-        print(f"Model: {out / 'model'}\nRounds, and scores by class: {out / 'results.json'}")
+    if scores is not None:
+        lines, only = fed.closing_lines(out)
+        if scores:
+            page().print(fed.scores_table(scores, only))
+        print(printable("\n".join(lines)))
+        print(f"Report: {out / 'report.html'}\nRounds, and scores by class: {out / 'results.json'}")
+        _print_model(out)
 
 
 def client(
@@ -378,16 +410,30 @@ def client(
     ] = None,
     device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
     model: Annotated[
-        str | None, typer.Option(help="A local folder or module:function with the server's model.")
+        str | None,
+        typer.Option(
+            help="A local folder or module:function with the server's model; "
+            "for skin, a folder for each backbone, separated by commas."
+        ),
     ] = None,
     wait: Annotated[
         float, typer.Option(min=0, metavar="SECONDS", help="For a server that is away.")
     ] = 3600,
+    secure: Annotated[
+        bool, typer.Option("--secure", help="Take part only in a run with secure sums.")
+    ] = False,
+    epsilon: Annotated[
+        float | None,
+        typer.Option(help="Take part only with a privacy budget, up to this ε over all runs."),
+    ] = None,
+    delta: Annotated[float | None, typer.Option(help="Of --epsilon; default 1e-5.")] = None,
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
 ) -> None:
     """Train for a `fed server` on this site's images, which never leave it.
+
+    It prints what it will send before it sends anything, and logs each reply in sent.jsonl.
 
     thinwire fed client lab.example.org photos --keys north.key
     """
@@ -405,10 +451,55 @@ def client(
         device=device,
         model=model,
         wait=wait,
+        secure=secure,
+        epsilon=epsilon,
+        delta=delta,
         read=functools.partial(_read_with_progress, **chosen(label, image, group)),
         say=_say,
     )
     _say("The run has ended")
+
+
+def predict(
+    folder: Annotated[Path, typer.Argument(help="The --out of `fed train`, `server` or `client`.")],
+    images: Annotated[list[Path], typer.Argument(help="Image files, or folders of them.")],
+    json_: Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")] = False,
+    masks: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Write a segmenter's masks there, as class numbers."),
+    ] = None,
+    confidence: Annotated[
+        float | None, typer.Option(min=0, max=1, help="The least that a box needs; default 0.5.")
+    ] = None,
+    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+) -> int:
+    """Give each image's class, its classes' areas or its boxes, with a model that `fed` trained.
+
+    Exit codes: 0 all were read, 1 some could not be read, 2 bad input.
+
+    thinwire fed predict runs/fed-server new-photos
+    """
+    from thinwire.api import fed
+
+    results = []
+    for result in fed.predict(folder, images, device, masks=masks, confidence=confidence):
+        results.append(result)
+        if not json_:
+            print(printable(f"{result['image']}: {_answer(result)}"))
+    if json_:
+        print(json.dumps(results, indent=2))
+    return int(any("error" in result for result in results))
+
+
+def _answer(result: dict[str, Any]) -> str:
+    if "error" in result:
+        return f"error: {result['error']}"
+    if "boxes" in result:
+        boxes = [f"{b['label']} {b['confidence']:.0%} at {b['box']}" for b in result["boxes"]]
+        return "; ".join(boxes) or "no box"
+    shares = result.get("probabilities") or result["areas"]
+    largest = sorted(shares, key=shares.get, reverse=True)[:3]
+    return ", ".join(f"{name} {shares[name]:.1%}" for name in largest)
 
 
 def _write_keys(folder: Path | None, sites: str, *, alone: bool) -> None:

@@ -17,7 +17,7 @@ from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import NOTICE, FineTuning, members_of
 
-_TUNING = "Fine-tuning"
+_TUNING, _PRIVACY = "Fine-tuning", "Privacy (docs/guides/privacy.md)"
 Folder = Annotated[Path, typer.Argument(help="What `thinwire skin train --out` wrote.")]
 Device = Annotated[str, typer.Option(help="cpu, cuda, cuda:1, mps; auto takes a GPU if it can.")]
 
@@ -71,6 +71,23 @@ def train(
     ] = None,
     seed: Annotated[int, typer.Option(min=0, max=2**32, help="Of folds and fine-tuning.")] = 0,
     device: Device = "auto",
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure",
+            help="The simulated clinics send only masked sums.",
+            rich_help_panel=_PRIVACY,
+        ),
+    ] = False,
+    epsilon: Annotated[
+        float | None,
+        typer.Option(
+            help="A budget of differential privacy for each patient, such as 3. It trains one "
+            "linear head, without detector or novelty check.",
+            rich_help_panel=_PRIVACY,
+        ),
+    ] = None,
+    delta: Annotated[float, typer.Option(help="Of that budget.", rich_help_panel=_PRIVACY)] = 1e-5,
     fine_tune: Annotated[
         bool,
         typer.Option(
@@ -112,11 +129,14 @@ def train(
             clinic=clinic,
             fine_tuning=fine_tuning,
             seed=seed,
+            secure=secure,
+            epsilon=epsilon,
+            delta=delta,
         )
     if results:
         from thinwire.skin.report import headline
 
-        print(printing.printable("\n".join(results["notes"])))
+        print(printing.printable("\n".join([*results["notes"], *skin.closing_lines(results)])))
         printing.page().print(skin.results_table(results))
         print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
         print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")

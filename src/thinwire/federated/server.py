@@ -15,6 +15,7 @@ from torch import nn
 
 from thinwire.errors import InputError
 from thinwire.federated.message import Message, group, numbered
+from thinwire.federated.privacy.sums import TooFewSitesError
 from thinwire.federated.settings import Settings, codec_of
 from thinwire.federated.weights import Weights, checksum, diverged
 from thinwire.methods.averaging import Mean, ServerOptimizer, Tensors, choose
@@ -88,6 +89,8 @@ class Server:
     """
 
     def __init__(self, model: nn.Module, settings: Settings):
+        if settings.secure or settings.epsilon is not None:
+            raise InputError("secure and epsilon need the server of `federated.summed.server_for`")
         self.settings = s = settings
         self.rounds: list[Round] = []
         self.first_traceback = ""
@@ -170,7 +173,11 @@ class Server:
             self._updates[name] = reply, message
 
     def assign(self, now: float = 0.0) -> dict[str, Message]:
-        """Close the round if it is complete, and return the jobs to send, by client."""
+        """Close the round if it is complete, and return the jobs to send, by client.
+
+        Raises:
+            TooFewSitesError: the round has fewer clients than `min_sites`. It stays open.
+        """
         if self.done:
             return {}
         self._expire(now)
@@ -255,6 +262,10 @@ class Server:
 
     def _close(self, now: float) -> None:
         closed, mean, loss = self._round, Mean(), 0.0
+        fewest = self.settings.min_sites
+        if (count := len(self._present if self.settings.buffer else self._updates)) < fewest:
+            text = f"round {closed.number} needs {fewest} sites (--min-sites), and has {count}"
+            raise TooFewSitesError(text, closed.left_out)
         closed.time, closed.clients = now, sorted(self._updates)
         for name in closed.clients:
             reply, message = self._updates.pop(name)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields
+from typing import Any
 
 from thinwire.errors import InputError
+from thinwire.federated.privacy.budget import DELTA, check_budget
 from thinwire.methods.averaging import SERVER_RATES, UpdateCodec
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker.plan import Optimizer
@@ -16,6 +19,9 @@ _CHOICES = {
     "server": tuple(SERVER_RATES),
     "share": ("all", "no-norm", "head"),
 }
+
+_WITH_EPSILON = ("rounds", "deadline", "seed", "min_sites", "secure", "epsilon", "delta")
+_RECIPE = ("epochs", "batch", "optimizer", "lr", "momentum", "weight_decay", "decay", "clip")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +51,11 @@ class Settings:
         down: the codec of downloads.
         deadline: seconds after which a client is left out; 0 is no limit.
         seed: of the model, the choice of clients and their batches.
+        min_sites: a round with fewer clients stops the run; see `fewest` for the default.
+        secure: the server sees only the sum of the clients' updates.
+        epsilon: the budget of differential privacy. A round is then one step of a linear head on
+            all clients' clipped gradients, and the settings of local training don't apply.
+        delta: of that budget.
     """
 
     rounds: int = 20
@@ -68,6 +79,10 @@ class Settings:
     down: str = "none"
     deadline: float = 0.0
     seed: int = 0
+    min_sites: int = 0
+    secure: bool = False
+    epsilon: float | None = None
+    delta: float = DELTA
 
     def __post_init__(self) -> None:
         check_at_least(1, rounds=self.rounds, epochs=self.epochs)
@@ -87,6 +102,30 @@ class Settings:
             raise InputError("server_momentum needs server = momentum, nesterov or adam")
         codec_of(self.up)
         codec_of(self.down)
+        self._check_privacy()
+
+    def _check_privacy(self) -> None:
+        changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
+        if self.epsilon is not None:
+            check_budget(self.epsilon, self.delta)
+            check_with_epsilon(name for name in changed if name not in _RECIPE)
+        elif "delta" in changed:
+            raise InputError("delta has no effect without epsilon")
+        for name in ("up", "buffer"):
+            if self.secure and name in changed:
+                raise InputError(
+                    f"{name} = {getattr(self, name)} needs each site's own update, and with secure "
+                    "the server sees only their sum: leave one of them out"
+                )
+        if self.secure and self.min_sites == 1:
+            raise InputError("min_sites = 1: a secure sum needs at least 2 sites")
+        if 0 < self.per_round < max(self.min_sites, 1 + self.secure):
+            raise InputError(f"per_round = {self.per_round} is below min_sites, or 2 with secure")
+
+    def fewest(self, num_clients: int) -> int:
+        """The clients that a round needs. Where they share the noise, that is all by default."""
+        shared = self.secure and self.epsilon is not None
+        return self.min_sites or (num_clients if shared else 1 + self.secure)
 
     @property
     def name(self) -> str:
@@ -96,6 +135,7 @@ class Settings:
         ('FedAvg', 'FedAdam + FedProx')
         """
         used = {
+            "DP-GD": self.epsilon,
             "FedBuff": self.buffer,
             "FedAvgM": self.server in ("momentum", "nesterov"),
             "FedAdam": self.server == "adam",
@@ -106,7 +146,10 @@ class Settings:
 
     def check_clients(self, num_clients: int) -> None:
         """Raise an InputError if a round needs more clients than there are."""
-        for key, count in (("per_round", self.per_round), ("buffer", self.buffer)):
+        if self.secure and num_clients < 2:
+            raise InputError(f"secure needs at least 2 clients, but there is {num_clients}")
+        for key in ("per_round", "buffer", "min_sites"):
+            count = getattr(self, key)
             if max(count, 1) > num_clients:
                 raise InputError(f"{key} = {count}, but there are {num_clients} clients")
 
@@ -114,6 +157,23 @@ class Settings:
         """The clients' learning rate in a round, counted from 1."""
         schedule = Optimizer(lr=self.lr, decay=self.decay)  # pyright: ignore[reportArgumentType]
         return schedule.rate(0, (number - 1) / self.rounds)
+
+
+def check_with_epsilon(names: Iterable[str]) -> None:
+    """Raise an InputError if one of these settings has no effect on a run with a budget."""
+    for name in names:
+        if name not in _WITH_EPSILON:
+            raise InputError(
+                f"{name} has no effect with epsilon, where a round is one step on all sites' "
+                f"clipped gradients. These do apply: {', '.join(_WITH_EPSILON)}"
+            )
+
+
+def applying(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Those fields of `Settings` that have an effect, for a report."""
+    if settings["epsilon"] is None:
+        return {key: value for key, value in settings.items() if key not in ("epsilon", "delta")}
+    return {key: settings[key] for key in _WITH_EPSILON}
 
 
 def codec_of(text: str) -> UpdateCodec | None:

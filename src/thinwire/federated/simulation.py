@@ -13,9 +13,9 @@ import tempfile
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import nn
@@ -23,12 +23,20 @@ from torch import nn
 from thinwire._base.operations import FlopCount
 from thinwire.cluster import Cluster
 from thinwire.errors import DeadlineError, InputError, ThinwireError, WorkerFailedError
-from thinwire.federated.client import Client, Local, batches
+from thinwire.federated import summed
+from thinwire.federated.client import Client, Local, State, batches
 from thinwire.federated.machines import SITES, machines_for
 from thinwire.federated.message import Message, group, numbered
+from thinwire.federated.privacy.gate import Gate
+from thinwire.federated.privacy.head import Examples
+from thinwire.federated.privacy.patients import note_on_shared
+from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.sums import Sums
+from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.server import Round, Server
 from thinwire.federated.settings import Settings, codec_of
 from thinwire.federated.store import Store
+from thinwire.federated.virtual_sites import VirtualSites, answer_once
 from thinwire.federated.weights import checksum
 from thinwire.federated.workload import Workload, build_model, seeded
 from thinwire.methods.averaging import Mean
@@ -130,20 +138,26 @@ def simulate(
         trace=trace,
     )
     split = [(name, checksum(index)) for name, index in indices.items()]
-    identity = {**asdict(replace(settings, rounds=1)), **(about or {})} | {
+    # A budget is spread over the rounds, so only a run without one can be extended.
+    lasting = settings if settings.epsilon else replace(settings, rounds=1, min_sites=0)
+    identity = {**asdict(lasting), **(about or {})} | {
         f"{key} checksum": zlib.crc32(repr(value).encode())
         for key, value in (("split", split), ("cluster", cluster or SITES))
     }
     model = build_model(workload, settings)
     _check_memory(model, settings, len(parts))
+    terms = summed.terms_of(settings, len(parts), "simulated")
+    if terms.budget and (local or not isinstance(workload, _HasExamples)):
+        raise InputError(summed.NEEDS_HEAD)
     with tempfile.TemporaryDirectory(prefix="thinwire-") as scratch:
         simulation = _Simulation(
             workload=workload,
             parts=indices,
-            server=Server(model, settings),
+            server=summed.server_for(model, settings, terms),
+            terms=terms,
             client=Client(workload, model, settings, local),
             world=world,
-            store=Store(Path(folder or scratch), identity),
+            store=Store(Path(folder or scratch), identity, asdict(Settings())),
             checkpoints=folder is not None,
             eval_every=eval_every,
             on_round=on_round or (lambda _: None),
@@ -205,6 +219,13 @@ def _without_server(settings: Settings) -> Settings:
     return Settings(share="head" if settings.share == "head" else "all", **own)
 
 
+@runtime_checkable
+class _HasExamples(Protocol):
+    def examples(self, index: torch.Tensor, /) -> tuple[torch.Tensor, torch.Tensor, list[Any]]:
+        """The head's inputs, the classes and the patients of these training samples."""
+        ...
+
+
 class _Finished(Exception):
     """Ends the world when the last round closes, whatever clients are still doing."""
 
@@ -213,7 +234,8 @@ class _Finished(Exception):
 class _Simulation:
     workload: Workload
     parts: dict[str, torch.Tensor]
-    server: Server
+    server: Server | summed.SummedServer
+    terms: Terms
     client: Client
     world: World
     store: Store
@@ -224,6 +246,9 @@ class _Simulation:
     sent: dict[str, int]
     computed: dict[str, float]
     resumed: bool = False
+    # A round may be repeated, so a client's new state counts only once the round has closed.
+    pending: dict[str, State] = field(default_factory=dict)
+    examples: dict[str, Examples] = field(default_factory=dict)
 
     def run(self) -> None:
         server = self.server
@@ -241,8 +266,10 @@ class _Simulation:
         for each in server.rounds:
             self.on_round(each)
         names = list(self.parts)
+        plain = isinstance(server, Server)
+        train, serve = (self._train, self._serve) if plain else (self._attend, self._sum)
         try:
-            self.world.run(lambda comm: self._train(comm, names[comm.rank]), self._serve)
+            self.world.run(lambda comm: train(comm, names[comm.rank]), serve)
         except WorkerFailedError as error:
             if not isinstance(error.__cause__, _Finished):
                 raise error.__cause__ or error from None
@@ -266,6 +293,54 @@ class _Simulation:
         self.computed[name] += comm.now() - began
         comm.post(comm.size, reply.to_packet())
 
+    def _attend(self, comm: Comm, name: str) -> None:
+        gate = Gate(name)
+
+        def compute(request: Mapping[str, Any]) -> dict[str, Any]:
+            began, comm.step = comm.now(), len(self.server.rounds) + 1
+            values, flops = self._summand(name, request)
+            comm.spend(Work(flops=flops))
+            self.computed[name] += comm.now() - began
+            return values
+
+        while True:
+            answer_once(comm, lambda request: gate.answer(request, summed.steps_of, compute))
+
+    def _summand(self, name: str, request: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
+        """A client's exact part of a sum, and the operations that it takes."""
+        index = self.parts[name]
+        if self.terms.budget is None:
+            state = self.store.state_of(name)
+            values, self.pending[name] = summed.weighted_update(self.client, request, index, state)
+            self._count_flops(index)
+            return values, (self.flops or 0.0) * values["seen"]
+        if not len(index):
+            raise RefusalError(Kind.EMPTY)
+        if name not in self.examples:
+            assert isinstance(self.workload, _HasExamples)
+            self.examples[name] = Examples(*self.workload.examples(index))
+        total = self.examples[name].answer(**request["arguments"])
+        return {"sum": total}, 4.0 * len(index) * len(total)
+
+    def _sum(self, comm: Comm) -> None:
+        server, terms = self.server, self.terms
+        assert not isinstance(server, Server)
+        sites = VirtualSites(comm, self.sent, _presence(self.world.cluster, list(self.parts)))
+        sums = Sums(sites, terms, summed.steps_of(terms), server.settings.fewest(len(self.parts)))
+        comm.sleep(server.rounds[-1].time if server.rounds else 0.0)
+        while not server.done:
+            before = len(server.rounds)
+            total = server.advance(sums, {name: len(self.parts[name]) for name in sites.names})
+            for name in total.sites:
+                self.store.keep(name, self.pending.pop(name, {}))
+            if len(server.rounds) > before:
+                closed = server.rounds[-1]
+                closed.time, closed.up, closed.down = comm.now(), sites.up, sites.down
+                sites.up = sites.down = 0
+                self._closed(closed)
+                self._spend_coding(comm, server.settings.down)
+        raise _Finished
+
     def _count_flops(self, index: torch.Tensor) -> None:
         """Of one sample's forward and backward pass."""
         if self.flops is None:
@@ -282,6 +357,7 @@ class _Simulation:
 
     def _serve(self, comm: Comm) -> None:
         server, names = self.server, list(self.parts)
+        assert isinstance(server, Server)
         ranks = {name: rank for rank, name in enumerate(names)}
         events, encoded = _presence(self.world.cluster, names), 0
         comm.sleep(server.rounds[-1].time if server.rounds else 0.0)
@@ -349,6 +425,7 @@ class _Simulation:
             if len(tests.get(name, ())):
                 by_client[name] = self._evaluate(model, torch.as_tensor(tests[name]))
         model.zero_grad()
+        shared = note_on_shared(each.patients for each in self.examples.values())
         return Result(
             model=self._global_model(),
             rounds=self.server.rounds,
@@ -356,7 +433,7 @@ class _Simulation:
             local=local,
             sent=self.sent,
             computed=self.computed,
-            notes=list(_warnings(self.server)),
+            notes=[*_warnings(self.server), *_protection(self.terms), *shared],
             resumed=self.resumed,
             world=self.world,
         )
@@ -371,7 +448,17 @@ def _presence(cluster: Cluster, names: Sequence[str]) -> deque[tuple[float, bool
     return deque(sorted(event for event in events if event[0] < math.inf))
 
 
-def _warnings(server: Server) -> Iterator[str]:
+def _protection(terms: Terms) -> list[str]:
+    if not terms.budget:
+        return terms.sentences() if terms.secure else []
+    return [
+        *terms.sentences(),
+        "The budget covers the folder `model`, so the training loss is left out. Scores, baselines "
+        "and the report come straight from the images, and are not covered.",
+    ]
+
+
+def _warnings(server: Server | summed.SummedServer) -> Iterator[str]:
     rounds, reasons = server.rounds, dict[str, dict[str, int]]()
     for each in rounds:
         for name, why in each.left_out.items():

@@ -27,10 +27,13 @@ class Store:
     Args:
         folder: made when first written.
         identity: what a resumed run must have in common with the saved one.
+        defaults: the values of keys that a checkpoint lacks, since it is older than they are.
     """
 
-    def __init__(self, folder: Path, identity: Mapping[str, Any]):
-        self._folder, self._identity = folder, dict(identity)
+    def __init__(
+        self, folder: Path, identity: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+    ):
+        self._folder, self._identity, self._defaults = folder, dict(identity), defaults or {}
         self._files: dict[str, str] = {}
         self._saved: dict[str, str] = {}
         self._next_save = 0.0
@@ -69,7 +72,7 @@ class Store:
             return None
         saved = self._read("server.pt")
         for key, value in self._identity.items():
-            if (old := saved["identity"].get(key)) != value:
+            if (old := saved["identity"].get(key, self._defaults.get(key))) != value:
                 raise InputError(
                     f"{self._folder} holds a run with {key} = {old}, not {value}: "
                     "repeat its settings to resume it, or use another folder"

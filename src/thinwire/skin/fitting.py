@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from thinwire.errors import InputError
 from thinwire.skin import detector, heads
+from thinwire.skin.calibration import calibrate
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.folds import NUM_FOLDS
 from thinwire.skin.progress import Progress, silent
@@ -20,7 +21,7 @@ from thinwire.skin.settings import Member
 Ask = Callable[..., Iterable[Any]]
 """Calls the named method of every `Clinic` with keyword arguments, and gives their replies."""
 
-_FAMILIAR = 0.99  # of held-out training images get no warning
+FAMILIAR = 0.99  # of held-out training images get no warning
 _MAX_CLASSES = 1000
 
 
@@ -45,6 +46,8 @@ class Fit:
     """Heads and novelty check, with the validation `logits` and `labels` that chose them.
 
     `blends` has each member by name, "whole" and "crop" if both views exist, and "ensemble".
+    `logits` and `labels` are empty where they stayed at the clinics, and `gaussian` where a
+    privacy budget left the novelty check out.
     """
 
     heads: list[Tensor]
@@ -89,6 +92,24 @@ def fit_detector(ask: Ask) -> Tensor:
     return detector.solve(sum(ask("detector_sums"), torch.zeros(1)))
 
 
+def check_validation(num_classes: int) -> None:
+    """Raise `TooFewError` unless the held-out images that can be scored show two classes."""
+    if num_classes < 2:
+        raise TooFewError(
+            "too few independent images to validate a model: two classes need images from several "
+            "patients or lesions that are not near-duplicates of each other"
+        )
+
+
+def teams_of(members: Sequence[Member], blends: Mapping[str, Blend]) -> dict[str, Tensor]:
+    """The mean weights of the calibrated members: of each view if there are two, and of all."""
+    views = {view: [m for m in members if m.view == view] for view in ("whole", "crop")}
+    return {
+        name: torch.stack([blends[str(member)].weights for member in team]).mean(0)
+        for name, team in {**(views if views["crop"] else {}), "ensemble": members}.items()
+    }
+
+
 def fit_heads(
     ask: Ask, members: Sequence[Member], progress: Progress = silent, *, fine_tuned: bool = False
 ) -> Fit:
@@ -107,15 +128,11 @@ def fit_heads(
     labels, distances = (torch.cat([r[key] for r in replies]) for key in ("labels", "distances"))
     rows = heads.scorable(torch.cat([reply["logits"][0][0] for reply in replies]), labels)
     labels, counts = labels[rows], moments[0].counts_FC.sum(0)
-    if len(labels.unique()) < 2:
-        raise TooFewError(
-            "too few independent images to validate a model: two classes need images from several "
-            "patients or lesions that are not near-duplicates of each other"
-        )
+    check_validation(len(labels.unique()))
     final, chosen, blends = [], [], {}
     for i, member in enumerate(members):
         options = torch.cat([reply["logits"][i] for reply in replies], 1)[:, rows]
-        calibrations = [heads.calibrate(option, labels, counts) for option in options]
+        calibrations = [calibrate(option, labels, counts) for option in options]
         best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
         scale, offsets, _ = calibrations[best]
         blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
@@ -123,10 +140,8 @@ def fit_heads(
         chosen.append(options[best].clone())
         progress("Calibrating", i + 1, len(members))
     logits = torch.stack(chosen)
-    views = {view: [m for m in members if m.view == view] for view in ("whole", "crop")}
-    for name, team in {**(views if views["crop"] else {}), "ensemble": members}.items():
-        weights = torch.stack([blends[str(member)].weights for member in team]).mean(0)
-        scale, offsets, _ = heads.calibrate(torch.tensordot(weights, logits, 1), labels, counts)
+    for name, weights in teams_of(members, blends).items():
+        scale, offsets, _ = calibrate(torch.tensordot(weights, logits, 1), labels, counts)
         blends[name] = Blend(scale * weights, offsets)
-    limit = float(distances.quantile(_FAMILIAR, interpolation="higher"))
+    limit = float(distances.quantile(FAMILIAR, interpolation="higher"))
     return Fit(final, blends, counts, moments[0].gaussian(last), limit, logits, labels)

@@ -1,4 +1,4 @@
-"""Classifier heads, calibration and the novelty check, computed from sums that clinics can add.
+"""Classifier heads and the novelty check, computed from sums that clinics can add.
 
 A head is a linear discriminant with a shrunk covariance and equal priors, so a rare class counts
 as much as a common one. Features are dealt into blocks whose discriminants are averaged; time and
@@ -9,18 +9,17 @@ Shapes: N images, D features, M blocks of K features, C classes, F folds, S shri
 
 from __future__ import annotations
 
-import numpy as np
 import torch
-from scipy.optimize import minimize
 from torch import Tensor
 from torch.nn import functional as F
 
+from thinwire.skin.calibration import PRESENT
+from thinwire.skin.calibration import calibrate as calibrate
 from thinwire.skin.folds import NUM_FOLDS
 
 SHRINKAGES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 _BLOCK = 512
-_ABSENT = -1e20  # the logit of a class without training images; scaled, it stays below _PRESENT
-_PRESENT = -1e10
+_ABSENT = -1e20  # the logit of a class without training images; scaled, it stays below PRESENT
 
 
 def _blocks(x_ND: Tensor) -> Tensor:
@@ -49,11 +48,29 @@ def fold_sums(x_ND: Tensor, labels: Tensor, folds: Tensor, num_classes: int) -> 
     return [torch.stack(part) for part in zip(*parts, strict=True)]
 
 
+def fold_products(x_ND: Tensor, labels: Tensor, folds: Tensor, num_classes: int) -> list[Tensor]:
+    """`fold_sums` with uncentred products in float64, which add up over clinics as they are."""
+    parts = []
+    for fold in range(NUM_FOLDS):
+        x_MNK = _blocks(x_ND[folds == fold]).double()
+        hot_NC = F.one_hot(labels[folds == fold], num_classes).double()
+        products = (x_MNK.mT @ x_MNK)[:, *_upper(x_MNK.shape[2])]
+        parts.append((hot_NC.sum(0), hot_NC.T @ x_MNK, products))
+    return [torch.stack(part) for part in zip(*parts, strict=True)]
+
+
 class Moments:
     """The total of the clinics' `fold_sums` for one member."""
 
     def __init__(self) -> None:
         self.counts_FC = self.sums_FMCK = self.products = torch.zeros((), dtype=torch.double)
+
+    @staticmethod
+    def of(counts_FC: Tensor, sums_FMCK: Tensor, products: Tensor) -> Moments:
+        """From the total of the clinics' `fold_products`."""
+        found = Moments()
+        found.counts_FC, found.sums_FMCK, found.products = counts_FC, sums_FMCK, products
+        return found
 
     def add(self, counts_FC: Tensor, sums_FMCK: Tensor, scatter: Tensor) -> None:
         """Add one clinic."""
@@ -110,29 +127,4 @@ def distances(x_ND: Tensor, gaussian: Tensor) -> Tensor:
 
 def scorable(logits_NC: Tensor, labels: Tensor) -> Tensor:
     """Whether the head had seen each image's class."""
-    return logits_NC.gather(1, labels[:, None])[:, 0] > _PRESENT
-
-
-def calibrate(logits_NC: Tensor, labels: Tensor, counts_C: Tensor) -> tuple[float, Tensor, float]:
-    """The scale and class offsets that give held-out logits the least log loss, and that loss.
-
-    Probabilities are softmax(scale × logits + offsets + log counts). As in Platt scaling, the
-    targets are softened by one image, so that a few separable images don't yield certainty.
-    """
-    present = logits_NC > _PRESENT
-    z = (logits_NC - logits_NC.amax(1, keepdim=True)) * present
-    spread = float(z.abs().mean()) + 1e-6
-    z, prior, size = z / spread, counts_C.float().log().where(present, -1e4), len(labels)
-    targets = (size * F.one_hot(labels, len(counts_C)) + prior.softmax(1)) / (size + 1)
-
-    def loss(values: np.ndarray) -> tuple[float, np.ndarray]:
-        scale, offsets = float(np.exp(values[0])), torch.from_numpy(values[1:]).float()
-        log_p = (scale * z + offsets + prior).log_softmax(1)
-        error = log_p.clamp(min=-50).exp() - targets
-        value = offsets.square().sum() / 2 - (targets * log_p).sum()
-        slope = torch.cat([scale * (error * z).sum()[None], error.sum(0) + offsets])
-        return float(value) / size, slope.double().numpy() / size
-
-    bounds = [(-7, 7)] * (1 + len(counts_C))
-    best = minimize(loss, np.zeros(len(bounds)), jac=True, bounds=bounds, tol=1e-5)
-    return float(np.exp(best.x[0])) / spread, torch.from_numpy(best.x[1:]).float(), float(best.fun)
+    return logits_NC.gather(1, labels[:, None])[:, 0] > PRESENT

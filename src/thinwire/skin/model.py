@@ -66,7 +66,9 @@ class SkinModel:
         blend = Blend(stored["weights"], stored["offsets"])
         usual = blend.probabilities(logits, stored["counts"])
         balanced = blend.probabilities(logits, stored["counts"].sign())
-        novelty = heads.distances(features[0], stored["gaussian"]) / stored["limit"]
+        novelty: list[float | None] = [None] * batch.count
+        if "gaussian" in stored:
+            novelty = (heads.distances(features[0], stored["gaussian"]) / stored["limit"]).tolist()
         for i, size in enumerate(sizes):
             pixels = (torch.tensor(boxes[i]).view(-1, 4) * torch.tensor(size * 2)).round().int()
             yield {
@@ -76,8 +78,8 @@ class SkinModel:
                 "size": list(size),
                 "box": pixels[0].tolist() if boxes[i] else None,
                 "boxes": pixels.tolist(),
-                "novelty": float(novelty[i]),
-                "warning": _WARNING if novelty[i] > 1 else None,
+                "novelty": novelty[i],
+                "warning": _WARNING if (novelty[i] or 0) > 1 else None,
                 "notice": NOTICE,
             }
 
@@ -91,7 +93,9 @@ def save_model(
         save_backbone(backbone, folder / "backbones" / str(i))
     tensors = {f"head.{i}": head for i, head in enumerate(fit.heads)}
     tensors |= fit.blends["ensemble"]._asdict()
-    tensors |= {"counts": fit.counts, "gaussian": fit.gaussian, "limit": torch.tensor(fit.limit)}
+    tensors["counts"] = fit.counts
+    if fit.gaussian.numel():
+        tensors |= {"gaussian": fit.gaussian, "limit": torch.tensor(fit.limit)}
     tensors |= {} if detector is None else {"detector": detector}
     write_whole(folder / "heads.safetensors", save({k: v.contiguous() for k, v in tensors.items()}))
     number = encoders.distinct.index

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,25 +11,37 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+import torch
 
 from thinwire import loop
 from thinwire._base.files import write_whole
 from thinwire._version import __version__
 from thinwire.errors import InputError
+from thinwire.federated.privacy.classes import small_classes
+from thinwire.federated.privacy.patients import note_on_shared
+from thinwire.federated.privacy.terms import Terms
+from thinwire.federated.settings import Settings
+from thinwire.federated.summed import terms_of
 from thinwire.methods.table import load_method
+from thinwire.skin import private, summed
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
 from thinwire.skin.finetune import fine_tune
 from thinwire.skin.fitting import Fit, TooFewError, ask_locally, classes_of, fit_detector, fit_heads
-from thinwire.skin.folds import TEST, Case, split_cases
+from thinwire.skin.folds import NUM_FOLDS, TEST, Case, split_cases
+from thinwire.skin.intervals import for_small_counts
 from thinwire.skin.model import save_model
+from thinwire.skin.private_results import protection, write_private_folder
 from thinwire.skin.progress import Progress, silent
-from thinwire.skin.report import examples_of, report_page
+from thinwire.skin.report import examples_of, headline, report_page
 from thinwire.skin.scores import brief, evaluate
 from thinwire.skin.settings import NOTICE, FineTuning, Member
+from thinwire.skin.simulated import SimulatedClinics, size_of
 from thinwire.vision.images import ImageSet
 from thinwire.vision.splits import split_clients
+
+FEW_PATIENTS = 3 * NUM_FOLDS
+"""Sums go by fold and class, so a class with fewer patients has under three in some sum."""
 
 _MAX_CLINICS = 100
 
@@ -43,6 +56,7 @@ def train(
     seed: int = 0,
     device: str = "cpu",
     progress: Progress = silent,
+    **privacy: Any,
 ) -> dict[str, Any]:
     """Train, write model and report to `out`, and return the results; {} on ranks other than 0.
 
@@ -56,7 +70,13 @@ def train(
         seed: of the folds and of fine-tuning.
         device: where backbones compute.
         progress: see `Progress`.
+        **privacy: secure, epsilon and delta, as in `federated.Settings`.
     """
+    if unknown := sorted(set(privacy) - {"secure", "epsilon", "delta"}):
+        raise TypeError(f"train() got an unexpected keyword argument {unknown[0]!r}")
+    protected = Settings(**privacy)
+    if fine_tuning and (protected.secure or protected.epsilon):
+        raise InputError("--secure and --epsilon need frozen backbones: leave out --fine-tune")
     if fine_tuning and clinic not in (None, "none"):
         raise InputError(
             "--clinic needs frozen backbones. `thinwire fed train` federates a whole network"
@@ -65,13 +85,20 @@ def train(
         raise InputError("several ranks help only with --fine-tune; run this without torchrun")
     if fine_tuning:
         load_method(fine_tuning.method)  # a typo is refused before the long work
-    cases, notes = split_cases(images, seed, progress)
+    if protected.epsilon is None:
+        cases, notes = split_cases(images, seed, progress)
+    else:
+        cases, notes = private.private_cases(images, seed), []
     parts = {} if fine_tuning else _parts(images, cases, clinic)
+    if protected.secure and not parts:
+        raise InputError("--secure needs several clinics: name their column with --clinic")
     counts = census(cases)
     classes = classes_of(counts)
-    encoders = frozen_encoders(members, counts["annotated"] > 0, device)
+    encoders = frozen_encoders(members, counts["annotated"] > 0 and not protected.epsilon, device)
     make_folder(out)
     site = Clinic(cases, classes, encoders, progress=progress)
+    if protected.epsilon:
+        return _within_budget(out, site, parts, protected, images.warnings())
     if counts["annotated"]:
         site = replace(site, weights=fit_detector(ask_locally(site)))
     if fine_tuning:
@@ -83,13 +110,19 @@ def train(
         "data": images.root.name,
         "seed": seed,
         "census": counts,
-        "notes": [*images.warnings(), *notes],
+        "notes": notes,
         "fine_tuning": fine_tuning and asdict(fine_tuning),
     }
     if parts:
         about["central"] = tested(fit, site)
-        site, fit, about["clinics"] = _federate(site, parts)
-    return write_folder(out, site, fit, [site.test(fit.heads, fit.gaussian)], about)
+        site, fit, sent, rounds = (_on_secure_sums if protected.secure else _federate)(site, parts)
+        about |= protection(Terms(secure=protected.secure), list(parts), rounds)
+        about["clinics"] = _each_alone(site, parts, sent, progress)
+        for name, own in parts.items():
+            warnings = small_classes((case.record for case in own), FEW_PATIENTS)
+            notes += [f"{name}: {line}" for line in warnings]
+    replies = [site.test(fit.heads, fit.gaussian)]
+    return write_folder(out, site, fit, replies, about, images.warnings())
 
 
 def _parts(images: ImageSet, cases: Sequence[Case], column: str | None) -> dict[str, list[Case]]:
@@ -107,8 +140,12 @@ def _parts(images: ImageSet, cases: Sequence[Case], column: str | None) -> dict[
     return {name: [cases[i] for i in rows] for name, rows in parts.items()}
 
 
-def _federate(central: Clinic, parts: Mapping[str, list[Case]]) -> tuple[Clinic, Fit, dict]:
-    """Run the rounds of a deployment, then train each clinic alone."""
+_Federated = tuple[Clinic, Fit, Mapping[str, int], int]
+"""All images under the shared detector, the fit, the bytes that each clinic sent, the rounds."""
+
+
+def _federate(central: Clinic, parts: Mapping[str, list[Case]]) -> _Federated:
+    """Run the rounds of a deployment."""
     sent = Counter[str]()
     clinics = {name: replace(central, cases=own, progress=silent) for name, own in parts.items()}
 
@@ -123,18 +160,76 @@ def _federate(central: Clinic, parts: Mapping[str, list[Case]]) -> tuple[Clinic,
     if central.weights is not None:
         site = replace(central, weights=fit_detector(ask), progress=silent)
         clinics = {name: replace(site, cases=own) for name, own in parts.items()}
-    fit, rows = fit_heads(ask, site.encoders.members), {}
-    for name, clinic in clinics.items():
-        rows[name] = {"images": len(clinic.cases), "sent": sent[name], "alone": alone(clinic, site)}
-        central.progress("Clinics: each alone", len(rows), len(parts))
-    return site, fit, rows
+    return site, fit_heads(ask, site.encoders.members), sent, 2 + (central.weights is not None)
 
 
-def size_of(reply: Any) -> int:
-    """The bytes of the tensors in a reply."""
-    if isinstance(reply, dict | list | tuple):
-        return sum(map(size_of, reply.values() if isinstance(reply, dict) else reply))
-    return reply.nbytes if isinstance(reply, Tensor) else 0
+def _on_secure_sums(central: Clinic, parts: Mapping[str, list[Case]]) -> _Federated:
+    """Run the rounds of a deployment with --secure, masks included."""
+
+    def clinics_of(site: Clinic) -> dict[str, summed.Summands]:
+        return {name: summed.Summands(replace(site, cases=own)) for name, own in parts.items()}
+
+    site = replace(central, progress=silent)
+    clinics = clinics_of(site)
+    network = SimulatedClinics({name: own.answer for name, own in clinics.items()})
+    total = summed.Totals(network, list(parts), Terms(secure=True), math.inf)
+    if (backbone := site.encoders.for_detector) is not None:
+        site = replace(site, weights=summed.fit_detector(total, backbone.channels))
+        clinics = clinics_of(site)
+        network.computes = {name: own.answer for name, own in clinics.items()}
+    fit, picked = summed.fit_heads(total, site.encoders.members, central.progress)
+    # Whoever simulates has all images, so the report's scores come straight from them.
+    logits = torch.cat([own.held[0][picked] for own in clinics.values()], 1)
+    labels = torch.cat([own.held[1] for own in clinics.values()])
+    return site, replace(fit, logits=logits, labels=labels), network.sent, total.count
+
+
+def _each_alone(
+    site: Clinic, parts: Mapping[str, list[Case]], sent: Mapping[str, int], progress: Progress
+) -> dict[str, Any]:
+    rows = {}
+    for name, own in parts.items():
+        scores = alone(replace(site, cases=own, progress=silent), site)
+        rows[name] = {"images": len(own), "sent": sent[name], "alone": scores}
+        progress("Clinics: each alone", len(rows), len(parts))
+    return rows
+
+
+def _within_budget(
+    out: Path, site: Clinic, parts: Mapping[str, list[Case]], privacy: Settings, flaws: list[str]
+) -> dict[str, Any]:
+    """Train on noised sums, beside the same head without noise and each clinic alone."""
+    training = [case for case in site.cases if case.fold != TEST]
+    site.encoded  # noqa: B018 (with the progress of all images; the clinics then read the cache)
+    examples = {
+        name: private.examples_of(replace(site, cases=own, progress=silent))
+        for name, own in (parts or {"one site": training}).items()
+    }
+    terms = terms_of(privacy, len(examples), "simulated")
+    budget = terms.budget
+    assert budget is not None
+    network = SimulatedClinics({name: private.summand(own) for name, own in examples.items()})
+    total = summed.Totals(network, list(examples), terms, math.inf)
+
+    def fitted(answer: Any, noise: float = 0.0) -> Fit:
+        return private.fit_head(
+            answer, noise, budget.releases, site.encoders, site.classes, site.progress
+        )
+
+    fit = fitted(
+        lambda question: total("sum", question=question)["sum"],
+        budget.site_noise * len(examples) ** 0.5,
+    )
+    fits = {
+        f"ε = {budget.epsilon:g}": fit,
+        "without noise": fitted(private.examples_of(site).answer),
+    }
+    fits |= {f"{name} alone, without noise": fitted(examples[name].answer) for name in parts}
+    about = private.scores_of(site, fits) | protection(terms, list(examples), total.count)
+    about |= {"verdict": headline(about), "notes": [private.LEFT_OUT, private.NOT_COVERED]}
+    about["notes"] += note_on_shared((c.record.group for c in own) for own in parts.values())
+    results = write_private_folder(out, site.classes, site.encoders, fit, about)
+    return results | {"notes": [*flaws, *results["notes"]]}
 
 
 def tested(fit: Fit, site: Clinic) -> dict[str, Any]:
@@ -162,21 +257,44 @@ def make_folder(out: Path) -> None:
 
 
 def write_folder(
-    out: Path, site: Clinic, fit: Fit, replies: Sequence[dict[str, Any]], about: dict[str, Any]
+    out: Path,
+    site: Clinic,
+    fit: Fit,
+    replies: Sequence[dict[str, Any]],
+    about: dict[str, Any],
+    private_notes: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Write the model, results.json and report.html. Examples come from `site`'s test images."""
-    results = {"notice": NOTICE, "version": __version__, "classes": list(site.classes), **about}
-    results |= evaluate(fit, replies)
+    """`write_figures` for the replies to `test`. Examples come from `site`'s test images."""
+    examples = examples_of(site, fit, replies[0]) if site.cases else {}
+    return write_figures(out, site, fit, about | evaluate(fit, replies), examples, private_notes)
+
+
+def write_figures(
+    out: Path,
+    site: Clinic,
+    fit: Fit,
+    figures: dict[str, Any],
+    examples: dict[str, Any] | None = None,
+    private_notes: Sequence[str] = (),
+) -> dict[str, Any]:
+    """Write the model, results.json and report.html, and return the results.
+
+    Examples and private notes may name files and patients. In the folder only the report has them,
+    and it then says that it is private.
+    """
+    results = {"notice": NOTICE, "version": __version__, "classes": list(site.classes), **figures}
+    results |= for_small_counts(results)
     if rare := [f"{c} ({n:.0f})" for c, n in zip(site.classes, fit.counts, strict=True) if n < 10]:
         results["notes"].append(
             f"Classes with under 10 training images are rarely recognized: {', '.join(rare[:8])}"
             + (f" and {len(rare) - 8} more." if rare[8:] else ".")
         )
-    examples = examples_of(site, fit, replies[0]) if site.cases else {}
+    full = results | {"notes": [*private_notes, *results["notes"]]}
+    page = report_page(full | {"private": bool(examples or private_notes)}, examples or {})
     try:
         save_model(out, site.classes, site.encoders, site.weights, fit)
         write_whole(out / "results.json", json.dumps(results).encode())
-        write_whole(out / "report.html", report_page(results, examples).encode(errors="replace"))
+        write_whole(out / "report.html", page.encode(errors="replace"))
     except OSError as error:
         raise InputError(f"--out {out}: cannot be written: {error.strerror}") from None
-    return results
+    return full

@@ -56,7 +56,7 @@ class SiteKeys(msgspec.Struct):
 
     def private(self) -> Any:
         """The key that signs requests."""
-        return serialization.load_pem_private_key(self.key.encode(), None)
+        return load_private(self.key)
 
 
 _Keys = TypeVar("_Keys", ServerKeys, SiteKeys)
@@ -86,7 +86,7 @@ def new_keys(folder: Path, names: Sequence[str]) -> None:
         if name in server.sites or name.lower() == "server" or (folder / f"{name}.key").exists():
             raise InputError(f"site name {name!r} is taken in {folder}")
         server.sites[name] = public_pem(key := new_key())
-        files[folder / f"{name}.key"] = SiteKeys(server.certificate, _private_pem(key), name)
+        files[folder / f"{name}.key"] = SiteKeys(server.certificate, private_pem(key), name)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for file, keys in (files | {path: server}).items():
@@ -107,7 +107,13 @@ def public_pem(key: ec.EllipticCurvePrivateKey) -> str:
     return key.public_key().public_bytes(_PEM, form).decode()
 
 
-def _private_pem(key: ec.EllipticCurvePrivateKey) -> str:
+def load_private(text: str) -> Any:
+    """The inverse of `private_pem`."""
+    return serialization.load_pem_private_key(text.encode(), None)
+
+
+def private_pem(key: ec.EllipticCurvePrivateKey) -> str:
+    """A private key as text, without a password."""
     form = serialization.PrivateFormat.PKCS8
     return key.private_bytes(_PEM, form, serialization.NoEncryption()).decode()
 
@@ -119,4 +125,4 @@ def _new_server() -> ServerKeys:
         name, name, key.public_key(), x509.random_serial_number(), *valid
     )
     certificate = builder.sign(key, hashes.SHA256()).public_bytes(_PEM).decode()
-    return ServerKeys(certificate, _private_pem(key), {})
+    return ServerKeys(certificate, private_pem(key), {})

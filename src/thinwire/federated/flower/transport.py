@@ -9,11 +9,13 @@ stay loaded and fetch no code. The price is that this file uses Flower's interna
 from __future__ import annotations
 
 import ipaddress
+import json
 import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.errors import InputError, ThinwireError
@@ -41,7 +43,8 @@ with needs("flwr==1.42.*", "a deployed run"):
     from flwr.supernode.fleet_http_client import FleetHttpClient
     from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-    from thinwire.federated.flower.keys import ServerKeys, SiteKeys, new_key, public_pem
+    from thinwire.federated.flower import keys as pem
+    from thinwire.federated.flower.keys import ServerKeys, SiteKeys
 
 _HEARTBEAT = 20
 """Seconds. A node is offline after twice this silence."""
@@ -204,23 +207,35 @@ def _fleet_only(app: Any) -> Any:
 
 
 class SuperNode:
-    """A site's side. It only connects outwards."""
+    """A site's side. It only connects outwards.
 
-    def __init__(self, address: Address, keys: SiteKeys | None):
+    Args:
+        address: the server's.
+        keys: the site's; needed off loopback.
+        file: remembers the session. After a kill the server takes it for alive for 40 s, and the
+            next process can end it at once. No two running processes may share the file.
+    """
+
+    def __init__(self, address: Address, keys: SiteKeys | None, file: Path | None = None):
         if keys is None:
             check_local(address)
             # Plain HTTP must not leave the machine through a proxy.
             exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
             os.environ["no_proxy"] = f"{exempt},{address.host}"
         self._address, self._keys = address, keys
-        self._key = keys.private() if keys else new_key()
-        self._node = node_pb2.Node()
+        self._key = keys.private() if keys else pem.new_key()
+        self._node, self._file = node_pb2.Node(), file
         self._client: Any = None
+        with suppress(OSError, ValueError, KeyError, TypeError):  # then the session expires
+            last = json.loads(file.read_bytes()) if file else {}
+            if last["server"] == str(address):
+                self._key = self._key if keys else pem.load_private(last["key"])
+                self._node = node_pb2.Node(node_id=last["node"])
 
     @contextmanager
     def connected(self) -> Iterator[None]:
         """A session. Any failure of the network inside it raises `DisconnectedError`."""
-        public = public_pem(self._key).encode()
+        public = pem.public_pem(self._key).encode()
         self._client = client = FleetHttpClient(
             f"{'https' if self._keys else 'http'}://{self._address}",
             interceptors=[NodeAuthHttpInterceptor(self._key, self._key.public_key())],
@@ -234,6 +249,7 @@ class SuperNode:
                     client.RegisterNode(fleet.RegisterNodeFleetRequest(public_key=public))
             hello = fleet.ActivateNodeRequest(public_key=public, heartbeat_interval=_HEARTBEAT)
             self._node = node = node_pb2.Node(node_id=client.ActivateNode(hello).node_id)
+            self._remember()
             beat = heartbeat_pb2.SendNodeHeartbeatRequest(node=node, heartbeat_interval=_HEARTBEAT)
             with _beating(lambda: client.SendNodeHeartbeat(beat)):
                 yield
@@ -279,6 +295,14 @@ class SuperNode:
                 object_ids_to_push=set(wanted.objects_to_push),
             )
 
+    def _remember(self) -> None:
+        if self._file:
+            key = None if self._keys else pem.private_pem(self._key)
+            session = {"server": str(self._address), "node": self._node.node_id, "key": key}
+            with suppress(OSError):
+                self._file.touch(0o600)
+                self._file.write_text(json.dumps(session))
+
     def _leave(self) -> None:
         if self._node.node_id:
             with suppress(httpx.HTTPError):
@@ -293,7 +317,7 @@ class SuperNode:
         if isinstance(error, httpx.HTTPStatusError):
             why = {
                 401: "the server was restarted, or the clocks differ by more than 5 seconds",
-                412: "this key was revoked, or is in use by another client",
+                412: "this key was revoked, or another client has used it in the last 40 s",
             }.get(error.response.status_code, why)
         elif (
             not self._keys and not self._node.node_id and not isinstance(error, httpx.ConnectError)

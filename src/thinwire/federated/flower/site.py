@@ -1,0 +1,231 @@
+"""A site of a deployed `fed` run: what it declares, and how it computes that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from thinwire.errors import InputError
+from thinwire.federated import summed, tallies
+from thinwire.federated.client import Client, State
+from thinwire.federated.flower.sites import Say
+from thinwire.federated.images import ImageWorkload
+from thinwire.federated.message import Message, group, numbered
+from thinwire.federated.privacy.classes import class_names, small_classes
+from thinwire.federated.privacy.gate import Field, Gate, Steps
+from thinwire.federated.privacy.head import Examples
+from thinwire.federated.privacy.patients import split_by_patient
+from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.terms import Terms
+from thinwire.federated.settings import Settings
+from thinwire.federated.store import Store
+from thinwire.federated.weights import checksum
+from thinwire.federated.workload import build_model
+from thinwire.units import format_size
+from thinwire.vision.holdout import hold_out
+from thinwire.vision.images import TASKS, ImageSet
+from thinwire.vision.splits import train_test
+from thinwire.vision.task import ModelSettings, VisionTask
+
+_FEW = 5
+
+
+def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str] = ()) -> Steps:
+    """All that a site sends. `words` are the kinds of error and the layout of its model."""
+    names = Field(class_names(classes), (*classes, *TASKS))
+    steps: dict[str, Mapping[str, Field]] = {
+        "labels": {
+            "classes": names,
+            "category_ids": Field("their numbers, if its label files give any", classes),
+        }
+    }
+    if terms.budget:
+        return steps | {"prepare": {"classes": names}, **summed.steps_of(terms), "evaluate": {}}
+    samples = Field("the number of its training images")
+    steps["prepare"] = {"classes": names, "samples": samples}
+    if terms.secure:
+        return steps | {**summed.steps_of(terms), "evaluate": tallies.FIELDS}
+    update = Field("each round's number, model update, loss and number of samples")
+    steps["train"] = dict.fromkeys(
+        ("round", "params", "change", "buffers", "loss", "seen", "resend"), update
+    ) | {
+        "samples": samples,
+        "error": Field("the kind of an error, without its text", words),
+        "layout": Field("the names and shapes of its model's tensors, if they differ", words),
+    }
+    counts = Field(tallies.FIELDS["counts"].text)
+    detections = Field("with boxes, each detection's class, confidence and outcome")
+    return steps | {"evaluate": {"header": counts, "counts": counts, "detections": detections}}
+
+
+class Site:
+    """A site's side.
+
+    Args:
+        images: all that it has; it divides them into a training and a test set.
+        folder: keeps error memory and local layers over a restart, and gets the final model.
+        device: where it computes.
+        model: its own name for the server's model, such as a local folder.
+        say: prints a line.
+        gate: all replies pass it.
+        as_before: reads the images again with `legacy`, for a run whose plan stores no rules.
+    """
+
+    def __init__(
+        self,
+        images: ImageSet,
+        folder: Path,
+        device: str,
+        model: str | None,
+        say: Say,
+        gate: Gate | None = None,
+        as_before: Callable[[], ImageSet] | None = None,
+    ):
+        self._images, self._folder, self._device = images, folder, device
+        self._model, self._say, self._gate = model, say, gate or Gate("site", say=say)
+        self._as_before = as_before or (lambda: images)
+        self._store = Store(folder / "checkpoints" / "site", {})
+        self._classes = {task: list(images.classes_of(task)) for task in images.tasks}
+        self._prepared: tuple[dict[str, Any], bool] | None = None
+        self._words = {kind.value for kind in Kind}
+
+    def declare(self, terms: Terms) -> Steps:
+        """All that this site sends."""
+        classes = dict.fromkeys(name for own in self._classes.values() for name in own)
+        return declared(terms, classes, self._words)
+
+    def answer(self, request: dict[str, Any]) -> Any:
+        """The reply to a request of `Coordinator`."""
+        reply = self._gate.answer(request, self.declare, self._compute)
+        if request["step"] != "train":
+            return reply
+        tensors = {name: reply.pop(name) for name in ("params",) if name in reply}
+        for name in ("change", "buffers"):
+            tensors |= numbered(name, reply.pop(name))
+        return Message(tensors, reply).to_bytes()
+
+    def _compute(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        step, terms = request["step"], Terms.of(request)
+        if step == "labels":
+            named = {name for own in self._classes.values() for name in own}
+            ids = {name: i for name, i in self._images.category_ids.items() if name in named}
+            return {"classes": self._classes, "category_ids": ids}
+        # Every request has the plan, so a site that was restarted can answer at once.
+        if (wanted := (request["plan"], bool(terms.budget))) != self._prepared:
+            self._prepared = None
+            self._prepare(*wanted)
+            self._prepared = wanted
+        if step == "prepare":
+            own = self._classes[self._task.settings.task]
+            return {"classes": own, "samples": len(self._records)}
+        if step == "train":
+            return self._train(Message.from_bytes(request["job"]))
+        if step == "update":
+            return self._update(request)
+        if request["model"] != self._client.weights.digest:
+            raise RefusalError(Kind.MODEL)
+        if step == "sum":
+            return {"sum": self._examples.answer(**request["arguments"])}
+        return self._evaluate(request, terms)
+
+    def _prepare(self, plan: dict[str, Any], private: bool) -> None:
+        chosen, settings = ModelSettings(**plan["model"]), Settings(**plan["settings"])
+        source, colon, _ = chosen.model.partition(":")
+        if colon and source not in ("torchvision", "hf", "hf-hub") and not self._model:
+            raise RefusalError(
+                Kind.FUNCTION,
+                f"the model {chosen.model} is a Python function. A site only runs it if its own "
+                "command names it with --model",
+            )
+        legacy = "rules" not in plan and not private
+        images = self._as_before() if legacy else self._images
+        try:
+            images = images.for_task(chosen.task)
+            if chosen.task == "segmentation":  # tools call it background, _background_ or void
+                images = replace(images, mask_classes=(chosen.classes[0], *images.mask_classes[1:]))
+            images = images.with_classes(chosen.task, chosen.classes)
+        except InputError as error:
+            raise RefusalError(Kind.CLASSES, str(error)) from None
+        if private:
+            train, test = split_by_patient(images, settings.seed)
+        elif legacy:
+            train, test = train_test(images, seed=settings.seed, task=chosen.task)
+        else:
+            train, test = hold_out(images, task=chosen.task, seed=settings.seed)
+        for line in train.notes[len(images.notes) :]:
+            self._say(line)
+        self._say(f"Preparing {len(train):,} training and {len(test):,} test images")
+        chosen = replace(chosen, model=self._model or chosen.model)
+        try:
+            self._task = task = VisionTask(chosen, settings.seed, self._device, legacy=legacy)
+        except InputError as error:
+            raise RefusalError(Kind.LOADING, str(error)) from None
+        self._records, self._test = task.prepare(train), task.prepare(test)
+        for path, why in task.skipped.items():
+            self._say(f"{path}: {why}; skipped")
+        workload = ImageWorkload(task, self._records)
+        self._client = Client(workload, build_model(workload, settings), settings)
+        self._words |= {text for pair in self._client.weights.layout.items() for text in pair}
+        if private:
+            if not self._records:
+                raise RefusalError(Kind.EMPTY)
+            self._examples = Examples(*workload.examples(torch.arange(len(self._records))))
+            unit = "patient" if any(record.group for record in self._records) else "image"
+            self._say(f"The budget protects each {unit}")
+        elif chosen.task == "classification":
+            for line in small_classes(self._records, _FEW):
+                self._say(line)
+        kept = self._store.load()
+        fresh = {"run": plan["run"], "round": 0, "before": {}, "after": {}}
+        self._kept = kept if kept and kept["run"] == plan["run"] else fresh
+
+    def _state_before(self, number: int) -> State:
+        # A round that is repeated must start from the same state.
+        return self._kept["after" if number > self._kept["round"] else "before"]
+
+    def _keep(self, number: int, after: State) -> None:
+        self._kept |= {"round": number, "before": self._state_before(number), "after": after}
+        if after:
+            self._store.save(self._kept)
+
+    def _train(self, job: Message) -> dict[str, Any]:
+        number = job.info["round"]
+        reply, after = self._client.train(
+            job, range(len(self._records)), self._state_before(number)
+        )
+        self._keep(number, after)
+        info = dict(reply.info)
+        outcome = info.get("traceback") or info.get("error", "its model differs from the server's")
+        if "loss" in info:
+            outcome = f"loss {info['loss']:.4f}, sending {format_size(reply.nbytes)}"
+        self._say(f"round {number}: {outcome}")
+        if "traceback" in info:
+            self._gate.record("train", {}, not_sent=info["traceback"])
+            info["error"] = Kind.TRAINING.value
+        lists = {name: group(name, reply.tensors) for name in ("change", "buffers")}
+        return {**reply.tensors, **info, **lists}
+
+    def _update(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        number, index = request["info"]["round"], range(len(self._records))
+        before = self._state_before(number)
+        values, after = summed.weighted_update(self._client, request, index, before)
+        self._keep(number, after)
+        self._say(f"round {number}: loss {values['loss']:.4f}")
+        return values
+
+    def _evaluate(self, request: Mapping[str, Any], terms: Terms) -> Mapping[str, Any]:
+        self._client.weights.write(*request["weights"])
+        self._client.personalize(self._kept["after"])
+        self._task.save(self._folder / "model", self._images.category_ids)
+        tally = self._task.evaluate(self._test)
+        scores = tally.scores(self._task.settings.classes).overall
+        listed = ", ".join(f"{name} {value:.1%}" for name, value in scores.items()) or "no score"
+        self._say(f"On this site's {tally.images:,} test images: {listed}")
+        self._say(f"Model: {self._folder / 'model'}")
+        if not terms.secure:
+            return tally.arrays()
+        return tallies.summable(tally) | {"subject": f"scores of {checksum(request['weights'][0])}"}

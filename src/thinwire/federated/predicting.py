@@ -1,0 +1,90 @@
+"""Predictions of a model that `fed train`, `fed server` or `fed client` has saved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from PIL import Image
+
+from thinwire.errors import InputError
+from thinwire.vision import image_files
+from thinwire.vision.decode import ImageError
+from thinwire.vision.predictions import Prediction
+from thinwire.vision.task import VisionTask
+
+MIN_CONFIDENCE = 0.5
+"""Of the boxes that are given by default."""
+
+
+def predict(
+    folder: Path,
+    images: Sequence[Path],
+    device: str = "cpu",
+    masks: Path | None = None,
+    confidence: float | None = None,
+) -> Iterator[dict[str, Any]]:
+    """One result for each image, in order. An unreadable image has an "error".
+
+    Args:
+        folder: a run's folder, or the model's folder in it.
+        images: files, or folders of them.
+        device: where the model computes.
+        masks: a folder for a segmenter's masks, as PNG files of class numbers.
+        confidence: the least that a detector's boxes need.
+    """
+    if (folder / "skin.json").is_file():
+        raise InputError(f"{folder} holds a model of `skin`: use `thinwire skin predict`")
+    if not (files := image_files(images)):
+        raise InputError(f"no images in {', '.join(map(str, images))}")
+    task = VisionTask.load(folder / "model" if (folder / "model").is_dir() else folder, device)
+    kind, classes = task.settings.task, task.settings.classes
+    for option, value, needed in (
+        ("--masks", masks, "segmentation"),
+        ("--confidence", confidence, "detection"),
+    ):
+        if value is not None and kind != needed:
+            raise InputError(f"{option} is for {needed}, and {folder} holds a model for {kind}")
+    least, names = MIN_CONFIDENCE if confidence is None else confidence, set[str]()
+    for file in files:
+        try:
+            (found,) = task.predict([file])
+        except ImageError as error:
+            yield {"image": str(file), "error": error.problem}
+            continue
+        result = {"image": str(file), **_plain(found, classes, least)}
+        if masks and found.mask is not None:
+            name = Path(file).stem
+            names.add(name := f"{name}-{len(names)}" if name in names else name)
+            result["mask"] = str(_save(Image.fromarray(found.mask.numpy()), masks, name, files))
+        yield result
+
+
+def _plain(found: Prediction, classes: Sequence[str], least: float) -> dict[str, Any]:
+    if found.probabilities is not None:
+        shares = dict(zip(classes, found.probabilities.tolist(), strict=True))
+        return {"label": classes[int(found.probabilities.argmax())], "probabilities": shares}
+    if found.mask is not None:
+        pixels = found.mask.flatten().bincount(minlength=len(classes)) / found.mask.numel()
+        return {"areas": dict(zip(classes, pixels.tolist(), strict=True))}
+    assert found.boxes is not None
+    assert found.labels is not None
+    assert found.scores is not None
+    rows = zip(found.boxes.round().int().tolist(), found.labels, found.scores.tolist(), strict=True)
+    boxes = [{"box": box, "label": classes[int(c)], "confidence": p} for box, c, p in rows]
+    return {"boxes": [box for box in boxes if box["confidence"] >= least]}
+
+
+def _save(mask: Image.Image, folder: Path, name: str, inputs: Sequence[Any]) -> Path:
+    path = folder / f"{name}.png"
+    if path.exists() and any(
+        path.samefile(file) for file in inputs if Path(file).name == path.name
+    ):
+        raise InputError(f"--masks {folder}: {path} is one of the images; give another folder")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        mask.save(path)
+    except OSError as error:
+        raise InputError(f"--masks {folder}: cannot be written: {error.strerror}") from None
+    return path

@@ -1,0 +1,48 @@
+"""A split into training and test images under which one patient changes no other patient's side."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from thinwire.federated.privacy.ledger import content_digest
+from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record
+
+
+def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSet]:
+    """The data's own split, or else about a fifth of the patients as the test set.
+
+    A budget bounds what one patient can change. Splits that balance classes or look for
+    near-duplicates don't fit it: there, one more patient can move many others. For the same
+    reason each image of more than 8 bits is scaled by its own extremes, not by those of the set.
+    """
+    records = (replace(r, levels=OWN_EXTREMES) if r.levels else r for r in images)
+    images = replace(images, records=tuple(records))
+    train, test = images.split("train", None), images.split("test") or images.split("val")
+    if train and test:
+        tested = {(r.client, r.group) for r in test if r.group}
+        kept = (i for i, r in enumerate(train) if (r.client, r.group) not in tested)
+        return train.subset(kept), test
+    held = [_is_held_out(record, seed) for record in images]
+    return (
+        images.subset(i for i, out in enumerate(held) if not out),
+        images.subset(i for i, out in enumerate(held) if out),
+    )
+
+
+def note_on_shared(parts: Iterable[Iterable[str | None]]) -> list[str]:
+    """A sentence, if simulated sites with these patients have some of them in common."""
+    homes = Counter(patient for own in parts for patient in set(own) if patient)
+    if not (shared := sum(count > 1 for count in homes.values())):
+        return []
+    return [
+        f"Patients at several sites: {shared:,}. The budget holds for each site's images of them, "
+        "not for all of their images together."
+    ]
+
+
+def _is_held_out(record: Record, seed: int) -> bool:
+    name = record.group or content_digest(record.path)
+    return int.from_bytes(hashlib.sha256(ascii((seed, name)).encode()).digest()[:8]) % 5 == 0

@@ -1,0 +1,97 @@
+"""Calibration by Newton's method, from losses and derivatives that clinics can add.
+
+Probabilities are softmax(scale × logits + offsets + log counts). As in Platt scaling, the targets
+are softened by one image, so that a few separable images don't yield certainty.
+
+Shapes: N images, C classes, P sets of logits that are calibrated side by side.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+PRESENT = -1e10
+"""Logits below it stand for a class without training images."""
+
+_LEAST, _MOST = math.exp(-7), math.exp(7)  # of the scale, for logits with a spread of 1
+_MAX_STEPS = 40
+
+
+def _relative(logits_NC: Tensor) -> Tensor:
+    return (logits_NC.double() - logits_NC.amax(1, keepdim=True)) * (logits_NC > PRESENT)
+
+
+def spread_sum(logits_NC: Tensor) -> Tensor:
+    """The sum over images of the logits' mean distance from the largest."""
+    return _relative(logits_NC).abs().mean(1).sum()
+
+
+def loss_sums(
+    logits_NC: Tensor, labels: Tensor, counts_C: Tensor, size: int, spread: float, point: Tensor
+) -> Tensor:
+    """The log loss of these images, its gradient and its Hessian, in one vector.
+
+    Args:
+        logits_NC: from heads that haven't seen the images.
+        labels: their classes.
+        counts_C: the training images of each class, at all clinics.
+        size: the images that are calibrated on, at all clinics.
+        spread: the logits are divided by it.
+        point: the scale, then the offsets.
+    """
+    z = _relative(logits_NC) / spread
+    prior = counts_C.double().log().where(logits_NC > PRESENT, -1e4)
+    targets = (size * F.one_hot(labels, len(counts_C)) + prior.softmax(1)) / (size + 1)
+    log_p = (point[0] * z + point[1:] + prior).log_softmax(1)
+    p = log_p.clamp(min=-50).exp()  # denormal numbers are slow
+    error, centred = p - targets, z - (p * z).sum(1, keepdim=True)
+    hessian = torch.block_diag((p * centred**2).sum(), p.sum(0).diag() - p.T @ p)
+    hessian[0, 1:] = hessian[1:, 0] = (p * centred).sum(0)
+    first = torch.stack([-(targets * log_p).sum(), (error * z).sum()])
+    return torch.cat([first, error.sum(0), hessian.flatten()])
+
+
+def solve(
+    sums_at: Callable[[Tensor, Tensor], Tensor], spread_sums_P: Tensor, size: int, num_classes: int
+) -> tuple[Tensor, Tensor, Tensor]:
+    """The scales (P) and offsets (P × C) with the least log loss, and that loss (P).
+
+    `sums_at(spreads, points)` gives the total of `loss_sums` for each of the P sets of logits.
+    """
+    spreads, width = spread_sums_P / size + 1e-6, 1 + num_classes
+    penalty = torch.ones(width, dtype=torch.float64)  # a standard normal prior on the offsets
+    penalty[0] = 0
+    best = (_LEAST * (1 - penalty)).repeat(len(spreads), 1)
+    least, step = torch.full_like(spreads, math.inf), torch.zeros_like(best)
+    for _ in range(_MAX_STEPS):
+        point = best + step
+        sums = sums_at(spreads, point)
+        loss = sums[:, 0] + (penalty * point**2).sum(1) / 2
+        slope = sums[:, 1 : 1 + width] + penalty * point
+        hessian = sums[:, 1 + width :].view(-1, width, width) + (penalty + 1e-9).diag()
+        newton = -torch.linalg.solve(hessian, slope)
+        # Where the scale would leave its range, it stops there and the offsets make up for it.
+        newton[:, 0] = (point[:, 0] + newton[:, 0]).clamp(_LEAST, _MOST) - point[:, 0]
+        rest = slope[:, 1:] + hessian[:, 1:, 0] * newton[:, :1]
+        newton[:, 1:] = -torch.linalg.solve(hessian[:, 1:, 1:], rest)
+        better = loss <= least + 1e-8
+        best, least = point.where(better[:, None], best), loss.where(better, least)
+        step = newton.where(better[:, None], step / 2)
+        if better.all() and (slope * step).sum(1).abs().max() < 1e-8 * size:
+            break
+    return best[:, 0] / spreads, best[:, 1:].float(), least / size
+
+
+def calibrate(logits_NC: Tensor, labels: Tensor, counts_C: Tensor) -> tuple[float, Tensor, float]:
+    """The scale, the offsets and the loss for held-out logits that are all in one place."""
+
+    def sums_at(spreads: Tensor, points: Tensor) -> Tensor:
+        return loss_sums(logits_NC, labels, counts_C, len(labels), float(spreads), points[0])[None]
+
+    scale, offsets, loss = solve(sums_at, spread_sum(logits_NC)[None], len(labels), len(counts_C))
+    return float(scale), offsets[0], float(loss)

@@ -1,0 +1,66 @@
+"""The folder of a training within a privacy budget."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire._base.files import write_whole
+from thinwire._version import __version__
+from thinwire.errors import InputError
+from thinwire.federated.attendance import Attendance
+from thinwire.federated.page import sites_page, sites_table
+from thinwire.federated.privacy.terms import Terms
+from thinwire.report.table import Table
+from thinwire.report.words import score_words
+from thinwire.skin.encoders import Encoders
+from thinwire.skin.fields import listed
+from thinwire.skin.fitting import Fit
+from thinwire.skin.model import save_model
+from thinwire.skin.settings import NOTICE
+
+
+def protection(terms: Terms, names: Sequence[str], num_rounds: int) -> dict[str, Any]:
+    """The entries of results.json that say who is in a result, and what left them."""
+    rounds = list(range(1, num_rounds + 1))
+    return {
+        "sites": {name: vars(Attendance(rounds=rounds)) for name in names},
+        "privacy": terms.summary(),
+        "protection": [*terms.sentences(), *(f"A clinic sent {text}." for text in listed(terms))],
+    }
+
+
+def write_private_folder(
+    out: Path, classes: Sequence[str], encoders: Encoders, fit: Fit, about: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Write the model, results.json and report.html.
+
+    `about` has the entries of `protection`, a "verdict", "notes", and in a simulation "models".
+    """
+    results = {"notice": NOTICE, "version": __version__, "classes": list(classes), **about}
+    sites = {name: Attendance(**own) for name, own in results["sites"].items()}
+    sections = [("Clinics", "Each round is one noised sum.", sites_table(sites, {}))]
+    if "models" in results:
+        table = Table("model", "mean AUC", "balanced accuracy")
+        for name, row in results["models"].items():
+            auc, accuracy = (row["test"][key] for key in ("auc", "balanced_accuracy"))
+            table.add_row(name, score_words(auc), score_words(accuracy, ".1%"))
+        sections.insert(0, ("Scores", "The clinics are simulated, with one test set.", table))
+    page = sites_page(
+        "thinwire skin",
+        results["verdict"],
+        facts={"classes": len(classes)},
+        notices=[NOTICE, *results["notes"]],
+        sections=sections,
+        protection=results["protection"],
+        settings={"classes": ", ".join(classes), "members": ", ".join(map(str, encoders.members))},
+    )
+    try:
+        save_model(out, classes, encoders, None, fit)
+        write_whole(out / "results.json", json.dumps(results).encode())
+        write_whole(out / "report.html", page)
+    except OSError as error:
+        raise InputError(f"--out {out}: cannot be written: {error.strerror}") from None
+    return results

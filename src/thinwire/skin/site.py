@@ -1,0 +1,149 @@
+"""A clinic of a deployed run. Its features stay in the user's cache, shared with `skin train`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, lru_cache
+from typing import Any
+
+import torch
+
+from thinwire.errors import InputError
+from thinwire.federated.privacy.classes import small_classes
+from thinwire.federated.privacy.gate import Gate, Steps
+from thinwire.federated.privacy.head import Examples
+from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.terms import Terms
+from thinwire.report.words import score_words
+from thinwire.skin import private
+from thinwire.skin.clinic import Clinic, census
+from thinwire.skin.encoders import Encoders, frozen_encoders
+from thinwire.skin.fields import declared
+from thinwire.skin.fitting import Blend, Fit
+from thinwire.skin.folds import TEST, Case, split_cases
+from thinwire.skin.progress import Progress, shown
+from thinwire.skin.scores import brief
+from thinwire.skin.settings import Member
+from thinwire.skin.summed import Summands
+from thinwire.skin.training import FEW_PATIENTS, alone
+from thinwire.vision.images import ImageSet
+
+
+class ClinicSite:
+    """Answers the requests of `deployed.serve`. Each has all that a restarted clinic needs.
+
+    Args:
+        images: all that the clinic has.
+        device: where it computes.
+        model: its own names for the server's backbones, such as folders, separated by commas.
+        say: prints a line.
+        gate: all replies pass it.
+    """
+
+    def __init__(
+        self,
+        images: ImageSet,
+        device: str,
+        model: str | None = None,
+        say: Callable[[str], object] = lambda _: None,
+        gate: Gate | None = None,
+    ):
+        self._images, self._device, self._model, self._say = images, device, model, say
+        self._gate = gate or Gate("clinic", say=say)
+        self._progress: Progress = lambda *_: None
+        self._encoders = lru_cache(1)(self._load)
+        self._key: Any = None
+        self._examples: Examples | None = None
+
+    def declare(self, terms: Terms) -> Steps:
+        """All that this clinic sends."""
+        return declared(terms, self._images.classes)
+
+    def answer(self, request: Mapping[str, Any]) -> Any:
+        """The reply to one request."""
+        with shown() as self._progress:
+            return self._gate.answer(request, self.declare, self._compute)
+
+    @cached_property
+    def _cases(self) -> list[Case]:
+        cases, notes = split_cases(self._images, progress=self._progress)
+        training = [case.record for case in cases if case.fold != TEST]
+        for line in (*notes, *small_classes(training, FEW_PATIENTS)):
+            self._say(line)
+        return cases
+
+    @cached_property
+    def _private_cases(self) -> list[Case]:
+        cases = private.private_cases(self._images)
+        unit = "patient" if any(case.record.group for case in cases) else "image"
+        self._say(f"The budget protects each {unit}")
+        return cases
+
+    def _compute(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        step, terms = request["step"], Terms.of(request)
+        cases = self._private_cases if terms.budget else self._cases
+        names = {"classes": sorted({str(case.record.label) for case in cases})}
+        if step == "census" and not terms.secure:
+            return names | census(cases) | {"no_patient": sum(not c.record.group for c in cases)}
+        summands = self._summands_for(request, cases)
+        clinic, arguments = summands.clinic, request.get("arguments", {})
+        if step == "classes":
+            return names
+        if step == "sum":
+            self._examples = self._examples or private.examples_of(clinic)
+            return {"sum": self._examples.answer(arguments["question"])}
+        if step == "score" or (step == "test" and terms.secure):
+            self._say_score(clinic, arguments)
+        if terms.budget:
+            return {}
+        if terms.secure:
+            return summands.answer(request)
+        reply = getattr(clinic, step)(**arguments)
+        if step == "test":
+            return reply | {"alone": alone(clinic, clinic)}
+        return reply if step == "validate" else {"sums": reply}
+
+    def _summands_for(self, request: Mapping[str, Any], cases: Sequence[Case]) -> Summands:
+        members, weights = tuple(Member(*own) for own in request["members"]), request["weights"]
+        encoders = self._encoders(members, request["with_detector"])
+        if encoders.digests() != list(request["digests"]):
+            raise RefusalError(
+                Kind.MODEL,
+                "this clinic's pretrained weights differ from the server's: fetch them again, or "
+                "give a copy of the server's with --model",
+            )
+        key = encoders, id(cases), request["classes"], weights is not None and weights.tolist()
+        if key != self._key:
+            clinic = Clinic(cases, request["classes"], encoders, weights, self._show)
+            self._key, self._summands, self._examples = key, Summands(clinic), None
+        return self._summands
+
+    def _show(self, stage: str, done: int, total: int) -> None:
+        self._progress(stage, done, total)
+
+    def _load(self, members: Sequence[Member], with_detector: bool) -> Encoders:
+        theirs = list(dict.fromkeys(member.backbone for member in members))
+        ours = self._model.split(",") if self._model else theirs
+        if len(ours) != len(theirs):
+            raise RefusalError(
+                Kind.MODEL,
+                f"--model {self._model}: the server uses {', '.join(theirs)}. Give a folder for "
+                "each, in this order and separated by commas",
+            )
+        own = [member._replace(backbone=ours[theirs.index(member.backbone)]) for member in members]
+        try:
+            return frozen_encoders(own, with_detector, self._device)
+        except InputError as error:
+            raise RefusalError(Kind.LOADING, f"{error}. --model takes a local copy") from None
+
+    def _say_score(self, clinic: Clinic, model: Mapping[str, Any]) -> None:
+        """The server doesn't learn a single clinic's score, so the clinic prints it."""
+        logits, labels = private.logits_on_test(clinic, model["final"])
+        if len(labels):
+            blends, none = {"ensemble": Blend(*model["blends"][-1])}, torch.zeros(0)
+            scores = brief(Fit([], blends, model["counts"], none, 0.0, none, none), logits, labels)
+            self._say(
+                f"On this clinic's {len(labels):,} test images: mean AUC "
+                f"{score_words(scores['auc'])}, balanced accuracy "
+                f"{score_words(scores['balanced_accuracy'], '.1%')}"
+            )
