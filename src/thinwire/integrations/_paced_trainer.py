@@ -146,7 +146,7 @@ class PacedTrainer:
         self._loss = torch.stack([self._backward(model, x, num_items) for x in batches]).sum()
         self._norm = self._clip(model.parameters(), trainer.args.max_grad_norm or float("inf"))
         self._step()
-        model.zero_grad()
+        self._loop.optimizer.zero_grad()
 
 
 def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[None]:

@@ -8,9 +8,13 @@ import re
 import sys
 from typing import TYPE_CHECKING, Any
 
+from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.loop._ddp_base import AbstractHook, Part
 from thinwire.loop._ddp_checkpoints import KEY, gather_parts
+from thinwire.loop._ddp_files import complete_file
+from thinwire.loop._ddp_group import end_with_one_model
+from thinwire.loop._ddp_waits import between_rounds
 from thinwire.loop._wrappers import keep_frozen, release_frozen, replaced
 from thinwire.loop.ddp import HookSettings
 from thinwire.methods import Method
@@ -37,7 +41,7 @@ class ThinwireCallback(Callback):
     nothing. For Fabric, call `tw.ddp_hook` after `setup`.
 
     Args:
-        method: "auto" or another method, as for `tw.ddp_hook`.
+        method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk".
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: of the method.
@@ -52,7 +56,7 @@ class ThinwireCallback(Callback):
     def __init__(
         self,
         *,
-        method: str | Method = "gtopk",
+        method: str | Method | None = None,
         deadline: float = 300.0,
         interface: str | None = None,
         **settings: Any,
@@ -66,22 +70,26 @@ class ThinwireCallback(Callback):
         self.hook: AbstractHook | None = None
         self._loaded: dict[int, Part] | None = None
         self._sharing = contextlib.ExitStack()
+        watch_process_groups(interface)
 
     def __getstate__(self) -> dict[str, Any]:
         """Without the connections, for a Trainer that is pickled or copied."""
         return vars(self) | {"hook": None, "_sharing": contextlib.ExitStack()}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Keep DDP from broadcasting the model: digests are compared instead."""
+        """Keep DDP from broadcasting the model, and give the checkpoint to hosts that lack it."""
         self._loaded = None
         if stage == "fit":
             vars(trainer.strategy).get("_ddp_kwargs", {}).setdefault("init_sync", False)
+            _complete_checkpoint(trainer)
         elif self.hook is not None and self.hook.model is pl_module:
             keep_frozen(pl_module)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Leave the module as it was."""
+        """Leave the module as it was, and check that all ranks end a training with one model."""
         release_frozen(pl_module)
+        if stage == "fit" and self.hook is not None and self.hook.comm.size > 1:
+            end_with_one_model(pl_module)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Keep the method's state until the training starts."""
@@ -102,6 +110,26 @@ class ThinwireCallback(Callback):
 
         # No event comes before the weights are taken, and none at all with `weights_only`.
         hook.undo.enter_context(replaced(trainer, save_checkpoint=save_shared))
+        epoch_loop = trainer.fit_loop.epoch_loop
+        ask = getattr(epoch_loop, "_broadcast_sigterm_tensor", None)
+        begin = getattr(epoch_loop.val_loop, "_on_evaluation_epoch_start", None)
+
+        def ask_after_rounds() -> None:
+            """Lightning asks rank 0 before each batch whether it has been told to stop."""
+            steps = trainer.global_step // max(len(trainer.optimizers), 1)
+            if ask is not None and not between_rounds(hook.method, steps):
+                ask()
+
+        def begin_and_compare() -> None:
+            """Other callbacks may have put other weights in, such as a moving average."""
+            assert begin is not None
+            begin()
+            self.on_validation_start(trainer, pl_module)
+
+        hook.undo.enter_context(replaced(epoch_loop, _broadcast_sigterm_tensor=ask_after_rounds))
+        hook.undo.enter_context(
+            replaced(epoch_loop.val_loop, _on_evaluation_epoch_start=begin_and_compare)
+        )
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Add all ranks' states."""
@@ -154,3 +182,18 @@ class ThinwireCallback(Callback):
         self._sharing.close()
         if self.hook is not None:
             self.hook.leave(exception)
+
+
+def _complete_checkpoint(trainer: Any) -> None:
+    """Lightning writes a checkpoint on rank 0 only, and reads it on every rank."""
+    connector = vars(trainer).get("_checkpoint_connector")
+    restore = getattr(connector, "_restore_modules_and_callbacks", None)
+    if restore is None or trainer.world_size == 1:
+        return
+    once = contextlib.ExitStack()
+
+    def complete_and_restore(path: Any = None, *args: Any, **kwargs: Any) -> None:
+        once.close()
+        restore(complete_file(path and str(path)), *args, **kwargs)
+
+    once.enter_context(replaced(connector, _restore_modules_and_callbacks=complete_and_restore))

@@ -3,33 +3,44 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
-import json
 import math
-import os
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations._paced_trainer import PacedTrainer, pacing_hint
+from thinwire.integrations._trainer_checkpoints import (
+    agreed_checkpoint,
+    last_checkpoint,
+    remove_orphans,
+    tell_of_other_place,
+)
+from thinwire.integrations._trainer_steps import TrainerSteps
+from thinwire.loop._control import Control
 from thinwire.loop._ddp_base import AbstractHook
-from thinwire.loop._ddp_checkpoints import part_file, read_parts, write_part
+from thinwire.loop._ddp_checkpoints import read_parts, write_part
+from thinwire.loop._ddp_group import end_with_one_model
 from thinwire.loop._ddp_loop import LoopHook
-from thinwire.loop._talk import Talk
 from thinwire.loop._wrappers import alive, ddp_in, replaced
 from thinwire.loop.ddp import HookSettings
 from thinwire.loop.launch import current_launch
 from thinwire.methods import Method
+from thinwire.units import format_size
 
 try:
-    from accelerate import PartialState
-    from accelerate.utils import gather_object
-    from transformers import Trainer, TrainerCallback
+    import accelerate  # noqa: F401
+    from transformers import Trainer, TrainerCallback, __version__
 except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
 
 __all__ = ["ThinwireCallback", "last_checkpoint"]
+
+_PREPARED = "_thinwire_prepared"
 
 
 class ThinwireCallback(TrainerCallback):
@@ -64,7 +75,8 @@ class ThinwireCallback(TrainerCallback):
         if (role := current_launch().role) is not None:
             self._events = role.trainer_events(self, {"method": method or "auto", **arguments})
         else:
-            self._events = _RankEvents(self, HookSettings.of(method or "gtopk", **arguments))
+            self._events = _RankEvents(self, HookSettings.of(method, **arguments))
+            watch_process_groups(interface)
 
     @property
     def hook(self) -> AbstractHook | None:
@@ -73,8 +85,8 @@ class ThinwireCallback(TrainerCallback):
 
 
 def _passed_on(event: str) -> Callable[..., Any]:
-    def method(self: ThinwireCallback, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self._events, event)(*args, **kwargs)
+    def method(self: ThinwireCallback, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return getattr(self._events, event)(args, state, control, **kwargs)
 
     return method
 
@@ -91,14 +103,15 @@ class _RankEvents(TrainerCallback):
         self._callback, self._settings = callback, settings
         self.hook: AbstractHook | None = None
         self._paced: PacedTrainer | None = None
+        self._steps: TrainerSteps | None = None
         self._sharing = contextlib.ExitStack()
         # `add_callback` tells a callback nothing before the model is wrapped.
         for trainer in alive("transformers.trainer", "Trainer"):
-            _spare_broadcast(trainer)
+            _prepare(trainer)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Keep DDP from broadcasting the model: digests are compared instead."""
-        _spare_broadcast(_caller()["self"])
+        """Prepare the Trainer for what happens before and after the training."""
+        _prepare(_caller()["self"])
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start the method on the model that the Trainer has just wrapped, or resume it."""
@@ -113,30 +126,36 @@ class _RankEvents(TrainerCallback):
         # Last, to see what the others have asked for.
         handler, ours = trainer.callback_handler, self._callback
         handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
-        steps = Talk(hook.comm).share(state.global_step, "first step")
+        steps = Control(hook.comm).share(state.global_step, "first step")
         if len(set(steps)) > 1:
             raise InputError(
-                f"the ranks resume at different steps, by rank: {steps}. Pass "
-                "resume_from_checkpoint=last_checkpoint(args.output_dir), from "
-                "thinwire.integrations.transformers; hosts with folders of their own also need "
-                "save_on_each_node=True"
+                f"the ranks resume at different steps, by rank: {steps}. Name the same checkpoint "
+                "on all ranks, or pass resume_from_checkpoint=True for the newest"
             )
-        if checkpoint and state.global_step:
-            hook.resume(read_parts(hook, checkpoint), state.global_step)
         loader = kwargs["train_dataloader"]
+        if checkpoint and state.global_step:
+            _resume(trainer, hook, Path(checkpoint), loader)
+        if hook.comm.size > 1 and not hook.comm.rank:
+            _warn_of_broadcast(trainer)
         hook.expect(state.max_steps, pacing_hint(loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
-        _log_losses(trainer, hook)
+        self._steps = TrainerSteps(trainer, hook)
         if isinstance(hook, LoopHook) and (hook.method.paced or (auto and not pacing_hint(loader))):
             self._paced = PacedTrainer(trainer, hook, loader)
         if args.eval_on_start:
             self._sharing.enter_context(hook.shared())
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Give each rank its own model back."""
+        """Give each rank its own model back, and have backward write into the flat vector."""
         self._sharing.close()
+        if self._steps is not None:
+            self._steps.end_log()
+        for loop in self.hook.loops if self.hook and not self.hook.closed else ():
+            # The Trainer calls the model's `zero_grad`, after which backward allocates anew.
+            if all(param.grad is None for param in loop.flat.params):
+                loop.optimizer.zero_grad()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Give all ranks one model if the Trainer is about to evaluate, save or stop."""
@@ -145,22 +164,28 @@ class _RankEvents(TrainerCallback):
         if control.should_training_stop:
             self._close(keep_state=control.should_save or args.save_strategy != "no")
         elif self.hook is not None and (control.should_evaluate or control.should_save):
+            if control.should_evaluate and hasattr(kwargs.get("optimizer"), "eval"):
+                kwargs["optimizer"].eval()  # a schedule-free one: its weights for evaluating count
             self._sharing.enter_context(self.hook.shared())
+        elif self._steps is not None and control.should_log:
+            self._steps.log_own_loss()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """As after a step."""
-        self.on_step_end(args, state, control)
+        self.on_step_end(args, state, control, **kwargs)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add this rank's state to the checkpoint."""
         if self.hook is not None and not args.save_only_model:
             write_part(self.hook, self._folder / f"checkpoint-{state.global_step}")
             if not args.should_save and args.local_process_index == 0:
-                _remove_orphans(self._folder, args.save_total_limit)
+                remove_orphans(self._folder, args.save_total_limit)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Put the Trainer's evaluation loss into thinwire's record."""
         logs = kwargs.get("logs") or {}
+        if self._steps is not None:
+            self._steps.end_log()
         tested = next((k for k in logs if k.startswith("eval_") and k.endswith("_loss")), None)
         if "train_runtime" in logs:  # the last event before the best model is loaded
             self._close()
@@ -169,8 +194,10 @@ class _RankEvents(TrainerCallback):
             self.hook.log({"loss": loss, "accuracy": math.nan})
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Say goodbye to the other ranks."""
+        """Say goodbye to the other ranks, and check that all of them end with one model."""
         self._close()
+        if self.hook is not None and self.hook.comm.size > 1:
+            end_with_one_model(self.hook.model)
 
     def _close(self, keep_state: bool = False) -> None:
         self._sharing.close()
@@ -180,74 +207,85 @@ class _RankEvents(TrainerCallback):
             self.hook.close(keep_state=keep_state)
 
 
-def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
-    """The newest checkpoint that is whole on every host, for `resume_from_checkpoint`. A host that
-    was killed may have only half of the last one. All ranks call, after `TrainingArguments`.
+def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> None:
+    parts = read_parts(hook, checkpoint)
+    if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
+        parts = {}  # another run has left this checkpoint on this host
+    hook.resume(parts, trainer.state.global_step)
+    tell_of_other_place(trainer, loader)
 
-    Returns:
-        Its path; None where no host has one.
 
-    Raises:
-        InputError: the hosts have checkpoints, but none in common.
-    """
-    rank, found = PartialState().process_index, _checkpoints(Path(folder))
-    whole = [step for step, path in found.items() if _has_trainer_state(path)]
-    # A rank's own state is written last.
-    told = gather_object([(whole, [s for s in whole if part_file(found[s], rank).exists()])])
-    common, exact = (set.intersection(*(set(each[i]) for each in told)) for i in (0, 1))
-    if not common and any(steps for steps, _ in told):
-        raise InputError(
-            f"{folder}: the ranks have no checkpoint in common; their steps are "
-            f"{[steps for steps, _ in told]}. Copy one to every host, or remove them to start "
-            "over. Hosts with folders of their own need save_on_each_node=True"
+def _prepare(trainer: Any) -> None:
+    """Change what a Trainer does outside its callbacks' reach, whenever it has our callback."""
+    if "callback_handler" not in vars(trainer) or vars(trainer).get(_PREPARED):
+        return
+    vars(trainer)[_PREPARED] = True
+    _spare_broadcast(trainer)
+    for name, around in ("train", resuming), ("prediction_step", _predict), ("save_model", _save):
+        setattr(trainer, name, _wrapped(trainer, getattr(trainer, name), around))
+
+
+def _wrapped(trainer: Any, plain: Callable[..., Any], around: Callable[..., Any]) -> Any:
+    @functools.wraps(plain)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
+
+    return call
+
+
+def _ours(trainer: Any) -> bool:
+    return any(isinstance(each, ThinwireCallback) for each in trainer.callback_handler.callbacks)
+
+
+def resuming(trainer: Any, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a Trainer's `train` so that all ranks resume from one checkpoint that each host has."""
+    asked = args[0] if args else kwargs.get("resume_from_checkpoint")
+    agreed = agreed_checkpoint(trainer.args.output_dir, asked)
+    if agreed is asked:
+        return train(*args, **kwargs)
+    if args:
+        return train(agreed, *args[1:], **kwargs)
+    return train(**kwargs | {"resume_from_checkpoint": agreed})
+
+
+def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Score as one process would. With `average_tokens_across_devices` the Trainer multiplies a
+    classifier's loss by the number of ranks."""
+    with replaced(trainer.args, average_tokens_across_devices=False):
+        return step(*args, **kwargs)
+
+
+def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Honour `save_on_each_node`. Some versions of `save_pretrained` write on rank 0 only."""
+    with contextlib.ExitStack() as undo:
+        for module in trainer.model.modules() if trainer.args.save_on_each_node else ():
+            if hasattr(type(module), "should_save_on_this_rank"):
+                undo.enter_context(replaced(module, should_save_on_this_rank=bool))
+        return save(*args, **kwargs)
+
+
+def _warn_of_broadcast(trainer: Any) -> None:
+    if "to_kwargs" not in getattr(trainer.accelerator.ddp_handler, "__dict__", ()):
+        size = format_size(sum(param.nbytes for param in trainer.model.parameters()))
+        warnings.warn(
+            f"thinwire: with transformers {__version__}, DDP sends the whole model ({size}) to "
+            "every rank at each start, frozen weights too. With 5.3 or later only weights that "
+            "differ are sent: pip install -U transformers",
+            stacklevel=2,
         )
-    return str(found[max(exact.intersection(sorted(common)[-2:]) or common)]) if common else None
-
-
-def _checkpoints(folder: Path) -> dict[int, Path]:
-    paths = {path.name.removeprefix("checkpoint-"): path for path in folder.glob("checkpoint-*")}
-    return dict(sorted((int(step), path) for step, path in paths.items() if step.isdecimal()))
-
-
-def _has_trainer_state(checkpoint: Path) -> bool:
-    try:
-        return bool(json.loads((checkpoint / "trainer_state.json").read_bytes()))
-    except (OSError, ValueError):
-        return False
-
-
-def _remove_orphans(folder: Path, keep: int | None) -> None:
-    """On a host where the Trainer neither saves nor removes checkpoints, remove our old files."""
-    for old in list(_checkpoints(folder).values())[:-keep] if keep else ():
-        if not _has_trainer_state(old):
-            for file in old.glob("thinwire_*.pt"):
-                file.unlink(missing_ok=True)
-
-
-def _log_losses(trainer: Any, hook: AbstractHook) -> None:
-    """Give the record and the method each batch's loss; callbacks get it only now and then."""
-    plain = trainer.training_step
-
-    def training_step(*args: Any, **kwargs: Any) -> Any:
-        loss = plain(*args, **kwargs)
-        hook.log({"loss": loss * trainer.current_gradient_accumulation_steps})
-        return loss
-
-    hook.undo.enter_context(replaced(trainer, training_step=training_step))
 
 
 def _spare_broadcast(trainer: Any) -> None:
     """Have a Trainer build DDP with `init_sync=False` whenever it has our callback."""
     handler = getattr(vars(trainer).get("accelerator"), "ddp_handler", None)
-    if handler is None or "callback_handler" not in vars(trainer):
+    if handler is None:
         return
 
     def to_kwargs() -> dict[str, Any]:
         with replaced(handler, to_kwargs=None):  # Accelerate passes on all its attributes
             del handler.to_kwargs
             plain = handler.to_kwargs()
-        ours = any(isinstance(c, ThinwireCallback) for c in trainer.callback_handler.callbacks)
-        return plain | ({"init_sync": False} if ours else {})
+        return plain | ({"init_sync": False} if _ours(trainer) else {})
 
     handler.to_kwargs = to_kwargs
 

@@ -9,14 +9,16 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Self, TypeAlias
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
+from thinwire.loop._control import Control, LoopComm, connect_ranks
 from thinwire.loop._journal import Values
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import at_exit
-from thinwire.loop._talk import LoopComm, Talk
-from thinwire.methods import Method
+from thinwire.loop._wrappers import ranks_of
+from thinwire.methods import SSGD, Method
 from thinwire.methods.harm import Cautions
 
 _FORMAT = 1
@@ -48,8 +50,14 @@ class AbstractHook(ABC):
 
     comm: LoopComm
 
-    def __init__(self, method: Method, model: nn.Module):
-        self._method = method
+    def __init__(
+        self,
+        method: Method,
+        model: nn.Module,
+        ddp: DistributedDataParallel | None = None,
+        options: Mapping[str, Any] | None = None,
+    ):
+        self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
         self._cautions: Cautions | None = None
         self.model = model
@@ -71,6 +79,17 @@ class AbstractHook(ABC):
             self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
             self._cautions.length(steps)
 
+    @property
+    def closed(self) -> bool:
+        """Whether the method has ended."""
+        return self._closed
+
+    def reconnect(self) -> LoopComm:
+        """Meet the other ranks once more, after the hook was closed. All ranks call. Blocks."""
+        options = {k: v for k, v in self._options.items() if k in ("deadline", "interface")}
+        with ranks_of(self._ddp):
+            return connect_ranks(SSGD(), 0, {"purpose": "a checkpoint after the training"}, options)
+
     def open(self) -> None:
         """Have `tw.finish()` and the program's end close it."""
         open_hooks.append(self)
@@ -85,6 +104,9 @@ class AbstractHook(ABC):
     def shared(self) -> contextlib.AbstractContextManager[None]:
         """Within, all ranks have one model, to evaluate or save: the mean of theirs where they
         differ. The training isn't changed by it. All ranks enter. Blocks."""
+
+    def before_saving(self) -> None:  # noqa: B027
+        """The method's state is about to be saved beside the model. May block."""
 
     @abstractmethod
     def log(self, values: Values) -> None:
@@ -110,9 +132,10 @@ class AbstractHook(ABC):
 
     def _part(self, state: Any) -> Part:
         about = {"format": _FORMAT, "method": repr(self.method), "size": self.comm.size}
-        return {**about, "weights": self._weights(), "state": state}
+        return {**about, "weights": self.digests(), "state": state}
 
-    def _weights(self) -> list[str]:
+    def digests(self) -> list[str]:
+        """Of each trained parameter as it is now."""
         return [fingerprint(p) for p in self.model.parameters() if p.requires_grad]
 
     def resume(self, parts: Mapping[int, Part], steps: int = 0) -> None:
@@ -128,14 +151,14 @@ class AbstractHook(ABC):
         """
         if not self.stateful:
             return
-        rank, talk = self.comm.rank, Talk(self.comm)
+        rank, control = self.comm.rank, Control(self.comm)
         first = parts[min(parts)] if parts else None
         if self.loops and self.loops[0].chooser is not None:
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
-            if all(found := talk.share(saved, "saved method")):
+            if all(found := control.share(saved, "saved method")):
                 self.loops[0].adopt(*found[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size
-        told = talk.share([next(self._objections(first), ""), whole], "resume")
+        told = control.share([next(self._objections(first), ""), whole], "resume")
         problem = next((text for text, _ in told if text), "")
         if problem or first is None:
             self._restore(None, None, steps)
@@ -159,7 +182,7 @@ class AbstractHook(ABC):
             yield f"the checkpoint was saved with {part['method']}, but this run uses {self.method}"
         elif not self.method.traits.resumable:
             yield f"{self.method} can't be resumed"
-        elif self.comm.rank == 0 and part["weights"] != self._weights():
+        elif self.comm.rank == 0 and part["weights"] != self.digests():
             yield "the model's weights are not those that the method's state was saved with"
 
     def _warn(self, text: str) -> None:

@@ -30,9 +30,9 @@ from thinwire.compress.cost import selection_work
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
+from thinwire.loop._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop._ddp_base import AbstractHook, open_hooks
 from thinwire.loop._journal import Journal, Values, VirtualSink
-from thinwire.loop._talk import LoopComm, Talk, connect_ranks, disconnect
 from thinwire.loop._wrappers import ranks_of
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
@@ -83,7 +83,8 @@ def bucket_hook(
     num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
     with ranks_of(ddp):
         comm = connect_ranks(method, num_params, {"method inside DDP": repr(method)}, options)
-    hook = open_hook(method, comm, model)
+    hook = DDPHook(method, comm, model, ddp, options)
+    hook.open()
     if isinstance(comm, RemoteComm) and comm.rank == 0:
         hook.journal = Journal(VirtualSink(comm), comm.size, _LOG_EVERY)
         hook.journal.count(model)
@@ -92,8 +93,8 @@ def bucket_hook(
     with contextlib.ExitStack() as failed:
         failed.push(hook)
         if compare:
-            talk = Talk(comm)
-            send_missing(talk, compare_models(talk, model))
+            control = Control(comm)
+            send_missing(control, compare_models(control, model))
         if ddp not in _hook_of:
             try:
                 ddp.register_comm_hook(weakref.ref(ddp), _send)
@@ -143,8 +144,15 @@ class DDPHook(AbstractHook):
         journal: rank 0's, on the virtual cluster.
     """
 
-    def __init__(self, method: Method, comm: LoopComm, model: nn.Module | None = None):
-        super().__init__(method, nn.Module() if model is None else model)
+    def __init__(
+        self,
+        method: Method,
+        comm: LoopComm,
+        model: nn.Module | None = None,
+        ddp: DistributedDataParallel | None = None,
+        options: Mapping[str, Any] | None = None,
+    ):
+        super().__init__(method, nn.Module() if model is None else model, ddp, options)
         self.comm = comm
         self.journal: Journal | None = None
         self._memories = _Memories()
@@ -155,6 +163,7 @@ class DDPHook(AbstractHook):
         self._scale = 0.0  # of a GradScaler; 0 without one
         self._sent: list[tuple[torch.Tensor, Sequence[Sparse]]] = []
         self._overflowed = False
+        self._frozen = [param for param in self.model.parameters() if not param.requires_grad]
         if not method.exact:
             self.undo.callback(patch("GradScaler.scale", self._note_scale))
 
@@ -266,6 +275,21 @@ class DDPHook(AbstractHook):
         self._write_back()
         if self._error is not None:
             raise self._error
+        self._average_unfrozen()
+
+    def _average_unfrozen(self) -> None:
+        """DDP has no bucket for a parameter that was frozen when it wrapped the model, and would
+        let each rank train it alone. Such gradients are averaged whole, by DDP's group."""
+        params = [param for param in self._frozen if param.requires_grad]
+        if self._ddp is None or not params:
+            return
+        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
+        used = grads[0].new_tensor([param.grad is not None for param in params])
+        vector = torch.cat([*(grad.reshape(-1) for grad in grads), used])
+        means = _plainly(self._ddp.process_group, vector).wait()
+        *parts, used = means.split([*(grad.numel() for grad in grads), len(params)])
+        for param, grad, part, anywhere in zip(params, grads, parts, used.tolist(), strict=True):
+            param.grad = grad.copy_(part.view(grad.shape)) if anywhere else None
 
     @property
     def stateful(self) -> bool:

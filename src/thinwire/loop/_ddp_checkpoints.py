@@ -8,28 +8,42 @@ DDP script saves what it likes, but always its optimizer: that state dict carrie
 from __future__ import annotations
 
 import contextlib
+import functools
+import io
 import os
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
+from thinwire.loop._control import Control
 from thinwire.loop._ddp_base import AbstractHook, Part
+from thinwire.loop._ddp_files import complete_folder, part_name
+from thinwire.loop._ddp_group import share
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced
+from thinwire.loop.launch import current_launch
+from thinwire.wire.base import Comm
+from thinwire.wire.packet import Packet
 
 KEY = "thinwire"
+
+_PIECE = 8 << 20
+"""Bytes of a rank's state that are under way at a time."""
+
+_loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""By Accelerator, the folder of a checkpoint that no hook has read yet."""
 
 
 def part_file(folder: str | os.PathLike[str], rank: int) -> Path:
     """Where a rank's state lies in a checkpoint's folder."""
-    return Path(folder, f"thinwire_{rank}.pt")
+    return Path(folder, part_name(rank))
 
 
 def write_part(hook: AbstractHook, folder: str | os.PathLike[str]) -> None:
@@ -51,22 +65,66 @@ def read_parts(hook: AbstractHook, folder: str | os.PathLike[str]) -> dict[int, 
 def gather_parts(hook: AbstractHook) -> dict[int, Part]:
     """All ranks' states, on rank 0. All ranks call. Blocks.
 
-    They go by the framework's process group, which also serves saves after the training's end.
+    They go from main memory to main memory over thinwire's own wire, which is opened once more for
+    a save after the training's end. NCCL would hold all of them on rank 0's GPU.
     """
     own = hook.part()
     if own is None:
         return {}
-    comm = hook.comm
-    sent = None
-    if comm.rank:
+    rank, sent = hook.comm.rank, None
+    if rank:
         lean = [state | {"alike": {}} for state in own["state"]]
         sent = own | {"state": tree_map_only(torch.Tensor, torch.Tensor.cpu, lean)}
-    parts: list[Any] = [None] * comm.size
-    if comm.simulated:
-        dist.all_gather_object(parts, sent)
+    if hook.comm.simulated:
+        parts = share(sent)
     else:
-        dist.gather_object(sent, None if comm.rank else parts)
-    return {} if comm.rank else dict(enumerate([own, *parts[1:]]))
+        with hook.reconnect() if hook.closed else contextlib.nullcontext(hook.comm) as comm:
+            parts = _gather(comm, sent)
+    return {} if rank else dict(enumerate([own, *parts[1:]]))
+
+
+def _gather(comm: Comm, sent: Part | None) -> list[Any]:
+    """What the other ranks have sent, on rank 0. Blocks."""
+    streams = [io.BytesIO() for _ in range(comm.size)]
+    if comm.rank:
+        torch.save(sent, streams[comm.rank])
+    data = streams[comm.rank].getbuffer()
+    sizes = Control(comm).share(len(data), "size of the part")
+    for start in range(0, max(sizes), _PIECE):
+        if start < len(data):
+            piece = torch.frombuffer(data[start : start + _PIECE], dtype=torch.uint8)
+            comm.post(0, Packet((piece,)), "part")
+        for rank in range(comm.size) if comm.rank == 0 else ():
+            if start < sizes[rank]:
+                packet = comm.wait(rank, "part").packet
+                assert packet is not None
+                streams[rank].write(packet.buffers[0].numpy().data)
+        Control(comm).share(None, "piece of the part")  # or all of it would queue for a slow link
+    if comm.rank:
+        return []
+    for stream in streams:
+        stream.seek(0)
+    return [None, *(torch.load(stream, weights_only=True) for stream in streams[1:])]
+
+
+def watch_loads(accelerator: Any) -> None:
+    """Have an Accelerator's `load_state` complete the checkpoint on hosts that lack it, and note
+    the folder for a hook that begins later."""
+    if "load_state" in vars(accelerator):
+        return
+    load = accelerator.load_state
+
+    @functools.wraps(load)
+    def load_state(input_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
+        if input_dir is not None:
+            complete_folder(Path(input_dir).expanduser())
+        return load(input_dir, *args, **kwargs)
+
+    def note(models: Any, folder: str) -> None:
+        _loaded_from[accelerator] = folder
+
+    accelerator.load_state = load_state
+    accelerator.register_load_state_pre_hook(note)
 
 
 class ScriptCheckpoints:
@@ -90,8 +148,11 @@ class ScriptCheckpoints:
         for accelerator in alive("accelerate.accelerator", "Accelerator", hook.model):
             models = vars(accelerator).get("_models", ())
             if any(part is hook.model for model in models for part in model.modules()):
+                watch_loads(accelerator)
                 handles.append(accelerator.register_save_state_pre_hook(self._write))
                 handles.append(accelerator.register_load_state_pre_hook(self._read))
+                if (earlier := _loaded_from.pop(accelerator, None)) is not None:
+                    self._read(None, earlier)
         for handle in handles:
             hook.undo.callback(handle.remove)
         strategy = vars(wrapped).get("_strategy")  # Fabric's
@@ -100,11 +161,13 @@ class ScriptCheckpoints:
             hook.undo.enter_context(replaced(strategy, save_checkpoint=self._save_gathered))
 
     def _write(self, models: Any, weights: Any, folder: str) -> None:
+        self._hook.before_saving()
         write_part(self._hook, folder)
         self._saving = {}
 
     def _read(self, models: Any, folder: str) -> None:
         self._loaded = read_parts(self._hook, folder)
+        _loaded_from.clear()
 
     def _save_gathered(self, *args: Any, **kwargs: Any) -> None:
         with self._hook.shared(), contextlib.ExitStack() as undo:
@@ -118,6 +181,7 @@ class ScriptCheckpoints:
         if self._trained and not asked_by_thinwire():
             parts, self._saving = self._saving, None
             if parts is None:
+                self._hook.before_saving()
                 parts = {self._hook.comm.rank: self._hook.part()}
             if parts:
                 state["param_groups"][0].setdefault(KEY, parts)
@@ -133,7 +197,8 @@ class ScriptCheckpoints:
         if parts is not None:
             self._hook.resume(parts)
         elif lacks and self._hook.comm.rank == 0:
+            advice = ". If this run resumes, load its checkpoint after tw.ddp_hook()"
             tell(
                 f"the optimizer has a state, but {type(self._hook.method).__name__} starts without "
-                "one. If this run resumes, load its checkpoint after tw.ddp_hook()"
+                f"one{advice if current_launch().method is None else ''}"
             )

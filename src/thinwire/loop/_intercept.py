@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
+import threading
 from collections.abc import Callable, Iterable
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, TypeAlias
@@ -23,19 +25,31 @@ _arounds: dict[Any, list[Around]] = {}
 def intercept(home: ModuleType, names: Iterable[str], around: Around) -> Callable[[], None]:
     """Route calls of a module's functions through `around`; returns how to stop.
 
-    Calls that thinwire itself makes are not routed. Names that the module lacks are left out.
+    Calls from thinwire itself, from other threads and from forked children are not routed. Names
+    that the module lacks are left out.
     """
+    place = this_thread()
+
+    def here(name: str, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        call = functools.partial(around, name, plain) if this_thread() == place else plain
+        return call(*args, **kwargs)
+
     wrappers = [_wrapper_of(name, getattr(home, name)) for name in names if hasattr(home, name)]
     for wrapper in wrappers:
-        _arounds[wrapper].append(around)
+        _arounds[wrapper].append(here)
     _rebind(home, {vars(wrapper)["__wrapped__"]: wrapper for wrapper in wrappers})
 
     def stop() -> None:
         for wrapper in wrappers:
-            _arounds[wrapper].remove(around)
+            _arounds[wrapper].remove(here)
         _rebind(home, {each: vars(each)["__wrapped__"] for each in wrappers if not _arounds[each]})
 
     return stop
+
+
+def this_thread() -> tuple[int, int]:
+    """Tells the caller from other threads and from forked children."""
+    return os.getpid(), threading.get_ident()
 
 
 def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

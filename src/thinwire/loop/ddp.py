@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
+from thinwire.loop._control import Control
 from thinwire.loop._data_checks import divided_data, warn_of_unequal
 from thinwire.loop._ddp_base import AbstractHook, close_hooks, open_hooks
 from thinwire.loop._ddp_buckets import (
@@ -27,7 +28,7 @@ from thinwire.loop._ddp_checkpoints import KEY, ScriptCheckpoints
 from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._optimizer import optimized
-from thinwire.loop._talk import Talk
+from thinwire.loop._refuse import refuse_sharded
 from thinwire.loop._wrappers import (
     ddp_in,
     optimizers_of,
@@ -53,7 +54,7 @@ _MANY_FROZEN = 32 << 20
 def ddp_hook(
     model: nn.Module,
     *,
-    method: str | Method = "gtopk",
+    method: str | Method | None = None,
     deadline: float = 300.0,
     interface: str | None = None,
     optimizer: Optimizer | Sequence[Optimizer] | None = None,
@@ -75,7 +76,8 @@ def ddp_hook(
 
     Args:
         model: DistributedDataParallel of all ranks without another hook, or a module around it.
-        method: "auto", a name in `thinwire methods`, `module:Class`, or a method.
+        method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
+            "gtopk", which is lossy. A launcher's `--method` takes its place.
         deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
         interface: name or address of the network to use.
         optimizer: one or several; by default those that hold the model's parameters.
@@ -93,7 +95,7 @@ def ddp_hook(
     asked = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
     hook = asked.attach(model)
     if isinstance(hook, DDPHook) and hook.comm.size > 1:  # a loop compares at its first step
-        told = Talk(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
+        told = Control(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
         if not hook.comm.rank:
             warn_of_unequal(told)
     given = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []
@@ -144,13 +146,15 @@ class HookSettings:
     Args:
         method: the method.
         options: further arguments of `distribute`.
+        by_default: whether neither the script nor its launcher has named the method.
     """
 
     method: Method
     options: Mapping[str, Any]
+    by_default: bool = False
 
     @classmethod
-    def of(cls, method: str | Method, **arguments: Any) -> HookSettings:
+    def of(cls, method: str | Method | None, **arguments: Any) -> HookSettings:
         """From the arguments of `ddp_hook`, with the launcher's method if it asks for one.
 
         Raises:
@@ -158,7 +162,7 @@ class HookSettings:
         """
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
         launch = current_launch()
-        chosen, passes = choose_method(*launch.method_for(method, arguments))
+        chosen, passes = choose_method(*launch.method_for(method or "gtopk", arguments))
         idle = [key for key in options if key not in ("deadline", "interface")]
         if chosen == DDP() and passes == 1 and not idle:
             chosen = SSGD()  # DDP's own buckets and all-reduce, so whatever DDP takes works
@@ -168,7 +172,8 @@ class HookSettings:
             raise InputError(
                 f"{idle[0]} has no effect with ssgd, topk and gtopk, which work on DDP's buckets"
             )
-        return cls(chosen, options | ({"accumulate": passes} if passes > 1 else {}))
+        options |= {"accumulate": passes} if passes > 1 else {}
+        return cls(chosen, options, by_default=method is None and launch.method is None)
 
     def begin(self, wrapped: nn.Module, optimizers: Sequence[Any]) -> AbstractHook:
         """Start the method for a trainer, whose DDP may have left out its first broadcast."""
@@ -179,6 +184,7 @@ class HookSettings:
 
     def attach(self, wrapped: nn.Module, compare: bool = False) -> AbstractHook:
         """Put a hook in the place of DDP's all-reduce. All ranks call. May block."""
+        refuse_sharded(wrapped)
         ddp = ddp_in(wrapped)
         model = wrapped if ddp is None else ddp.module
         _check_ranks(wrapped, ddp)
@@ -194,6 +200,8 @@ class HookSettings:
             note_origin(model, {})  # after DDP's broadcast, random weights are equal too
             if not group.rank():
                 _point_out_frozen(model)
+        if self.by_default and ddp is not None and not group.rank():
+            _point_out_default(self.method)
         if by_buckets(self.method):
             if any(model.get_parameter(name).requires_grad for name in kept):
                 raise InputError("a parameter was unfrozen after tw.keep_frozen(). Unfreeze first")
@@ -236,6 +244,15 @@ def _check_ranks(wrapped: nn.Module, ddp: DistributedDataParallel | None) -> Non
             )
         if ddp is not None and group.size() != size():
             raise InputError(f"the DDP model has {group.size()} ranks, this run has {size()}")
+
+
+def _point_out_default(method: Method) -> None:
+    tell(
+        f"no method was named, so the default applies: gtopk, which is lossy. Each step exchanges "
+        f"only the largest {100 * getattr(method, 'density', 1):g} % of the gradient, and the rest "
+        'comes later. Pass method="auto" to have one chosen, method="ddp" for exact gradients, or '
+        'method="gtopk" to keep this one'
+    )
 
 
 def _point_out_frozen(model: nn.Module) -> None:

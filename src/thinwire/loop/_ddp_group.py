@@ -1,0 +1,132 @@
+"""What goes by a framework's own process group, before a method has begun or after it has ended.
+
+Large things travel in pieces. With NCCL each piece passes through the GPU, and each has the
+group's time limit to itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from thinwire._base.observing import tell
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.units import format_size
+
+_PIECE = 8 << 20
+"""Bytes."""
+
+_PROGRESS_EVERY = 5.0
+"""Seconds."""
+
+
+def group_rank() -> int:
+    """This process's rank in the default group; 0 without one."""
+    return dist.get_rank() if _joined() else 0
+
+
+def share(value: Any) -> list[Any]:
+    """Every rank's small value, by rank. All ranks call. Blocks."""
+    if not _joined():
+        return [value]
+    found: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(found, value)
+    return found
+
+
+def _joined() -> bool:
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def _broadcast(piece: torch.Tensor, root: int) -> torch.Tensor:
+    """The root's bytes, in main memory; the others give a tensor of that size."""
+    on_host = any(name in str(dist.get_backend()) for name in ("gloo", "mpi"))
+    piece = piece.to("cpu" if on_host else torch.accelerator.current_accelerator())
+    dist.broadcast(piece, root)
+    return piece.cpu()
+
+
+def end_with_one_model(model: nn.Module) -> None:
+    """Compare the trained parameters and the buffers after a trainer's last callback, and give
+    ranks that differ rank 0's. All ranks call. Blocks."""
+    params = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    named = (params | dict(model.named_buffers())).items()
+    tensors = {name: x.data for name, x in named if x.layout is torch.strided}
+    told = share({name: (x.nbytes, fingerprint(x)) for name, x in tensors.items()})
+    sized = [n for n in told[0] if len({each.get(n, (None,))[0] for each in told}) == 1]
+    differing = [name for name in sized if len({each[name] for each in told}) > 1]
+    if not group_rank() and (trained := [name for name in differing if name in params]):
+        tell(
+            f"after the last step, something gave the ranks different weights ({len(trained)} "
+            f"tensors, first {trained[0]!r}), such as a best model that only one host has, or a "
+            "moving average. All ranks end with rank 0's"
+        )
+    with torch.inference_mode(False):
+        for name in differing:
+            dense = tensors[name].clone(memory_format=torch.contiguous_format)
+            for piece in dense.view(-1).view(torch.uint8).split(_PIECE):
+                piece.copy_(_broadcast(piece, 0))
+            tensors[name].copy_(dense)
+
+
+def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[str]) -> None:
+    """Give the ranks the root's files that they lack. All ranks call. Blocks.
+
+    Args:
+        folder: where this rank has or wants the files.
+        root: the rank that has them.
+        sizes: of the root's files, by their paths below the folder.
+        lacking: the paths of those that this rank wants.
+    """
+    told = share(lacking)
+    names = [name for name in sizes if any(name in each for each in told)]
+    if not names:
+        return
+    total, done, said = sum(sizes[name] for name in names), 0, time.monotonic()
+    speaks, ranks = group_rank() == 0, ", ".join(str(r) for r, each in enumerate(told) if each)
+    if speaks:
+        tell(
+            f"rank {ranks} can't resume from {folder} as it is there, so rank {root} sends "
+            f"{format_size(total)} ({', '.join(names[:4])}{', ...' * (len(names) > 4)})"
+        )
+    for name in names:
+        with contextlib.ExitStack() as files:
+            source = (
+                files.enter_context(open(folder / name, "rb")) if group_rank() == root else None
+            )
+            write = files.enter_context(_writing(folder / name)) if name in lacking else None
+            for start in range(0, sizes[name], _PIECE):
+                piece = torch.empty(
+                    min(_PIECE, sizes[name] - start), dtype=torch.uint8, device="cpu"
+                )
+                if source is not None:
+                    source.readinto(piece.numpy().data)
+                piece = _broadcast(piece, root)
+                if write is not None:
+                    write(piece.numpy().data)
+                done += len(piece)
+                if speaks and time.monotonic() - said >= _PROGRESS_EVERY:
+                    said = time.monotonic()
+                    tell(f"sent {format_size(done)} of {format_size(total)}")
+    share(None)  # a rank may read what another rank of its host has written
+
+
+@contextlib.contextmanager
+def _writing(path: Path) -> Iterator[Callable[[Any], object]]:
+    """A file that appears only when it is complete, however many ranks of a host write it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    part = path.with_name(f".{path.name}.{group_rank()}.part")
+    try:
+        with open(part, "wb") as file:
+            yield file.write
+        os.replace(part, path)
+    finally:
+        part.unlink(missing_ok=True)

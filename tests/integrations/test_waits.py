@@ -1,0 +1,174 @@
+"""With local steps no rank waits for another between two rounds, or the run says what it costs."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+import torch.distributed as dist
+from framework_hosts import (
+    EVERY,
+    ROWS,
+    TINY,
+    Script,
+    fitted,
+    on_hosts,
+    one_model,
+    said,
+    trainer_for,
+)
+from torch.distributed import all_reduce
+
+import thinwire as tw
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
+
+
+def collectives_so_far():
+    """By gloo's own count, which no patch of thinwire's can hide anything from."""
+    return dist.group.WORLD._get_sequence_number_for_group()
+
+
+def costs(told):
+    return [text for text in told() if "waited for each other" in text]
+
+
+@contextlib.contextmanager
+def waits_of(trainer):
+    """Gives the steps after which, or in whose successor, a Trainer made a collective."""
+    from transformers import TrainerCallback
+
+    counts, steps = [], []
+
+    class Counting(TrainerCallback):
+        def on_optimizer_step(self, *args, **kwargs):
+            counts.append(collectives_so_far())
+
+    trainer.add_callback(Counting())
+    with said() as told:
+        trainer.train()
+    steps += [step for step in range(1, len(counts)) if counts[step] != counts[step - 1]]
+    yield steps, costs(told)
+
+
+def trl_trainers():
+    """They gather a dozen metrics in each step, and here they log after each."""
+    import transformers as t
+    import trl
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    from thinwire.integrations.transformers import ThinwireCallback
+
+    words = Tokenizer(models.WordLevel({f"w{i}": i for i in range(31)} | {"<e>": 31}, "w0"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = t.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<e>")
+    texts = [" ".join(f"w{i}" for i in row["input_ids"].tolist()) for row in ROWS]
+    pairs = {"prompt": ["w1 w2 "] * len(texts), "chosen": texts, "rejected": texts[::-1]}
+    settings = dict(
+        output_dir="out", use_cpu=True, bf16=False, max_steps=10, logging_steps=1,
+        disable_tqdm=True,
+        per_device_train_batch_size=2, gradient_accumulation_steps=2, save_strategy="no",
+    )  # fmt: skip
+    for name, data in ("SFT", {"text": texts}), ("DPO", pairs):
+        t.set_seed(0)
+        t.LlamaForCausalLM(t.LlamaConfig(**TINY)).save_pretrained(shared := "../host0/base")
+        dist.barrier()
+        trainer = getattr(trl, f"{name}Trainer")(
+            shared, args=getattr(trl, f"{name}Config")(**settings), processing_class=tokenizer,
+            train_dataset=Dataset.from_dict(data),
+            callbacks=[ThinwireCallback(method="localsgd", every=EVERY)],
+        )  # fmt: skip
+        with waits_of(trainer) as (steps, told):
+            assert (steps, told) == ([4, 8], []), name
+        one_model(trainer.model)
+        if name == "SFT":  # all rows have 8 tokens and an end
+            assert trainer.state.log_history[-2]["num_tokens"] == 10 * 2 * 2 * 2 * 9
+
+
+def sums_keep_their_scale():
+    from transformers import Trainer
+
+    class Gathering(Trainer):
+        def compute_loss(self, model, inputs, *args, **more):
+            rows = torch.ones(len(inputs["labels"]))
+            assert self.accelerator.gather(rows).tolist() == [1.0] * 8
+            assert self.accelerator.reduce(rows.sum(), "sum") == 8
+            assert self.accelerator.reduce(rows.sum(), reduction="mean") == 4
+            return super().compute_loss(model, inputs, *args, **more)
+
+    with waits_of(trainer_for(kind=Gathering)) as found:
+        assert found == ([], [])
+
+
+def a_contrastive_loss_gets_the_others_rows():
+    from transformers import Trainer
+
+    class Contrastive(Trainer):
+        def compute_loss(self, model, inputs, *args, **more):
+            ranks = self.accelerator.gather(torch.tensor([tw.rank()]))
+            rows = self.accelerator.gather(torch.full((1, 3), tw.rank()))
+            assert ranks.tolist() == rows[:, 0].tolist() == [0, 1]
+            return super().compute_loss(model, inputs, *args, **more)
+
+    with waits_of(trainer_for(kind=Contrastive)) as (steps, told):
+        assert steps == list(range(1, 10))
+    assert len(told) == (tw.rank() == 0)
+    assert tw.rank() or (
+        "in 7 of 9 steps: 14 collectives" in told[0] and "test_waits.py:" in told[0]
+    )
+
+
+def settings_that_wait_are_named():
+    from transformers import TrainerCallback
+
+    class Deciding(TrainerCallback):
+        def on_log(self, args, state, control, logs, **kwargs):
+            control.should_training_stop |= logs.get("loss", 0) > 100
+
+    watched = trainer_for(logging_steps=1)
+    watched.add_callback(Deciding())
+    for trainer, remedy in (
+        (watched, "Set logging_steps to a multiple of 4"),
+        (trainer_for(include_num_input_tokens_seen="all"), "include_num_input_tokens_seen"),
+        (trainer_for(accelerator_config={"dispatch_batches": True}), "dispatch_batches=False"),
+    ):
+        with waits_of(trainer) as (_, told):
+            assert [remedy in text for text in told] == [True] * (tw.rank() == 0), told
+
+
+def lightning_asks_only_after_rounds():
+    counts, quiet = [], {"enable_checkpointing": False, "limit_val_batches": 0}
+    with said() as told:
+        fitted(logs=lambda *_: counts.append(collectives_so_far()), limit_train_batches=9, **quiet)
+    # DDP itself agrees on its buckets in the second step.
+    assert [step for step in range(2, 9) if counts[step] != counts[step - 1]] == [4, 8]
+    assert not costs(told)
+    with said() as told:
+        synced = {"sync_dist": True, "prog_bar": True}
+        fitted(
+            logs=lambda module, loss: module.log("loss", loss, **synced),
+            enable_progress_bar=True,
+            **quiet,
+        )
+    assert ["sync_dist=False" in text for text in costs(told)] == [True] * (tw.rank() == 0)
+
+
+def a_scripts_own_collectives_are_counted_once():
+    for every, expected in (1, ["in 15 of 20 steps: 15 collectives"]), (EVERY, []):
+        script = Script()
+        with said() as told:
+            script.train(30, lambda: script.steps % every or all_reduce(torch.ones(1)))  # noqa: B023
+            tw.finish()
+        assert len(costs(told)) == (0 if tw.rank() else len(expected))
+        assert all(part in text for text in costs(told) for part in expected)
+
+
+@pytest.mark.support("Frameworks", "TRL's SFT and DPO without waits between rounds", "works")
+def test_nobody_waits_between_rounds_or_the_cost_is_told(tmp_path):
+    on_hosts(
+        2, tmp_path, a_scripts_own_collectives_are_counted_once, sums_keep_their_scale,
+        a_contrastive_loss_gets_the_others_rows, settings_that_wait_are_named,
+        lightning_asks_only_after_rounds, trl_trainers,
+    )  # fmt: skip
