@@ -65,7 +65,7 @@ def test_published_networks_have_their_published_size():
 
 @pytest.mark.slow
 def test_deep_speechs_formula_is_what_torch_counts():
-    work = next(work for work in networks(large=False) if work.name == "Deep Speech 2")
+    work = next(work for work in networks(large=False) if work.name == "Deep Speech 2 CTC")
     assert counted_flops(work) == pytest.approx(work.flops, rel=0.01)
 
 

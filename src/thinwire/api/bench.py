@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
 from thinwire._base.files import write_file
-from thinwire.bench import Card, modes_of, run_list, works
+from thinwire.bench import LIST, Card, modes_of, run_list, works
+from thinwire.bench.own_model import own_model
 from thinwire.bench.render import bench_html
+from thinwire.bench.run import select
 from thinwire.energy.device import DeviceMeter
 from thinwire.errors import InputError
 
@@ -17,6 +20,10 @@ from thinwire.errors import InputError
 def measure_device(
     device: str = "",
     *,
+    model: str = "",
+    batch: int | None = None,
+    sequence: int | None = None,
+    image: int | None = None,
     only: str = "",
     precisions: Sequence[str] = (),
     modes: Sequence[str] = ("eager",),
@@ -38,15 +45,25 @@ def measure_device(
         torch.zeros(1, device=place).item()
     except (RuntimeError, AssertionError, ImportError) as error:
         raise InputError(f"--device {device!r}: {str(error).splitlines()[0]}") from None
+    if not model and (batch, sequence, image) != (None, None, None):
+        raise InputError("--batch, --sequence and --image have no effect without --model")
+    chosen_modes = modes_of(place, precisions or (["fp32"] if quick else []), modes)
+    if model:
+        say(f"building {model} ...")
+    own = own_model(model, batch, sequence, image) if model else None
+    if own is not None:
+        say(own.title)
     card = run_list(
-        works(place, only),
+        works(place, only) if own is None else select(own.works(), only),
         place,
-        modes_of(place, precisions or (["fp32"] if quick else []), modes),
+        chosen_modes,
         seconds or (0.4 if quick else 6.0),
         DeviceMeter(place),
         say=say,
         passes=passes or (3 if place.type == "cpu" else 1),
     )
+    if own is not None:
+        card = replace(card, list_=f"{LIST}, {own.title}", about={**card.about, "model": own.title})
     if json is not None:
         write_file("--json", json, card.to_json())
     if html is not None:

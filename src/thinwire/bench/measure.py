@@ -156,6 +156,8 @@ def fastest(passes: Sequence[Row]) -> Row:
 @functools.lru_cache(maxsize=128)
 def _flops(work: Work) -> float:
     """The formula's, unless the step does far less: its rate would be one that nothing reached."""
+    if work.counted:
+        return work.flops
     if work.kind == "model":
         return work.flops or counted_flops(work)
     if work.flops and (counted := counted_flops(work)) < work.flops / 2:

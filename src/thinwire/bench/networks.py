@@ -22,6 +22,11 @@ from thinwire.models.inception_v4 import Branches, conv
 
 Build = Callable[[], nn.Module]
 
+_SPEECH = {True: (1024, 5), False: (64, 2)}
+"""Size and number of Deep Speech 2's recurrent layers, by whether it is large."""
+
+_LETTERS = 29
+
 
 class Residual(nn.Module):
     """A block beside a shortcut; `cat` joins them as DenseNet does, instead of adding.
@@ -52,6 +57,20 @@ class Recurrent(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """See torch."""
         return self.cells(x)[0]
+
+
+class TwoWay(nn.Module):
+    """An LSTM layer in both directions, whose outputs are added and normalised over the batch."""
+
+    def __init__(self, inputs: int, size: int):
+        super().__init__()
+        self.cells = nn.LSTM(inputs, size, batch_first=True, bidirectional=True)
+        self.norm = nn.BatchNorm1d(size)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """See torch."""
+        ahead, back = self.cells(x)[0].chunk(2, -1)
+        return self.norm((ahead + back).flatten(0, 1)).view_as(ahead)
 
 
 class Frames(nn.Module):
@@ -226,12 +245,16 @@ def lstm(large: bool) -> nn.Module:
 
 
 def deepspeech2(large: bool) -> nn.Module:
-    """Two convolutions over 161 bins and five GRU layers; the loss is one class a frame."""
-    size, layers = (800, 5) if large else (64, 2)
+    """Two convolutions over 161 bins, five two-way LSTM layers of 1,024, and 29 letters.
+
+    These sizes give the 87 million parameters of the publication. Small: two layers of 64.
+    """
+    size, layers = _SPEECH[large]
     return nn.Sequential(
         nn.Conv2d(1, 32, (41, 11), (2, 2), (20, 5)), nn.BatchNorm2d(32), nn.Hardtanh(0, 20),
         nn.Conv2d(32, 32, (21, 11), (2, 1), (10, 5)), nn.BatchNorm2d(32), nn.Hardtanh(0, 20),
-        Frames(), Recurrent("GRU", 32 * 41, size, layers), nn.Linear(size, 29),
+        Frames(), TwoWay(32 * 41, size), *(TwoWay(size, size) for _ in range(layers - 1)),
+        nn.Linear(size, _LETTERS),
     )  # fmt: skip
 
 
@@ -277,12 +300,10 @@ def networks(*, large: bool) -> Iterator[Work]:
     shape = (16, 1000) if large else (2, 100)
     data = partial(torch.randn, shape[0], 1, 161, shape[1])
     labels = shape[0], shape[1] // 2
-    work = training("Deep Speech 2", partial(deepspeech2, large), data, labels, 29, "frame")
-    yield replace(
-        work,
-        compiles=False,
-        flops=math.prod(labels) * _speech_flops(*((800, 5) if large else (64, 2))),
-    )
+    # The name differs from that of older cards' row, which has GRUs and no CTC.
+    name, build = "Deep Speech 2 CTC", partial(deepspeech2, large)
+    work = training(name, build, data, labels, _LETTERS, "frame", ctc_loss)
+    yield replace(work, compiles=False, flops=math.prod(labels) * _speech_flops(*_SPEECH[large]))
 
 
 def _speech_flops(size: int, layers: int) -> float:
@@ -290,8 +311,28 @@ def _speech_flops(size: int, layers: int) -> float:
 
     The first convolution's input needs no gradient."""
     first, second = 32 * 81 * 41 * 11, 32 * 41 * 32 * 21 * 11
-    cells = 3 * size * (32 * 41 + size + (layers - 1) * 2 * size)
-    return 2.0 * (2 * first + 3 * (second + cells + size * 29))
+    cells = 2 * 4 * size * (32 * 41 + size + (layers - 1) * 2 * size)
+    return 2.0 * (2 * first + 3 * (second + cells + size * _LETTERS))
+
+
+def cross_entropy(scores: Tensor, labels: Tensor) -> Tensor:
+    """The loss of one class for each image or token."""
+    return F.cross_entropy(scores.flatten(0, -2), labels.flatten())
+
+
+def ctc_loss(scores: Tensor, labels: Tensor) -> Tensor:
+    """The loss of a transcript that has a letter for every four frames.
+
+    Args:
+        scores: (batch, frames, letters); letter 0 is the blank.
+        labels: (batch, frames), of which the transcripts are made.
+    """
+    if scores.is_meta:  # torch has no CTC without data, and counts no operations for it
+        return scores.sum()
+    batch, frames, _ = scores.shape
+    text = labels[:, : frames // 4].clamp(min=1)
+    logs = scores.log_softmax(-1).transpose(0, 1)
+    return F.ctc_loss(logs, text, (frames,) * batch, (text.shape[1],) * batch)
 
 
 def training(
@@ -301,6 +342,7 @@ def training(
     labels: tuple[int, ...],
     classes: int,
     unit: str,
+    loss_of: Callable[[Tensor, Tensor], Tensor] = cross_entropy,
 ) -> Work:
     """Forward, backward and a step of SGD with momentum, on data that stay on the device.
 
@@ -311,21 +353,22 @@ def training(
         labels: their shape; one of the classes each.
         classes: how many there are.
         unit: what a label belongs to.
+        loss_of: takes the scores and the labels.
     """
 
     def make(device: torch.device, mode: Mode) -> Ready:
         torch.manual_seed(0)
         with device:
             model, batch = build(), data()
-            target = torch.randint(classes, labels).flatten()
+            target = torch.randint(classes, labels)
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
         exact, timed = mode.dtype == torch.float32, mode.wrap(model)
 
         def step() -> Tensor:
             optimizer.zero_grad()
             with nullcontext() if exact else torch.autocast(device.type, mode.dtype):
-                found = timed(batch).flatten(0, -2)
-            loss = F.cross_entropy(found.float(), target)
+                found = timed(batch)
+            loss = loss_of(found.float(), target)
             loss.backward()
             optimizer.step()
             return loss.detach()

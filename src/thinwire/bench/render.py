@@ -18,6 +18,11 @@ from thinwire.units import format_compute, format_count, format_energy, format_p
 
 CAPTION = "Samples are images, tokens or frames, else whole steps. *: limited by the memory."
 
+_OWN_CAPTION = (
+    "Training is a forward pass, a loss, a backward pass and a step of SGD with momentum. A step "
+    "of inference is the latency of one batch."
+)
+
 _SPEED = ("step", "±", "samples/s", "reaches", "roofline")
 _ENERGY = ("power", "J/sample", "above idle")
 _STYLES = {"matmul": 4, "conv": 1, "attention": 5, "recurrent": 3}
@@ -26,6 +31,8 @@ _STYLES = {"matmul": 4, "conv": 1, "attention": 5, "recurrent": 3}
 def card_report(card: Card) -> RenderableType:
     """For each mode a table of speed and one of energy, and below what spoils rows."""
     parts: list[RenderableType] = [Text(card.device, style="bold")]
+    if "model" in card.about:
+        parts.append(Text(str(card.about["model"])))
     for mode, rows in card.by_mode().items():
         found = columns(card, rows)
         for group in (_SPEED, _ENERGY):
@@ -34,7 +41,13 @@ def card_report(card: Card) -> RenderableType:
                 for index, row in enumerate(rows):
                     table.add_row(row.name, *(found[title][index] for title in titles))
                 parts += [table, Text()]
-    return Group(*parts, Text(CAPTION, "dim"), *(Text(f"- {text}") for text in card_remarks(card)))
+    return Group(
+        *parts, Text(_caption(card), "dim"), *(Text(f"- {text}") for text in card_remarks(card))
+    )
+
+
+def _caption(card: Card) -> str:
+    return _OWN_CAPTION if "model" in card.about else CAPTION
 
 
 def columns(card: Card, rows: Sequence[Row]) -> dict[str, list[str]]:
@@ -49,7 +62,7 @@ def _cells(card: Card, row: Row) -> dict[str, str]:
         return {"step": "failed"}
     share, above = card.share(row), card.above_idle(row)
     memory = "*" if card.limit(row) == "memory" else " "
-    moved = f"{row.nbytes / row.time / 1e9:.3g} GB/s"
+    moved = f"{row.nbytes / row.time / 1e9:.3g} GB/s" if row.nbytes else ""
     return {
         "step": format_time(row.time),
         "±": f"{100 * row.spread:.0f} %",
@@ -113,7 +126,7 @@ def bench_html(card: Card) -> str:
         table = Table(*shown, rows=zip(*shown.values(), strict=True))
         modes.append((mode, _roofline(card, rows), table))
     facts = card.about | ({"idle": format_power(card.idle_watts)} if card.idle_watts else {})
-    values = dict(card=card, facts=facts, remarks=list(card_remarks(card)), caption=CAPTION)
+    values = dict(card=card, facts=facts, remarks=list(card_remarks(card)), caption=_caption(card))
     return fill("bench.html", bars=bars, modes=modes, **values)
 
 

@@ -31,13 +31,18 @@ def works(device: torch.device, only: str = "") -> list[Work]:
         InputError: one of them names nothing.
     """
     large = device.type != "cpu"
-    found = [*operations(large=large), *networks(large=large)]
+    return select([*operations(large=large), *networks(large=large)], only)
+
+
+def select(found: Sequence[Work], only: str) -> list[Work]:
+    """Those of some works that `only` names; see `works`."""
     texts = [f"{work.kind} {work.name}".lower() for work in found]
     parts = [part.strip() for part in only.lower().split(",") if part.strip()] or [""]
     for part in parts:
         if not any(part in text for text in texts):
-            kinds = ", ".join(dict.fromkeys(work.kind for work in found))
-            raise InputError(f"only = {part!r}: no such workload; kinds: {kinds}")
+            kinds = dict.fromkeys(work.kind for work in found)
+            what, valid = ("kinds", kinds) if len(kinds) > 1 else ("valid", [w.name for w in found])
+            raise InputError(f"only = {part!r}: no such workload; {what}: {', '.join(valid)}")
     return [w for w, text in zip(found, texts, strict=True) if any(p in text for p in parts)]
 
 

@@ -36,6 +36,7 @@ class Work:
         unit: what a sample is.
         flops: of a step; 0 where only bytes count.
         numbers: that a step reads and writes at least; 0 where nobody counted them.
+        counted: True where `flops` is torch's own count, or 0 because torch can't count them.
         compiles: False where `torch.compile` leaves its recurrent layers as they are.
         make: sets it up on a device, in a mode.
     """
@@ -48,6 +49,7 @@ class Work:
     flops: float = 0.0
     numbers: float = 0.0
     compiles: bool = True
+    counted: bool = False
 
     def intensity(self, dtype: torch.dtype) -> float | None:
         """FLOP for each byte; None where one of them is unknown."""

@@ -25,8 +25,30 @@ def add_to(app: typer.Typer) -> None:
 def bench(
     context: typer.Context,
     device: Annotated[str, typer.Option(help="Any of torch's: cpu, cuda, cuda:1, ...")] = "",
+    model: Annotated[
+        str,
+        typer.Option(
+            help="Time training and inference of this model instead of the list: a Hugging Face "
+            "owner/name or folder, a torchvision name, or module:function."
+        ),
+    ] = "",
+    batch: Annotated[
+        int | None, typer.Option(min=1, help="Samples of a step of --model. Default: 8.")
+    ] = None,
+    sequence: Annotated[
+        int | None,
+        typer.Option(min=1, help="Length of its sequences. Default: as published, at most 1,024."),
+    ] = None,
+    image: Annotated[
+        int | None,
+        typer.Option(min=1, help="Height and width of its images. Default: as published, or 224."),
+    ] = None,
     only: Annotated[
-        str, typer.Option(help="Parts of names or kinds, comma-separated: matmul,LSTM,model.")
+        str,
+        typer.Option(
+            help="Parts of names or kinds, comma-separated: matmul,LSTM,model. With --model: "
+            "training or inference."
+        ),
     ] = "",
     precisions: Annotated[
         str,
@@ -64,11 +86,13 @@ def bench(
         ),
     ] = None,
 ) -> None:
-    """Measure what a device does per second and per joule: operations and training steps.
+    """Measure what a device does per second and per joule: operations, or your own model.
 
         thinwire bench --quick --json mine.json --html mine.html
 
         thinwire bench --only model --modes eager,compiled
+
+        thinwire bench --model distilbert/distilgpt2 --batch 1 --sequence 128
 
         thinwire bench compare mine.json other.json
 
@@ -79,7 +103,8 @@ def bench(
     Exit codes: 0 done, 1 every row failed, 2 bad input.
     """
     if context.invoked_subcommand is not None:
-        if any((device, only, precisions, seconds, passes, quick, html, json_, modes != "eager")):
+        given = device, model, batch, sequence, image, only, precisions, seconds, passes, quick
+        if any((*given, html, json_, modes != "eager")):
             raise InputError("the options of bench have no effect on bench compare: remove them")
         return
     check_file("--json", json_)
@@ -91,6 +116,10 @@ def bench(
     keep_freed_memory()  # as in a run; otherwise large results would time the clearing of pages
     card = measure_device(
         device,
+        model=model,
+        batch=batch,
+        sequence=sequence,
+        image=image,
         only=only,
         precisions=_names(precisions),
         modes=_names(modes) or [""],
