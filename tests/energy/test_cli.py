@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from thinwire.cluster import cluster_to_toml, load_cluster
+from thinwire.energy.control import controls_of
 
 cli = importlib.import_module("thinwire.cli.main")
 
@@ -150,3 +151,55 @@ def test_a_plan_refuses_slack_that_it_cannot_compute(thinwire, words, named):
     code, out, err = thinwire("gigabit", *PLAN, *words, verb="plan")
     assert (code, out) == (2, "")
     assert named in err
+
+
+def serving(lines: str) -> tuple[str, ...]:
+    """A command that writes these latencies, and takes fewer joules at a lower clock `mhz`."""
+    code = (
+        "import os, pynvml; card = pynvml.read()[0]; mhz = (card['locked'] or [1530])[-1]; "
+        "pynvml.write(energy_mj=card['energy_mj'] + 100 * mhz); "
+        f"open(os.environ['THINWIRE_LATENCY_FILE'], 'w').write({lines})"
+    )
+    return sys.executable, "-c", code
+
+
+@pytest.mark.slow
+def test_a_bound_on_the_latency_is_kept_by_99_of_100_requests(thinwire, nvml):
+    # Only the 99th of the hundred decides: it takes 40 ms at 1,000 MHz.
+    command = serving(r"'1 ms\r\n' * 98 + f'{40 / mhz}\n\n9.0\n'")
+    bound = "--max-latency", "40ms"
+    code, out, _ = thinwire(
+        "sweep", "--apply", "--settings", "2", *bound, "--csv", "c.csv", *command
+    )
+    lowest = min(value for value in controls_of("clock", None)[0].values() if value >= 1000)
+    assert code == 0
+    assert f"Best: {lowest} MHz" in out
+    assert nvml.read()[0]["locked"] is None
+    assert f"Best: {lowest} MHz" in thinwire("choose", "c.csv", *bound)[1]
+    assert "Best: 757 MHz" in thinwire("choose", "c.csv")[1]
+    code, _, err = thinwire("choose", "c.csv", "--max-latency", "1 ms")
+    assert code == 2
+    assert "the fastest takes 26.1 ms" in err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lines", "code", "named"),
+    [
+        ("''", 1, "THINWIRE_LATENCY_FILE names"),
+        ("'fast'", 1, "wrote 'fast'"),
+        ("'0.5'", 2, "even at 1530 MHz"),
+    ],
+)
+def test_latencies_that_cannot_serve_end_the_sweep_at_once(thinwire, nvml, lines, code, named):
+    found, _, err = thinwire("sweep", "--apply", "--max-latency", "40ms", *serving(lines))
+    assert found == code
+    assert named in " ".join(err.split())
+    assert "at 757 MHz" not in err
+    assert nvml.read()[0]["locked"] is None
+
+
+def test_a_bound_on_the_latency_needs_a_unit_and_a_column(thinwire):
+    Path("c.csv").write_text("mhz,seconds,joules\n1000,2,3\n")
+    assert "needs a column latency_seconds" in thinwire("choose", "c.csv", "--max-latency", "1s")[2]
+    assert "--max-latency: " in thinwire("choose", "c.csv", "--max-latency", "50")[2]

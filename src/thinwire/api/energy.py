@@ -71,7 +71,8 @@ def sweep(
     from thinwire.energy.restore import state_file
 
     controls, meter = controls_of(what, _visible_gpus()), meter_here(_visible_gpus())
-    found = sweeps.sweep(controls, sweeps.work_of(command), meter, request, state_file(), say)
+    work = (sweeps.requests_of if math.isfinite(request.max_latency) else sweeps.work_of)(command)
+    found = sweeps.sweep(controls, work, meter, request, state_file(), say)
     if csv is not None:
         write_file("--csv", csv, found.curve.to_csv())
     return found, controls[0].command.format(found.best.setting)
@@ -82,13 +83,16 @@ def _visible_gpus() -> str | None:
 
 
 def choose(
-    table: Path, objective: str = "energy", max_slowdown: float = math.inf
+    table: Path,
+    objective: str = "energy",
+    max_slowdown: float = math.inf,
+    max_latency: float = math.inf,
 ) -> tuple[Curve, Point, list[str]]:
     """The curve in a file of measurements, its best point, and notes on them."""
     curve = read_curve(table)
     why = "the time grew by more than the clock fell, so the GPU probably ran at another clock"
     skipped = [f"{point.setting:g} MHz is not considered: {why}" for point in curve.suspects()]
-    return curve, cheapest(curve, objective, max_slowdown), [*curve.notes, *skipped]
+    return curve, cheapest(curve, objective, max_slowdown, max_latency), [*curve.notes, *skipped]
 
 
 def slack(
@@ -160,10 +164,12 @@ def slack_table(results: Sequence[tuple[Curve, UsedSlack | None]]) -> Table:
 def curve_table(curve: Curve, best: Point) -> Table:
     """A row for each setting, the highest first."""
     what = "clock" if curve.unit == "MHz" else "power limit"
-    table = Table(what, "time", "energy", "power", "saved", "longer", "")
+    latency = ["latency"] if curve.top.latency else []
+    table = Table(what, "time", "energy", "power", "saved", "longer", *latency, "")
     for point in reversed(curve.points):
         costs = format_time(point.time), format_energy(point.energy), format_power(point.power)
-        changes = _percent(curve.saving(point)), _percent(curve.slowdown(point))
+        changes = [_percent(curve.saving(point)), _percent(curve.slowdown(point))]
+        changes += [format_time(point.latency or 0.0) for _ in latency]
         mark, style = ("best", "bold") if point == best else ("", "")
         table.add_row(f"{point.setting:g} {curve.unit}", *costs, *changes, mark, style=style)
     return table
@@ -175,6 +181,8 @@ def verdict(curve: Curve, best: Point) -> str:
     if best == curve.top:
         return f"Best: {text}, the highest measured: no lower one does better here."
     edge = " It is the lowest measured: a lower one may save more." if curve.at_edge(best) else ""
+    if best.latency:
+        edge = f" It answers 99 % of the requests within {format_time(best.latency)}.{edge}"
     return (
         f"Best: {text} saves {_percent(curve.saving(best))} of the energy and takes "
         f"{_percent(curve.slowdown(best))} longer than {curve.top.setting:g} {curve.unit}.{edge}"

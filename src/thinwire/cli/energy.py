@@ -17,7 +17,7 @@ from thinwire._base.printing import page
 from thinwire.cli._streams import say
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
-from thinwire.units import parse_power
+from thinwire.units import parse_power, parse_time
 
 if TYPE_CHECKING:
     from thinwire.energy.curve import Curve, Point
@@ -39,6 +39,12 @@ SlowdownOption = Annotated[
     str,
     typer.Option(
         metavar="PERCENT", help="Largest slowdown allowed, against the highest clock: 10%."
+    ),
+]
+LatencyOption = Annotated[
+    str,
+    typer.Option(
+        metavar="TIME", help="For inference: 99 % of the requests must be answered within: 50ms."
     ),
 ]
 
@@ -108,6 +114,7 @@ def sweep(
     ] = 5,
     objective: ObjectiveOption = "energy",
     max_slowdown: SlowdownOption = "",
+    max_latency: LatencyOption = "",
     host_power: Annotated[
         str,
         typer.Option(
@@ -132,12 +139,15 @@ def sweep(
     Ctrl-C or a kill. Setting them takes root, or SYS_ADMIN in a container. It sets the GPUs in
     CUDA_VISIBLE_DEVICES, all by default.
 
+    With --max-latency, the command writes the seconds of each request, one a line, to the file
+    that the environment variable THINWIRE_LATENCY_FILE names.
+
     Exit codes: 0 done, 1 the command failed, 2 bad input, 3 a device can't be set or measured.
     """
     check_file("--csv", csv)
     from thinwire.api import energy
     from thinwire.energy.control import PRIVILEGE
-    from thinwire.energy.sweep import Request
+    from thinwire.energy.sweep import LATENCY_FILE, Request
 
     request = Request(
         name=Path(command[0]).name,
@@ -146,6 +156,7 @@ def sweep(
         max_slowdown=_part(max_slowdown),
         host_power=parse_power(host_power),
         shared=shared,
+        max_latency=_latency(max_latency),
     )
     if not apply:
         controls, tried = energy.dry_run(what, settings)
@@ -153,6 +164,8 @@ def sweep(
         listed, unit = ", ".join(f"{value:g}" for value in tried), controls[0].unit
         print(f"Dry run: nothing is set. With --apply, {names} would be set to {listed} {unit},")
         print(f"and `{shlex.join(command)}` would run at each, and once more at the highest.")
+        if max_latency:
+            print(f"It must write each request's seconds, one a line, to the file ${LATENCY_FILE}.")
         print(f"Note that {PRIVILEGE}.")
         return 0
     found, hold = energy.sweep(command, what, request, csv, say)
@@ -165,10 +178,15 @@ def sweep(
 def choose(
     table: Annotated[
         Path,
-        typer.Argument(metavar="FILE", help="Columns mhz (or watts_limit), seconds, joules."),
+        typer.Argument(
+            metavar="FILE",
+            help="Columns mhz (or watts_limit), seconds, joules; latency_seconds for "
+            "--max-latency.",
+        ),
     ],
     objective: ObjectiveOption = "energy",
     max_slowdown: SlowdownOption = "",
+    max_latency: LatencyOption = "",
 ) -> int:
     """Choose a clock or power limit from measurements that you have.
 
@@ -176,7 +194,7 @@ def choose(
     """
     from thinwire.api import energy
 
-    _show(*energy.choose(table, _objective(objective), _part(max_slowdown)))
+    _show(*energy.choose(table, _objective(objective), _part(max_slowdown), _latency(max_latency)))
     return 0
 
 
@@ -252,6 +270,17 @@ def _objective(text: str) -> str:
 
     cost_of(text, Point(setting=1, time=1, energy=1))
     return text
+
+
+def _latency(text: str) -> float:
+    """A time; "" is no bound."""
+    try:
+        seconds = parse_time(text) if text else math.inf
+    except InputError as error:
+        raise InputError(f"--max-latency: {error}") from None
+    if not seconds > 0:
+        raise InputError(f"--max-latency {text!r}: must be above 0, such as 50ms")
+    return seconds
 
 
 def _part(text: str) -> float:

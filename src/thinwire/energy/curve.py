@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from thinwire._base.numbers import read_number
 from thinwire._base.tables import read_sheet
 from thinwire.errors import InputError, nearest
+from thinwire.units import format_time
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,17 +22,23 @@ class Point:
         setting: MHz or watts, as the curve says.
         time: seconds of the work.
         energy: joules of it.
+        latency: seconds within which 99 % of its requests were answered; None if not measured.
     """
 
     setting: float
     time: float
     energy: float
+    latency: float | None = None
 
     def __post_init__(self) -> None:
-        for name in ("setting", "time", "energy"):
+        for name in ("setting", "time", "energy", "latency"):
             value = getattr(self, name)
-            if not (math.isfinite(value) and value > 0):
+            if value is not None and not (math.isfinite(value) and value > 0):
                 raise InputError(f"{name} = {value!r}: must be above 0")
+
+    def answers_within(self, max_latency: float) -> bool:
+        """Whether it keeps a bound on the latency; an infinite bound needs no measurement."""
+        return (self.latency or math.inf) <= max_latency
 
     @property
     def power(self) -> float:
@@ -125,7 +132,10 @@ class Curve:
         """What `read_curve` reads."""
         column = next(name for name, unit in _UNITS.items() if unit == self.unit)
         lines = [f"{p.setting!r},{p.time!r},{p.energy!r}" for p in self.points]
-        return "\n".join([f"{column},seconds,joules", *lines, ""])
+        if any(point.latency is None for point in self.points):
+            return "\n".join([f"{column},seconds,joules", *lines, ""])
+        lines = [f"{line},{p.latency!r}" for line, p in zip(lines, self.points, strict=True)]
+        return "\n".join([f"{column},seconds,joules,{_LATENCY}", *lines, ""])
 
     def suspects(self) -> list[Point]:
         """Points at which another clock must have run than was asked for: the time grew by more
@@ -140,7 +150,12 @@ class Curve:
         return point == self.points[0]
 
 
-def cheapest(curve: Curve, objective: str = "energy", max_slowdown: float = math.inf) -> Point:
+def cheapest(
+    curve: Curve,
+    objective: str = "energy",
+    max_slowdown: float = math.inf,
+    max_latency: float = math.inf,
+) -> Point:
     """The best of the points that were measured; of equals the faster, and no suspect.
 
     No model: over 33 measured curves of a V100, the cheapest of five clocks takes 0.24 % more
@@ -150,9 +165,22 @@ def cheapest(curve: Curve, objective: str = "energy", max_slowdown: float = math
         curve: at least one point.
         objective: see `cost_of`.
         max_slowdown: against the highest setting, relative: 0.1 is a tenth longer.
+        max_latency: seconds that `Point.latency` may be.
+
+    Raises:
+        InputError: no point keeps the bound on the latency, or none has one.
     """
     suspects = curve.suspects()
     held = [p for p in curve.points if curve.slowdown(p) <= max_slowdown and p not in suspects]
+    latencies = [point.latency for point in held if point.latency is not None]
+    held = [point for point in held if point.answers_within(max_latency)]
+    if not held and not latencies:
+        raise InputError(f"{curve.name}: a bound on the latency needs a column {_LATENCY}")
+    if not held:
+        raise InputError(
+            f"{curve.name}: no setting answers 99 % of the requests within "
+            f"{format_time(max_latency)}; the fastest takes {format_time(min(latencies))}"
+        )
     return min(reversed(held), key=cost_of(objective, curve.top))
 
 
@@ -172,7 +200,8 @@ def read_curves(path: str | os.PathLike[str]) -> dict[str, Curve]:
     """The curves in a table with a column `mhz` or `watts_limit`, and `seconds` and `joules`.
 
     Lines that agree in `gpu` and `workload`, where there are such columns, are one curve. A
-    setting that was measured several times gets the medians.
+    setting that was measured several times gets the medians. A column `latency_seconds` is read
+    too.
 
     Raises:
         InputError: names what is missing, or the line.
@@ -195,8 +224,9 @@ def read_curves(path: str | os.PathLike[str]) -> dict[str, Curve]:
         named = [row.at(names.index(name)) for name in ("gpu", "workload") if name in names]
         points = found.setdefault(", ".join(named) or sheet.name, {})
         cells = [sheet.number(row, row.at(names.index(name))) for name in (setting, *_MEASURED)]
+        latency = sheet.number(row, row.at(names.index(_LATENCY))) if _LATENCY in names else None
         try:
-            point = Point(setting=cells[0], time=cells[1], energy=cells[2])
+            point = Point(setting=cells[0], time=cells[1], energy=cells[2], latency=latency)
         except InputError as error:
             raise InputError(f"{sheet.name}:{row.line}: {error}") from None
         other = [row.at(names.index(name)) for name in columns if name != setting]
@@ -214,7 +244,9 @@ def _medians(name: str, unit: str, measured: dict[float, list[Point]]) -> Curve:
     points, notes = [], []
     for setting, repeats in sorted(measured.items()):
         time, joules = statistics.median(p.time for p in repeats), [p.energy for p in repeats]
-        points.append(Point(setting=setting, time=time, energy=statistics.median(joules)))
+        latencies = [p.latency for p in repeats if p.latency is not None]
+        latency, energy = statistics.median(latencies or [0]) or None, statistics.median(joules)
+        points.append(Point(setting=setting, time=time, energy=energy, latency=latency))
         if len(repeats) > 1:
             spread = f"{min(joules):g} to {max(joules):g} J"
             notes.append(f"{setting:g} {unit}: the median of {len(repeats)} measurements, {spread}")
@@ -222,4 +254,5 @@ def _medians(name: str, unit: str, measured: dict[float, list[Point]]) -> Curve:
 
 
 _UNITS = {"mhz": "MHz", "watts_limit": "W"}
+_LATENCY = "latency_seconds"
 _MEASURED = ("seconds", "joules")

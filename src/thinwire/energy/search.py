@@ -18,7 +18,7 @@ _LOWEST = 0.49
 longer."""
 
 _PROBES = 3
-"""Further measurements that a bound on the slow-down may cost."""
+"""Further measurements that a bound on the slow-down, or on the latency, may cost."""
 
 
 def spread(values: Sequence[float], count: int = SPREAD) -> list[float]:
@@ -45,6 +45,7 @@ def search(
     unit: str,
     objective: str = "energy",
     max_slowdown: float = math.inf,
+    max_latency: float = math.inf,
 ) -> tuple[Curve, Point]:
     """Measure some settings and take the best; under a bound, look between them.
 
@@ -59,6 +60,8 @@ def search(
         unit: of the curve.
         objective: see `cheapest`.
         max_slowdown: see `cheapest`.
+        max_latency: see `cheapest`. No model predicts a percentile, so the gap at this bound is
+            halved instead.
     """
     points = sorted((measure(value) for value in _order(first)), key=lambda p: p.setting)
     curve = Curve(name=name, unit=unit, points=tuple(points))
@@ -73,7 +76,14 @@ def search(
             if curve.slowdown(point) <= max_slowdown:
                 break
             asked = next(v for v in inside if v > asked)
-    return curve, cheapest(curve, objective, max_slowdown)
+    for _ in range(_PROBES):
+        best = cheapest(curve, objective, max_slowdown, max_latency)
+        lower = [point.setting for point in curve.points if point.setting < best.setting]
+        gap = sorted(v for v in set(values) if lower and lower[-1] < v < best.setting)
+        if not gap or best == cheapest(curve, objective, max_slowdown):
+            break
+        curve = curve.add(measure(gap[len(gap) // 2]))
+    return curve, cheapest(curve, objective, max_slowdown, max_latency)
 
 
 def _order(settings: Sequence[float]) -> list[float]:

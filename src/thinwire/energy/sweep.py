@@ -7,18 +7,25 @@ import os
 import shlex
 import statistics
 import subprocess
+import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from thinwire._base.files import read_text
+from thinwire._base.numbers import read_number
 from thinwire.energy.control import Control, ControlError, FrequencyControl
 from thinwire.energy.curve import Curve, Point
 from thinwire.energy.meter import Energy, Meter, measured
 from thinwire.energy.restore import restored
 from thinwire.energy.search import SPREAD, search, spread
-from thinwire.errors import ThinwireError
+from thinwire.errors import InputError, ThinwireError
+from thinwire.units import format_time, parse_time
+
+LATENCY_FILE = "THINWIRE_LATENCY_FILE"
+"""The environment variable that tells a command where to write its requests' latencies."""
 
 _DRIFT = 0.02
 _NEAR = 15  # MHz that a clock may be off
@@ -41,6 +48,7 @@ class Request:
         max_slowdown: see `cheapest`.
         host_power: watts of the machine that no sensor here sees; counted for the whole time.
         shared: measure also where other processes use the GPU.
+        max_latency: see `cheapest`; the work must then return its requests' latencies.
     """
 
     name: str = "work"
@@ -49,6 +57,7 @@ class Request:
     max_slowdown: float = math.inf
     host_power: float = 0.0
     shared: bool = False
+    max_latency: float = math.inf
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +88,7 @@ def common_values(controls: Sequence[Control]) -> list[int]:
 
 def sweep(
     controls: Sequence[Control],
-    work: Callable[[], None],
+    work: Callable[[], Sequence[float] | None],
     meter: Meter,
     request: Request,
     file: Path,
@@ -89,7 +98,8 @@ def sweep(
 
     Args:
         controls: the same setting of each GPU that the work uses.
-        work: always the same amount; on an accelerator, it ends with a synchronisation.
+        work: always the same amount; on an accelerator, it ends with a synchronisation. Under a
+            bound on the latency, it returns the seconds of each request that it has answered.
         meter: of those GPUs at least.
         request: how.
         file: see `restored`.
@@ -97,19 +107,21 @@ def sweep(
 
     Raises:
         ControlError: they can't be set, or the energy can't be measured.
+        InputError: even the highest setting misses the bound on the latency.
     """
     unit, values = controls[0].unit, common_values(controls)
     if not request.shared:
         _check_alone(controls)
     notes: dict[str, None] = {}
     parts: dict[tuple[str, ...], None] = {}
+    points: list[Point] = []
 
     def measure(value: float) -> Point:
         say(f"{request.name}: at {value:g} {unit}")
         for control in controls:
             control.set(int(value))
         with _followed(controls) as clocks, measured(meter) as window:
-            work()
+            answered = work()
         energy = window.energy
         if energy.joules is None:
             raise ControlError(f"the energy can't be measured: {energy.reason}")
@@ -127,7 +139,17 @@ def sweep(
             notes[f"asked for {value:g} {unit}, the GPU ran at {value + found:g} {unit} (heat, its "
                   "power limit, or little to do)"] = None  # fmt: skip
         joules = energy.joules + request.host_power * energy.elapsed
-        return Point(setting=value, time=energy.elapsed, energy=joules)
+        latency = None
+        if math.isfinite(request.max_latency):
+            latency = _percentile(answered or ())
+            # The highest setting is measured first. If it fails, the others need not run.
+            if not points and latency > request.max_latency:
+                raise InputError(
+                    f"even at {value:g} {unit}, the highest setting, 99 % of the requests take up "
+                    f"to {format_time(latency)}. The bound is {format_time(request.max_latency)}"
+                )
+        points.append(Point(setting=value, time=energy.elapsed, energy=joules, latency=latency))
+        return points[-1]
 
     with restored(controls, file):
         curve, best = search(
@@ -138,9 +160,20 @@ def sweep(
             unit=unit,
             objective=request.objective,
             max_slowdown=request.max_slowdown,
+            max_latency=request.max_latency,
         )
         again = measure(curve.top.setting)
     return Swept(curve=curve, best=best, notes=(*notes, *_doubts(curve, again)))
+
+
+def _percentile(latencies: Sequence[float]) -> float:
+    """The shortest time within which 99 % of the requests were answered."""
+    if not latencies:
+        raise CommandFailed(
+            "the work reported no latency. A command must write the seconds of each request, one a "
+            f"line, to the file that the environment variable {LATENCY_FILE} names"
+        )
+    return sorted(latencies)[(99 * len(latencies) + 99) // 100 - 1]
 
 
 def _is_measured(control: Control, energy: Energy) -> bool:
@@ -195,22 +228,56 @@ def _doubts(curve: Curve, again: Point) -> list[str]:
 
 def work_of(words: Sequence[str]) -> Callable[[], None]:
     """A command as work for `sweep`, which raises `CommandFailed` where it fails."""
+    return lambda: _run_to_success(words)
 
-    def work() -> None:
-        if code := run_command(words):
-            raise CommandFailed(f"{shlex.join(words)}: ended with {code}: nothing is measured")
+
+def requests_of(words: Sequence[str]) -> Callable[[], list[float]]:
+    """As `work_of`, for a command that writes its requests' latencies to `LATENCY_FILE`."""
+
+    def work() -> list[float]:
+        with tempfile.TemporaryDirectory() as folder:
+            file = Path(folder, "latencies.txt")
+            file.touch()
+            _run_to_success(words, {LATENCY_FILE: str(file)})
+            return [_seconds(line) for line in read_text(file).splitlines() if line.strip()]
 
     return work
 
 
-def run_command(words: Sequence[str]) -> int:
+def _seconds(line: str) -> float:
+    """A line of the file of latencies: seconds, or a time with its unit."""
+    try:
+        try:
+            seconds = float(read_number(line.strip()))
+        except InputError:
+            seconds = parse_time(line.strip())
+    except InputError:
+        seconds = math.nan
+    if not 0 < seconds < math.inf:
+        raise CommandFailed(
+            f"the command wrote {line[:40]!r} to {LATENCY_FILE}; each line must be a request's "
+            "time above 0, such as 0.012 (seconds) or 12 ms"
+        )
+    return seconds
+
+
+def _run_to_success(words: Sequence[str], variables: Mapping[str, str] | None = None) -> None:
+    if code := run_command(words, variables):
+        raise CommandFailed(f"{shlex.join(words)}: ended with {code}: nothing is measured")
+
+
+def run_command(words: Sequence[str], variables: Mapping[str, str] | None = None) -> int:
     """Run a command to its end and return its exit code; what ends this process ends it too.
+
+    Args:
+        words: the command.
+        variables: added to its environment.
 
     Raises:
         CommandFailed: it can't be started.
     """
     try:
-        process = subprocess.Popen(words)
+        process = subprocess.Popen(words, env={**os.environ, **(variables or {})})
     except OSError as error:
         raise CommandFailed(f"{words[0]}: cannot be started: {error.strerror}") from None
     try:

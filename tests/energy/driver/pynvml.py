@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -61,7 +62,11 @@ def write(**changes: Any) -> None:
 
 def write_all(cards: list[dict[str, Any]]) -> None:
     """All cards anew."""
-    Path(os.environ["FAKE_NVML"]).write_text(json.dumps(cards))
+    # By renaming, since a sweep reads the clock while its command writes.
+    file = Path(os.environ["FAKE_NVML"])
+    new = file.with_suffix(f".{os.getpid()}.{threading.get_ident()}")
+    new.write_text(json.dumps(cards))
+    new.replace(file)
 
 
 def read() -> list[dict[str, Any]]:
