@@ -9,9 +9,9 @@ from typing import ClassVar, TypeAlias
 
 import torch
 
-from thinwire import collectives
-from thinwire.errors import InputError
+from thinwire.errors import InputError, check_choices
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
+from thinwire.methods.ps import Via, repr_with_via, sum_via
 from thinwire.schedule import BYTESCHEDULER_CREDIT, BYTESCHEDULER_PARTITION
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.packet import Packet
@@ -39,10 +39,12 @@ class Queue:
         comm: the worker's; alone, nothing is sent.
         partition: bytes of a part, at least 1; a part has one element or more.
         credit: bytes under way, at least 1; a larger part goes alone.
+        via: how a part is summed, see `sum_via`.
     """
 
-    def __init__(self, comm: Comm, partition: int, credit: int):
+    def __init__(self, comm: Comm, partition: int, credit: int, via: Via = "all-reduce"):
         self._comm = comm
+        self._via: Via = via
         self._partition = partition
         self._credit = credit
         self._gradients: dict[int, torch.Tensor] = {}
@@ -115,11 +117,11 @@ class Queue:
         values = self._of(part)
         if comm.rank != 0:
             comm.wait(0, "go")
-            collectives.all_reduce(comm, values)
+            sum_via(self._via, comm, values)
             return
         for other in range(1, comm.size):
             comm.post(other, Packet((), kind="control"), "go")
-        collectives.all_reduce(comm, values)
+        sum_via(self._via, comm, values)
         self._under_way -= values.nbytes
         self._go_on()
 
@@ -161,6 +163,8 @@ class ByteScheduler(Method):
     Args:
         partition: bytes of a part, at least 1.
         credit: bytes under way, as rank 0 counts them, at least 1; a larger part goes alone.
+        via: "all-reduce", or "servers": every worker is the parameter server of one slice of each
+            part, as in `ps:shards=0`. That is ByteScheduler-PS: as many bytes, in two hops.
 
     Example:
         >>> ByteScheduler(partition=200_000, credit=200_000).partition
@@ -169,6 +173,7 @@ class ByteScheduler(Method):
 
     partition: int = BYTESCHEDULER_PARTITION
     credit: int = BYTESCHEDULER_CREDIT
+    via: Via = "all-reduce"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Peng, Zhu, Chen, Bao, Yi, Lan, Wu and Guo",
@@ -199,7 +204,11 @@ class ByteScheduler(Method):
         """See `Method`."""
         return "ddp"
 
+    def __repr__(self) -> str:
+        return repr_with_via(self)
+
     def __post_init__(self) -> None:
+        check_choices(self)
         for key in ("partition", "credit"):
             value = getattr(self, key)
             if value < 1:
@@ -212,7 +221,7 @@ class ByteScheduler(Method):
         w.wait_applied()
 
     def _step(self, w: Worker, batch: Batch) -> None:
-        queue = Queue(w.comm, self.partition, self.credit)
+        queue = Queue(w.comm, self.partition, self.credit, self.via)
 
         def on_layer(tensor: int, gradient: torch.Tensor) -> None:
             with w.phase("encode"):

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, fields
+from typing import ClassVar, Literal, TypeAlias
 
 import torch
 
+from thinwire import collectives
 from thinwire.methods.base import Method, Paper, Traits, Tuned, lockstep_traits
 from thinwire.methods.ranges import check_at_least
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
+
+Via: TypeAlias = Literal["all-reduce", "servers"]
+"""How an overlapped method sums its messages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,6 +25,8 @@ class ParameterServer(Method):
     It computes what `ssgd` computes, in two hops. The servers are the first ranks, each with an
     equal slice. One server's link carries P−1 gradients each way; with a server on every worker
     the traffic is a ring's. As in BytePS the servers only add, and each worker runs the optimizer.
+
+    `wfbp:via=servers` and `bytescheduler:via=servers` do the same while backward goes on.
 
     Update rule: `x ← x − lr · Σ_i s_i · g_i(x)`, s_i being worker i's share of the batch.
 
@@ -63,6 +69,25 @@ class ParameterServer(Method):
             with w.phase("merge"):
                 mean = sum_on_servers(w.comm, gradient.mul_(batch.weight), self.shards)
             w.apply(mean)
+
+
+def sum_via(via: Via, comm: Comm, x: torch.Tensor, algorithm: str = "auto") -> None:
+    """Sum a vector over all workers in place, by that all-reduce or with a server on every worker.
+    Blocks."""
+    if via == "servers":
+        sum_on_servers(comm, x, min(comm.size, max(1, len(x))))
+    else:
+        collectives.all_reduce(comm, x, algorithm)
+
+
+def repr_with_via(method: Method) -> str:
+    """A dataclass's repr that leaves out the default of `via`.
+
+    Checkpoints know their method by its repr, and those from before this setting must still fit.
+    """
+    values = ((field.name, getattr(method, field.name)) for field in fields(method))
+    shown = (f"{key}={value!r}" for key, value in values if (key, value) != ("via", "all-reduce"))
+    return f"{type(method).__qualname__}({', '.join(shown)})"
 
 
 def sum_on_servers(comm: Comm, x: torch.Tensor, shards: int) -> torch.Tensor:

@@ -16,6 +16,7 @@ import torch
 
 from thinwire import collectives
 from thinwire._base.flat import Layer
+from thinwire.methods.ps import Via, sum_via
 from thinwire.schedule.groups import Groups
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.staging import HostCopy, on_accelerator
@@ -105,7 +106,10 @@ def finish(rest: Rest) -> None:
 
 
 def all_reduce_layers(
-    layers: Sequence[Layer], parts: Sequence[torch.Tensor], algorithm: str = "auto"
+    layers: Sequence[Layer],
+    parts: Sequence[torch.Tensor],
+    algorithm: str = "auto",
+    via: Via = "all-reduce",
 ) -> Program:
     """A program that sums some layers of a flat vector over the workers, in place. Those of an
     accelerator begin to be copied to the host at once.
@@ -114,6 +118,7 @@ def all_reduce_layers(
         layers: at least one, in any order; side by side they are summed where they lie.
         parts: their parts of the vector (1-D views), written by nobody else until its end.
         algorithm: see `collectives.all_reduce`.
+        via: see `sum_via`.
     """
     pairs = sorted(zip(layers, parts, strict=True), key=lambda pair: pair[0].start)
     places, views = [layer for layer, _ in pairs], [part for _, part in pairs]
@@ -124,7 +129,7 @@ def all_reduce_layers(
 
     def program(comm: Comm) -> Rest:
         (total,) = copy.wait(comm)
-        collectives.all_reduce(comm, total, algorithm)
+        sum_via(via, comm, total, algorithm)
         return written(whole, lambda: bring_back(total))
 
     def bring_back(total: torch.Tensor) -> None:

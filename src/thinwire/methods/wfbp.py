@@ -11,8 +11,9 @@ import torch
 
 from thinwire import collectives
 from thinwire.collectives import traffic
-from thinwire.errors import InputError
+from thinwire.errors import InputError, check_choices
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
+from thinwire.methods.ps import Via, repr_with_via, sum_via
 from thinwire.methods.sending import (
     Program,
     Sending,
@@ -59,6 +60,8 @@ class WFBP(Method):
             at the end, which is plain S-SGD.
         bucket_bytes: of "buckets", at least 1.
         at_once: messages under way at a time; 0 for as many as are complete.
+        via: "all-reduce", or "servers": every worker is the parameter server of one slice of each
+            message, as in `ps:shards=0`. That is WFBP-PS: as many bytes, in two hops.
 
     Example:
         >>> WFBP(groups="buckets", bucket_bytes=2**20).at_once
@@ -68,6 +71,7 @@ class WFBP(Method):
     groups: Literal["tensor", "buckets", "merged", "optimal", "one"] = "tensor"
     bucket_bytes: int = DDP_LIMIT
     at_once: int = 0
+    via: Via = "all-reduce"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Zhang, Zheng, Xu, Dai, Ho, Liang, Hu, Wei, Xie and Xing",
@@ -101,6 +105,9 @@ class WFBP(Method):
         """See `Method`."""
         return "ddp"
 
+    def __repr__(self) -> str:
+        return repr_with_via(self)
+
     def __post_init__(self) -> None:
         valid = ("tensor", "buckets", "merged", "optimal", "one")
         if self.groups not in valid:
@@ -118,10 +125,11 @@ class WFBP(Method):
             raise InputError(
                 f"at_once = {self.at_once} has no effect with groups = 'one'; allowed: 0"
             )
+        check_choices(self)
 
     def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
         """See `Method`: known without the model's tensors where there is one message."""
-        if self.groups != "one":
+        if self.groups != "one" or self.via == "servers":
             return None
         return [steps * n for n in traffic.all_reduce(size, numel)]
 
@@ -144,7 +152,7 @@ class WFBP(Method):
         def message(number: int) -> Program:
             group = groups[number]
             layers = [w.layers[tensor] for tensor in group]
-            return all_reduce_layers(layers, [parts[t] for t in group])
+            return all_reduce_layers(layers, [parts[t] for t in group], via=self.via)
 
         def on_layer(tensor: int, gradient: torch.Tensor) -> None:
             order.append(tensor)
@@ -181,9 +189,8 @@ class WFBP(Method):
         elif self.groups == "tensor":
             groups = per_tensor(order)
         else:
-            looks = [
-                _look(w, batch, order) for batch in w.batches(min(_LOOKS, w.plan.steps - w.steps))
-            ]
+            batches = w.batches(min(_LOOKS, w.plan.steps - w.steps))
+            looks = [_look(w, batch, order, self.via) for batch in batches]
             if not looks:
                 return groups
             groups = self._timed(w, order, looks)
@@ -257,7 +264,7 @@ class _Look:
     seconds: list[float]
 
 
-def _look(w: Worker, batch: Batch, order: Sequence[int]) -> _Look:
+def _look(w: Worker, batch: Batch, order: Sequence[int], via: Via) -> _Look:
     """Train on a batch without overlap, by the clock."""
     ready: dict[int, float] = {}
     parts: dict[int, torch.Tensor] = {}
@@ -273,7 +280,7 @@ def _look(w: Worker, batch: Batch, order: Sequence[int]) -> _Look:
         collectives.barrier(w.comm)  # what the slowest takes longer is no cost of a message
         for tensor in order:
             began = w.comm.now()
-            collectives.all_reduce(w.comm, parts[tensor])
+            sum_via(via, w.comm, parts[tensor])
             seconds.append(w.comm.now() - began)
     w.apply(direction)
     return _Look([ready[tensor] - start for tensor in order], seconds)
