@@ -92,8 +92,6 @@ def test_a_healthy_group_has_nothing_to_mend():
          "look", "wg0"),
         ({"master_name": Lookup(name="host0", addresses=["127.0.1.1"])}, "names", "fix",
          "MASTER_ADDR 'host0' is 127.0.1.1"),
-        ({"own_name": Lookup(name="host1", addresses=["127.0.1.1"])}, "names", "note", "127.0.1.1"),
-        ({"gpus": ["RTX 3090"]}, "backends", "note", "but not host0"),
         ({"own_name": Lookup(name="host1", problem="unknown")}, "names", "look", "unknown"),
         ({"threads": 9}, "threads", "look", "more threads than cores"),
         ({"threads": 1}, "threads", "look", "idle"),
@@ -216,3 +214,17 @@ def test_of_many_pairs_the_slowest_are_shown_and_names_are_not_markup(terminal):
     show(examination, Console(file=out, force_terminal=terminal, width=120))
     for text in ("[/b]{x}", "7-8", "8 faster pairs are not shown"):
         assert text in out.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("change", "topic", "says"),
+    [
+        ({"own_name": Lookup(name="host1", addresses=["127.0.1.1"])}, "names", "127.0.1.1"),
+        ({"gpus": ["RTX 3090"]}, "backends", "but not host0"),
+    ],
+)
+def test_what_thinwire_mends_for_frameworks_is_only_noted(change, topic, says):
+    [finding] = [f for f in find_all(group(facts(0), facts(1, **change))) if f.topic == topic]
+    assert finding.level == "note"
+    assert says in finding.what
+    assert "import thinwire at the top" in finding.todo

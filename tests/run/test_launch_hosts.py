@@ -276,13 +276,14 @@ def fake(tmp_path, _ssh) -> Callable[..., Hosts]:
             machines.append(
                 Machine(
                     name=name,
-                    address=name,
+                    address=f"127.0.0.{len(machines) + 1}",
+                    ssh=name,
                     python=str(python),
                     workdir=str(tmp_path),
                     env={"GREETING": "it's me"},
                 )
             )
-        return Hosts(machines=tuple(machines))
+        return Hosts(machines=tuple(machines), port=free_port())
 
     return make
 
@@ -440,8 +441,9 @@ def test_a_missing_python_or_folder_is_said():
 def test_a_launcher_that_is_stopped_takes_its_hosts_with_it(fake, tmp_path, number, code):
     """SIGKILL too: the hosts see the connection end."""
     hosts = fake(alice=SLEEP, bob=SLEEP)
-    text = "".join(
-        f'[[hosts]]\nname = "{m.name}"\npython = "{m.python}"\nworkdir = "{m.workdir}"\n'
+    text = f"port = {hosts.port}\n" + "".join(
+        f'[[hosts]]\nname = "{m.name}"\naddress = "{m.address}"\n'
+        f'python = "{m.python}"\nworkdir = "{m.workdir}"\n'
         for m in hosts.machines
     )
     command = ["launch", "--ssh", str(write(tmp_path, text)), "train.py"]

@@ -12,8 +12,10 @@ import json
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 
 _ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -23,7 +25,8 @@ def supervise(text: str) -> None:
     """Run a command to its end, or to that of standard input.
 
     Args:
-        text: JSON of marker, command, workdir, env and grace (seconds between asking and killing).
+        text: JSON of marker, command, workdir, env, grace (seconds between asking and killing)
+            and master (the first host's address and port; null on that host).
     """
     order = json.loads(text)
     if sys.platform == "linux" and (prctl := getattr(ctypes.CDLL(None), "prctl", None)):
@@ -46,12 +49,34 @@ def supervise(text: str) -> None:
     except OSError as error:
         print(f"cannot start {program} in {os.getcwd()}: {error}", file=sys.stderr)
         sys.exit(127)
+    if order.get("master"):
+        threading.Thread(target=_watch_master, args=order["master"], daemon=True).start()
     try:
         _until_either_ends(child)
     finally:
         _end(child, order["grace"])
     code = child.wait()
     sys.exit(code if code >= 0 else 128 - code)
+
+
+def _watch_master(address: str, port: int, seconds: float = 40.0) -> None:
+    """Say so if the first host doesn't answer: torchrun would wait for a quarter of an hour."""
+    until = time.monotonic() + seconds
+    while True:
+        try:
+            socket.create_connection((address, port), timeout=5).close()
+            return
+        except OSError as error:
+            if time.monotonic() > until:
+                print(
+                    f"this host cannot reach the first one at {address}:{port} ({error}), and "
+                    "torchrun keeps trying. Open that port there, or give the first host another "
+                    "`address` or the run another `port` in the hosts file",
+                    file=sys.stderr,
+                    flush=True,
+                )
+                return
+            time.sleep(1.0)
 
 
 def _stop(number: int, _frame: object) -> None:

@@ -192,12 +192,23 @@ class Generation:
         meeting: which of the meetings that each process has.
         number: of the start to which this process belongs for good, having met the others there; 0
             before.
+        repeats: whether the same processes may come again, for which rank 0 draws the next number.
 
     Attributes:
         number: of the start; 0 where rank 0 hasn't come yet.
     """
 
-    def __init__(self, notes: Notes, place: Place, name: str, meeting: int = 1, number: int = 0):
+    def __init__(
+        self,
+        notes: Notes,
+        place: Place,
+        name: str,
+        meeting: int = 1,
+        number: int = 0,
+        *,
+        repeats: bool = False,
+    ):
+        self._repeats = repeats
         self._notes = notes
         self._place = place
         self._name = name
@@ -223,8 +234,7 @@ class Generation:
 
         It is taken over from a process of this host that runs no more, or that the same launcher
         has restarted since. Whether one of another host still runs can't be seen: if it does not,
-        the launcher is starting all anew, and rank 0 will draw the next number. So it will if this
-        process had the place itself, and makes a second process group.
+        the launcher is starting all anew, and rank 0 will draw the next number.
 
         Args:
             key: of the place.
@@ -237,7 +247,7 @@ class Generation:
         held = self._notes.replace(key, b"", card)
         while held != card:
             other = msgspec.json.decode(held, type=Card)
-            if other.host != own.host or (other.pid, other.born) == (own.pid, own.born):
+            if other.host != own.host or (self._repeats and other.pid == own.pid):
                 return ""
             if not _is_over(other, own):
                 return f"process {other.pid} of this host"

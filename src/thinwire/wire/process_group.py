@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 import torch.distributed as dist
+from torch.distributed import PrefixStore, TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 from thinwire.errors import RendezvousError, nearest
 from thinwire.wire._address import (
@@ -142,9 +143,9 @@ def agree(
 
 def _place_in(store: Any, rank: int, size: int) -> Place | None:
     """None where all ranks are known to be on one host, or meet by other means than an address."""
-    while isinstance(store, dist.PrefixStore):
+    while isinstance(store, PrefixStore):
         store = store.underlying_store
-    if not isinstance(store, dist.TCPStore):
+    if not isinstance(store, TCPStore):
         return None
     place = _place_at(store.host, store.port, rank, size)
     return None if place.one_host else place

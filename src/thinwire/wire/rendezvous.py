@@ -139,7 +139,7 @@ def confer(
             RendezvousError on one rank, the ranks that wait for that one raise the same.
     """
     notes = Notes(store, place)
-    generation = Generation(notes, place, "thinwire-conference")
+    generation = Generation(notes, place, "thinwire-conference", repeats=True)
     until = time.monotonic() + deadline
     return _Rendezvous(place, notes, generation, until, 20.0, None).confer(interface, talk)
 
