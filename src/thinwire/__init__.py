@@ -8,6 +8,8 @@ Decide (each result has .verdict, .to_frame() and .plot()):
 Train, in your own loop, alone or under torchrun:
     model, optimizer = tw.distribute(model, optimizer, method="diloco")
     tw.shard, tw.log, tw.save, tw.load, tw.finish; with DDP: tw.ddp_hook
+Train a model that fits on none of the machines:
+    model = tw.split_pretrained(NAME)
 Extend: subclass tw.Method, tw.Codec or tw.Task.
 More: help(tw.compare), dir(tw), thinwire -h.
 """
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
         weigh,
     )
     from thinwire.methods import Method, Paper, Traits
+    from thinwire.split import split_pretrained
     from thinwire.tasks import Task
     from thinwire.wire import ANY, Comm, Packet, Work
     from thinwire.worker import Server, Worker
@@ -88,6 +91,7 @@ __all__ = [
     "shard",
     "simulate",
     "size",
+    "split_pretrained",
     "state_dict",
     "stats",
     "total",
@@ -129,6 +133,7 @@ _HOMES = {
     "shard": "thinwire.loop",
     "simulate": "thinwire.api",
     "size": "thinwire.loop",
+    "split_pretrained": "thinwire.split",
     "state_dict": "thinwire.loop",
     "stats": "thinwire.loop",
     "total": "thinwire.loop",
