@@ -149,6 +149,24 @@ def test_a_model_can_be_used_as_ever_on_two_ranks():
         assert found == dict.fromkeys(found, True)
 
 
+@pytest.mark.parametrize("whole_vector", [False, True])
+def test_a_saved_state_dict_has_the_size_of_the_model(whole_vector: bool, monkeypatch):
+    """Also where DLPack exports a slice as its whole storage with an offset, as MPS does."""
+    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(8)))
+    plain, export = size_of(model.state_dict()), torch.from_dlpack
+
+    def with_offset(part: torch.Tensor) -> torch.Tensor:
+        whole = export(part.new_empty(0).set_(part.untyped_storage()))
+        return whole[part.storage_offset() :][: len(part)]
+
+    if whole_vector:
+        monkeypatch.setattr(torch, "from_dlpack", with_offset)
+    with tw.distribute(model, torch.optim.SGD(model.parameters())):
+        assert size_of(model.state_dict()) == pytest.approx(plain, rel=0.05)
+        if not whole_vector:
+            assert size_of(model[0].state_dict()) < plain / 7
+
+
 def compiled(before: bool) -> torch.Tensor:
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -184,7 +202,7 @@ def test_a_model_that_was_moved_for_good_is_followed_and_it_is_said():
         model.double()
         model(torch.ones(1, 6, dtype=torch.float64)).sum().backward()
         before = flat(model).clone()
-        with pytest.warns(UserWarning, match="moved or shared since distribute"):
+        with pytest.warns(UserWarning, match="moved or shared during the training"):
             optimizer.step()
         assert flat(model).dtype == torch.float64
         assert not torch.equal(flat(model), before)

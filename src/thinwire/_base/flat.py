@@ -69,6 +69,12 @@ def digest(params_P: torch.Tensor) -> str:
     return found.hexdigest()
 
 
+def widened(x: torch.Tensor) -> torch.Tensor:
+    """A tensor of half precision as float32, and any other as it is. Models are summed in float32:
+    in bfloat16, the mean of three equal models differs from them in one weight of seven."""
+    return x.to(torch.promote_types(x.dtype, torch.float32))
+
+
 def is_finite(x: torch.Tensor) -> bool:
     """Whether no element is NaN or infinite; looks at each once unless the sum is not finite."""
     return math.isfinite(float(x.sum())) or bool(torch.isfinite(x).all())
@@ -535,12 +541,16 @@ def _part(vector: torch.Tensor, layer: Layer, param: torch.Tensor) -> torch.Tens
 def _with_own_storage(part: torch.Tensor) -> torch.Tensor:
     """The same memory as a tensor whose storage ends where the tensor does: a slice's storage is
     the whole vector, and that is what torch saves and shares."""
-    if part.is_meta or not part.numel():
+    # MPS exports the whole vector with an offset. A file would then hold the vector once for each
+    # parameter, where slices of one storage hold it once.
+    if part.is_meta or part.is_mps or not part.numel():
         return part
     try:
-        return torch.from_dlpack(part)
+        own = torch.from_dlpack(part)
     except (RuntimeError, ValueError, BufferError):  # a device that has no DLPack
         return part
+    exact = own.data_ptr() == part.data_ptr() and own.untyped_storage().nbytes() == part.nbytes
+    return own if exact else part
 
 
 def _sparse(grad: torch.Tensor) -> torch.Tensor:

@@ -11,6 +11,7 @@ from typing import TypeAlias
 import numpy as np
 import torch
 
+from thinwire._base.flat import widened
 from thinwire.collectives import all_reduce
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
@@ -35,7 +36,7 @@ def average_all(w: Worker, rates_NN: np.ndarray | None = None) -> None:
             if hub is not None:
                 w.params.copy_(_through_hub(w, w.params, _mean, hub, "last average"))
             else:
-                all_reduce(w.comm, w.params, "ring").div_(w.size)
+                w.params.copy_(all_reduce(w.comm, widened(w.params), "ring").div_(w.size))
     w.evaluate(w.plan.steps)
 
 
@@ -56,7 +57,7 @@ def _hub(rates_NN: np.ndarray) -> int | None:
 
 
 def _mean(models: _Parts) -> torch.Tensor:
-    total_P, count = next(models).clone(), 1
+    total_P, count = widened(next(models)).clone(), 1
     for model_P in models:
         total_P.add_(model_P)
         count += 1

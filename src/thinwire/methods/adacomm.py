@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import torch
 
+from thinwire._base.flat import widened
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.ranges import check_at_least
@@ -75,7 +76,7 @@ class AdaComm(Method):
 
         def average(step: int) -> None:
             with w.phase("apply"):
-                w.params.copy_(w.all_reduce_(w.params * share))
+                w.params.copy_(w.all_reduce_(widened(w.params) * share))
             w.evaluate(step)
 
         def mean_loss() -> torch.Tensor:

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import torch
 
+from thinwire._base.flat import widened
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
@@ -154,6 +155,6 @@ class DiLoCo(Method):
 
 def _average_in_site(w: Worker, share: float, sites: Sequence[int]) -> None:
     own = w.params.cpu() if on_accelerator(w.params) else w.params
-    mean = all_reduce_in_site(w.comm, own * share, sites)
+    mean = all_reduce_in_site(w.comm, widened(own) * share, sites)
     for span in outside(slice(0, len(mean)), w.frozen):
         w.params[span].copy_(mean[span])

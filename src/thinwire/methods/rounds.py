@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
+from thinwire._base.flat import widened
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Wishes, local_model_traits
 from thinwire.wire.staging import to_host
@@ -72,12 +73,12 @@ def local_rounds(
 
 
 def average_models(w: Worker, ended: Round) -> None:
-    """Replace the parameters by their `average`, without a copy of them. Blocks."""
+    """Replace the parameters by their weighted mean, without a copy of them. Blocks."""
     x_P, share = w.params, ended.shares[w.rank]
     if w.size > 1:
         w.all_reduce_in_pieces(
-            x_P,
-            lambda part: to_host(x_P[part])[0] * share,
+            widened(x_P[:1]).expand(len(x_P)),
+            lambda part: widened(to_host(x_P[part])[0]) * share,
             lambda part, mean: x_P[part].copy_(mean),
         )
 

@@ -12,7 +12,7 @@ from typing import Any, Literal, Protocol, runtime_checkable
 import torch
 
 from thinwire import collectives
-from thinwire._base.flat import Flat, Layer, pieces
+from thinwire._base.flat import Flat, Layer, pieces, widened
 from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
@@ -459,7 +459,7 @@ class Worker(Training):
 
 def _mean(params: list[torch.Tensor]) -> torch.Tensor:
     """Summed by rank: the same bits on both wires."""
-    total_P = params[0].clone()
+    total_P = widened(params[0]).clone()
     for part in params[1:]:
         total_P.add_(part)
-    return total_P.div_(len(params))
+    return total_P.div_(len(params)).to(params[0].dtype)
