@@ -354,17 +354,6 @@ def test_unfreezing_a_layer_without_gradients_leaves_the_others_state(settings: 
     assert torch.equal(run(True), run(False))
 
 
-def test_a_method_that_cannot_follow_an_unfrozen_part_says_so():
-    model = network()
-    model[0].requires_grad_(False)
-    optimizer = sgd(model)
-    tw.distribute(model, optimizer, method="wfbp")
-    plain_step(model, optimizer, 0)
-    model[0].requires_grad_(True)
-    with pytest.raises(InputError, match=r"WFBP doesn't support"):
-        plain_step(model, optimizer, 1)
-
-
 class TwoHeads(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -613,12 +602,12 @@ def test_a_step_inside_backward_is_refused():
         loss_of(model, 0).backward()
 
 
-def test_a_group_added_afterwards_is_noticed():
+def test_a_group_added_afterwards_must_belong_to_the_model():
     model = network()
     optimizer = torch.optim.SGD(model[0].parameters(), lr=0.1)
     tw.distribute(model, optimizer)
-    optimizer.add_param_group({"params": model[3].parameters()})
-    with pytest.raises(InputError, match="group was added"):
+    optimizer.add_param_group({"params": nn.Linear(2, 2).parameters()})
+    with pytest.raises(InputError, match=r"group 1 .* not a parameter of the model"):
         plain_step(model, optimizer, 0)
 
 

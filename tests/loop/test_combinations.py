@@ -54,7 +54,7 @@ REFUSALS = {
     "thinwire run": lambda d: d.method in ("backup", "ashl", "gradcode"),
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
     "keeps the model on a server": lambda d: d.saver == "torch" and d.servers,
-    "was frozen when": lambda d: d.freeze == "thaw",
+    "was frozen when": lambda d: d.freeze == "thaw" and (d.servers or not d.traits.resumable),
 }
 """Words of an InputError, and the draws for which it is an answer."""
 WARNINGS = "DeprecationWarning|SettingsWarning"

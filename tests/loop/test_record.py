@@ -442,3 +442,16 @@ def test_who_is_missing_is_named_long_before_the_deadline(tmp_path: Path):
     os.mkfifo(tmp_path / "warned")
     said, _ = run_processes(lagging, 2, str(tmp_path), env={"OMP_NUM_THREADS": "1"})
     assert any("step 3" in text and "Missing: rank 1" in text for text in said), said
+
+
+@pytest.mark.parametrize("name", ["test_loss", "val_loss", "eval_loss"])
+def test_a_held_out_loss_is_an_evaluation_without_an_accuracy(tmp_path: Path, name: str):
+    model = nn.Linear(1, 1)
+    with tw.distribute(model, torch.optim.SGD(model.parameters()), record=tmp_path) as (_, sgd):
+        for step in range(1, 4):
+            model(torch.ones(1, 1)).sum().backward()
+            sgd.step()
+            tw.log(loss=9.0, **{name: torch.tensor(1 / step**2)} if step < 3 else {})
+    (run,) = read_record(tmp_path).runs
+    assert [(each.step, each.loss) for each in run.evals] == [(1, 1.0), (2, 0.25)]
+    assert run.steps[0].loss == 9.0

@@ -90,15 +90,18 @@ def trained(rank: int, size: int, method: str, test: bool) -> dict[str, Any]:
         seed(rank)
     settings: dict[str, Any] = {"every": 3} if method == "localsgd" else {}
     found: dict[str, Any] = {}
+
+    def note_state(x: torch.Tensor) -> float:
+        found["shared"] = {k: v.clone() for k, v in model.state_dict().items()}
+        return 0.0
+
     with tw.distribute(model, optimizer, method=method, **settings):
         for step in range(4):
             optimizer.zero_grad()
             rows = torch.randperm(53)[:8]
             nn.functional.cross_entropy(model(X[rows]), Y[rows]).backward()
             if test and step == 2:
-                found["rank 0's"] = rank == 0 and {
-                    k: v.clone() for k, v in model.state_dict().items()
-                }
+                tw.evaluate(model, [X] * size, note_state)
                 found["evaluations"] = evaluations(model)
                 found["total"] = tw.total(
                     whole=rank + 1, part=0.1 * (rank + 1), tensor=torch.tensor([rank, 1])
@@ -134,7 +137,7 @@ def test_a_shared_evaluation_has_the_numbers_of_one_process(ranks: list[Any]):
     for run in (0, 2):
         tested = [found[run]["evaluations"] for found in ranks]
         model = network()
-        model.load_state_dict(ranks[0][run]["rank 0's"])
+        model.load_state_dict(ranks[0][run]["shared"])
         alone = evaluations(model)
         assert tested == [alone] * 3
         accuracy = (model.eval()(X).argmax(dim=1) == Y).sum().item() / 53

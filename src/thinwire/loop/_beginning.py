@@ -49,7 +49,7 @@ def compare_models(control: Control, model: nn.Module) -> Missing:
     Raises:
         InputError: the ranks' models differ in a tensor's name, shape or dtype.
     """
-    tensors = dict(_weights(model))
+    tensors = dict(named_weights(model))
     marks = {name: fingerprint(x) for name, x in tensors.items() if x.layout is torch.strided}
     missing = _compare(control, tensors, marks, strict=True)
     differ = {name for group in missing.values() for name in group}
@@ -58,13 +58,18 @@ def compare_models(control: Control, model: nn.Module) -> Missing:
     return missing
 
 
-def equalize(control: Control, buffers: Mapping[str, torch.Tensor]) -> None:
-    """Give all ranks rank 0's buffers, but for caches that grew unlike. All ranks call. Blocks."""
-    marks = {name: fingerprint(x) for name, x in buffers.items() if x.layout is torch.strided}
-    send_missing(control, _compare(control, buffers, marks, strict=False))
+def equalize(control: Control, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Give all ranks rank 0's tensors, but for caches that grew unlike. All ranks call. Blocks."""
+    send_missing(control, find_differing(control, tensors))
 
 
-def _weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+def find_differing(control: Control, tensors: Mapping[str, torch.Tensor]) -> Missing:
+    """The tensors that have one shape on all ranks, but other values. All ranks call. Blocks."""
+    marks = {name: fingerprint(x) for name, x in tensors.items() if x.layout is torch.strided}
+    return _compare(control, tensors, marks, strict=False)
+
+
+def named_weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Parameters and buffers, and the scales that bitsandbytes keeps beside quantised weights."""
     for name, param in model.named_parameters():
         yield name, param

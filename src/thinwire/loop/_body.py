@@ -32,8 +32,6 @@ from thinwire.worker.trainee import check_direction
 
 logger = logging.getLogger("thinwire.loop")
 
-GRADIENT = State.COMPUTING
-
 
 class LoopBody:
     """A model and its optimizer; batches and gradients are what the loop around them makes.
@@ -123,10 +121,6 @@ class LoopBody:
     @property
     def _phases(self) -> Phases | None:
         return self.comm.phases if self.timed else None
-
-    @property
-    def wants(self) -> State:
-        return self.state
 
     def _pause(self, state: State) -> Request | None:
         """Hand control to the script's loop, and return the request that resumes the program."""

@@ -226,5 +226,3 @@ class Control:
     def gather(self, name: str) -> AbstractGather:
         """A gather that can be repeated at every step; each purpose needs its own name."""
         return ServerGather(self._server, name) if self._server else WireGather(self.comm, name)
-
-    facts = gather

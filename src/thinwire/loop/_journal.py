@@ -23,6 +23,9 @@ from thinwire.wire.virtual.remote import RemoteComm
 RECORD = "THINWIRE_RECORD"
 PROGRESS = "THINWIRE_PROGRESS"
 
+HELD_OUT = ("test_loss", "val_loss", "eval_loss")
+"""Names under which a logged number is the loss of an evaluation."""
+
 Values: TypeAlias = Mapping[str, float | torch.Tensor]
 
 
@@ -210,9 +213,10 @@ class Journal:
                 if not self.steps:
                     raise
                 self._leave_out(key, error)
-        if "accuracy" in found:
-            accuracy = float(found.pop("accuracy"))
-            loss = float(found.pop("loss", math.nan))
+        held_out = next((found[key] for key in HELD_OUT if key in found), None)
+        if "accuracy" in found or held_out is not None:
+            accuracy = float(found.pop("accuracy", math.nan))
+            loss = float(found.pop("loss", math.nan) if held_out is None else held_out)
             self._sink.evaluation(self.steps, self._samples * self._size, accuracy, loss)
         if not found:
             return

@@ -39,7 +39,7 @@ from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
-from thinwire.loop._beginning import compare_models, rounds_alike, send_missing
+from thinwire.loop._beginning import compare_models, equalize, rounds_alike, send_missing
 from thinwire.loop._body import LoopBody, ServedBody
 from thinwire.loop._control import Control, LoopComm, disconnect
 from thinwire.loop._cost import ForwardCost
@@ -54,7 +54,8 @@ from thinwire.loop._states import Request, State
 from thinwire.loop._stats import Counts, Stats
 from thinwire.loop._steps import Decisions, Rules
 from thinwire.loop._unequal_lengths import AbstractEnds, watch_ends
-from thinwire.loop._unfreezing import take_in_unfrozen
+from thinwire.loop._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
+from thinwire.loop._wrappers import how_to_begin_again
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -275,7 +276,8 @@ class Loop:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
         if self._overlap is not None:
-            self.stops.append(self.flat.watch(self._on_ready))
+            self._overlap.watch(self._on_ready)
+            self.stops.append(self._overlap.unwatch)
         self.flat.mark_unused()
 
     def _training(self) -> int | None:
@@ -303,6 +305,8 @@ class Loop:
             self.chooser.on_forward()
         self._first_batches.see((args, kwargs))
         if self.state is State.BETWEEN_STEPS:
+            if self._changes.unfrozen:  # now, before the method sends anything for this step
+                self.follow_changes()
             self.runner.advance(Request.FORWARD)
 
     def hold_gradients(self, held: bool) -> None:
@@ -373,11 +377,18 @@ class Loop:
         self._check_alive()
         if self.stride is None:
             refuse_outside_rounds(self.method)
-        self._changes.check()
-        follow_moves(self.flat)
-        if self._changes.thawed:
-            self.unfreeze()
+        self.follow_changes()
         self.choose()
+
+    def follow_changes(self) -> None:
+        """Follow parameters that the script has moved, unfrozen or added. May block."""
+        self._changes.check(self._how_to_begin_again)
+        follow_moves(self.flat)
+        if self._changes.unfrozen:
+            self.unfreeze()
+
+    def _how_to_begin_again(self) -> str:
+        return how_to_begin_again(self.model, self.optimizer, self.inside_ddp)
 
     def _prepare(self) -> bool:
         """Collect the gradient in the flat vector; return whether the ranks take this step."""
@@ -442,7 +453,7 @@ class Loop:
     def before_clipping(self, grads: list[torch.Tensor]) -> None:
         """Exchange first, if torch is about to clip these gradients and the rules say so."""
         choosing = self.chooser is not None and self.chooser.pending
-        if (self._rules.clipping == "own" and not choosing) or self.decisions.void:
+        if (self._rules.clipping == "own" and not choosing) or self.decisions.skipping:
             return
         own = {id(param.grad) for param in self.flat.params}
         # A norm that is read after the step is of what has been exchanged before.
@@ -492,12 +503,19 @@ class Loop:
 
     def unfreeze(self) -> None:
         """Take in parameters that have become trainable. All ranks call, at the same step."""
-        state = take_in_unfrozen(self.method, self.worker, self.flat, self.optimizer)
+        if not can_unfreeze(self.method, between_rounds=self.stride is None):
+            refuse_unfreezing(self.method, self._how_to_begin_again())
+        if self.comm.size > 1 and (created := self._changes.created()):
+            equalize(self.control, created)  # each rank has drawn their values by itself
+        if self._overlap is not None:
+            self._overlap.release()
+        state = take_in_unfrozen(self.worker, self.flat, self.optimizer)
+        if self._overlap is not None:
+            self._overlap.watch(self._on_ready)
+        self.decisions.forget_unused()
         self._changes = Changes(self.model, self.optimizer)
         generators = self.worker.rng.get_state(), self.worker.shared_rng.get_state()
         self.restart(self.steps, state, *generators)
-
-    _thaw = unfreeze
 
     # The end.
 
@@ -564,6 +582,11 @@ class Loop:
         ends.leave(self.steps, self.steps + (self.state is State.COMPUTING))
         while True:
             further, settings, begun = ends.wait_for_step(self.steps)
+            if len(settings) != len(self.optimizer.param_groups):
+                raise InputError(
+                    f"rank {self.comm.rank} has ended its loop after {self.steps} steps, and "
+                    "another rank has added a parameter group. Give all ranks as many batches"
+                )
             adopt(self.optimizer, settings)  # also at the end: a method may still apply something
             if not further:
                 break

@@ -64,8 +64,35 @@ class Overlap:
         self._sent: dict[int, None] = {}
         self._work = _NO_WORK
         self._shares: tuple[float, ...] = ()
+        self._stop: Callable[[], None] = lambda: None
 
     # In the loop.
+
+    def watch(self, on_ready: Callable[[int], None]) -> None:
+        """Call `on_ready(layer)` whenever a backward pass has added to one of today's layers."""
+        self._stop = self._flat.watch(on_ready)
+        self._finite = FiniteLayers(self._flat, self._send, self._non_finite)
+        self._passes = [max(self._passes, default=0)] * len(self._flat.layers)
+        self._shares = ()
+
+    def unwatch(self) -> None:
+        """Remove the hooks of `watch`."""
+        self._stop()
+
+    def release(self) -> None:
+        """Let go of the layers, which are about to be laid out anew.
+
+        Raises:
+            InputError: gradients of this step have been sent already.
+        """
+        if self._sent:
+            raise InputError(
+                f"{self._where()}: a parameter was unfrozen after gradients of this step were "
+                "sent. Unfreeze it between optimizer.step() and the next forward pass"
+            )
+        self.take_back()
+        self._given = {}
+        self.unwatch()
 
     @property
     def _waits(self) -> bool:

@@ -18,7 +18,8 @@ from thinwire.loop._wrappers import advice, remedy
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 
-_WRAPPERS = ("DistributedDataParallel", "DataParallel", "FullyShardedDataParallel", "FSDPModule")
+_WRAPPERS = ("DistributedDataParallel", "DataParallel")
+_SHARDED = ("FullyShardedDataParallel", "FSDPModule")
 
 
 def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
@@ -39,6 +40,7 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             "optimizer is LBFGS, which takes many gradients in one step; allowed: optimizers that "
             "take one, such as SGD and AdamW"
         )
+    refuse_sharded(model)
     for name, module in model.named_modules():
         kinds = [kind.__name__ for kind in type(module).__mro__]
         for wrapper in _WRAPPERS:
@@ -50,23 +52,41 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for name, param in model.named_parameters():
         if isinstance(param, nn.parameter.UninitializedParameter):
             raise InputError(
-                f"parameter {name!r} has no shape yet: run one forward pass before distribute()"
+                f"parameter {name!r} has no shape yet: run one forward pass before the training"
             )
+    _check_groups(model, optimizer)
+
+
+def _check_groups(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     own = {id(p) for p in model.parameters()}
     for index, group in enumerate(optimizer.param_groups):
         for param in group["params"]:
             if id(param) not in own:
                 raise InputError(
                     f"parameter group {index} of the optimizer holds a tensor of shape "
-                    f"{tuple(param.shape)} that is not a parameter of the model; build the "
-                    "optimizer from this model's parameters, and call distribute() for each pair"
+                    f"{tuple(param.shape)} that is not a parameter of the model. Make it one: "
+                    "assign it, or the module that owns it, to an attribute of the model"
                 )
+
+
+def refuse_sharded(model: nn.Module) -> None:
+    """Raise an InputError for a model whose parameters FSDP has sharded."""
+    for name, module in model.named_modules():
+        if any(kind.__name__ in _SHARDED for kind in type(module).__mro__):
+            raise InputError(
+                f"{name or 'the model'} is sharded by FSDP, but thinwire's methods need whole "
+                "parameters on every rank. Leave out fully_shard or FullyShardedDataParallel (in a "
+                "framework, its fsdp setting). If the model then doesn't fit, train LoRA adapters, "
+                "or ask `thinwire plan` how to fit it on your machines"
+            )
 
 
 def refuse_prepared(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Raise an InputError that names the line for a pair that a framework has prepared."""
-    instead = advice(model, optimizer) if isinstance(model, nn.Module) else None
-    if instead is not None:
+    if not isinstance(model, nn.Module):
+        return
+    refuse_sharded(model)
+    if (instead := advice(model, optimizer)) is not None:
         raise InputError(
             "DDP or a framework already synchronizes this model, so distribute() can't be "
             f"used: {instead}"
@@ -163,15 +183,16 @@ class Changes:
     """Notices what a script changes about a model and its optimizer during the training.
 
     Args:
-        model: as it is when the loop begins.
+        model: as it is when the loop begins, or when it has taken in further parameters.
         optimizer: likewise.
     """
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer):
         note_settings(optimizer)
-        self._optimizer = optimizer
-        self._num_groups = len(optimizer.param_groups)
+        self._model, self._optimizer = model, optimizer
+        self._group_sizes = self._sizes()
         self._frozen = [p for p in optimized(optimizer) if not p.requires_grad]
+        self._existing = {id(p): p for p in model.parameters()}
         stepped = {id(p) for p in optimized(optimizer)}
         self._owned = [
             (own_parameters(module), key, param, f"{name}.{key}" if name else key)
@@ -180,30 +201,37 @@ class Changes:
             if param is not None and id(param) in stepped
         ]
 
-    def check(self) -> None:
+    def _sizes(self) -> list[int]:
+        return [len(group["params"]) for group in self._optimizer.param_groups]
+
+    def check(self, begin_again: Callable[[], str]) -> None:
         """See that the optimizer still steps what the model uses.
+
+        Args:
+            begin_again: says how the user starts a new stage of the training.
 
         Raises:
             InputError: naming what has changed.
         """
-        if len(self._optimizer.param_groups) != self._num_groups:
-            raise InputError(
-                "a parameter group was added to the optimizer since distribute(); call "
-                "tw.finish() and distribute() again"
-            )
+        if self._sizes() != self._group_sizes:
+            _check_groups(self._model, self._optimizer)
         for own, key, param, name in self._owned:
             now = own.get(key)
             if now is not param and now is not None and now.requires_grad:
                 raise InputError(
-                    f"parameter {name!r} was replaced after distribute(), so the optimizer no "
-                    "longer updates it. Load checkpoints without assign=True, or call tw.finish(), "
-                    "rebuild the optimizer and call distribute() again"
+                    f"parameter {name!r} was replaced during the training, so the optimizer no "
+                    "longer updates it. Load checkpoints without assign=True, or rebuild the "
+                    f"optimizer and {begin_again()}"
                 )
 
     @property
-    def thawed(self) -> bool:
-        """Whether a parameter that was frozen is not any more."""
-        return any(param.requires_grad for param in self._frozen)
+    def unfrozen(self) -> bool:
+        """Whether the optimizer has got further parameters, or a frozen one is trainable now."""
+        return self._sizes() != self._group_sizes or any(p.requires_grad for p in self._frozen)
+
+    def created(self) -> dict[str, nn.Parameter]:
+        """The parameters that the script has added to the model since, by name."""
+        return {n: p for n, p in self._model.named_parameters() if id(p) not in self._existing}
 
 
 class Unexchanged:
@@ -263,8 +291,8 @@ def follow_moves(flat: Flat) -> None:
     apart = flat.attach()
     if apart:
         warnings.warn(
-            f"the model was moved or shared since distribute(): {len(apart)} of its parameters "
+            f"the model was moved or shared during the training: {len(apart)} of its parameters "
             f"({apart[0]} ...) are copied at every step from now on. To avoid that, move the model "
-            "before distribute()",
+            "before the training begins",
             stacklevel=5,
         )

@@ -37,11 +37,11 @@ _registered: set[tuple[int, object]] = set()
 
 
 def running_loop(what: str, optimizer: torch.optim.Optimizer | None = None) -> Loop:
-    """The one that is meant.
+    """The running loop of this optimizer, or the only running loop.
 
     Args:
         what: the call that needs it, for the message.
-        optimizer: of the pair that is meant; None where there is one only.
+        optimizer: selects the loop; None where only one runs.
 
     Raises:
         InputError: there is none, or there are several.

@@ -56,8 +56,8 @@ def adopt(optimizer: Optimizer, settings: Settings) -> None:
 
 def note_settings(optimizer: Optimizer, anew: bool = False) -> Settings:
     """An optimizer's settings when it was first seen, before any schedule."""
-    if anew or len(_started.get(optimizer, ())) != len(optimizer.param_groups):
-        _started[optimizer] = [_unscheduled(group) for group in settings_of(optimizer)]
+    known = [] if anew else _started.get(optimizer, [])[: len(optimizer.param_groups)]
+    _started[optimizer] = [*known, *map(_unscheduled, settings_of(optimizer)[len(known) :])]
     return _started[optimizer]
 
 

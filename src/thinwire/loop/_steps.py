@@ -71,11 +71,12 @@ class Decisions:
         method: where its ranks don't take their steps together, each rank decides by itself.
 
     Attributes:
-        void: whether no rank takes the step that is under way.
+        skipping: whether no rank takes the step that is under way.
         own_overflow: whether this rank's scaler leaves out the update of a local step.
         skipped: updates that this rank has left out for gradients that weren't finite.
         savers: told when this rank's loop ends, where checkpoints are saved.
         round_alike: whether equal steps keep the replicas equal on these processors.
+        before_first_step: called on all ranks together, also on one that ends without a step.
     """
 
     def __init__(
@@ -86,10 +87,11 @@ class Decisions:
         rules: Rules,
         method: Method,
     ):
-        self.void = self.own_overflow = False
+        self.skipping = self.own_overflow = False
         self.skipped = 0
         self.savers: AbstractGather | None = None
         self.round_alike = True
+        self.before_first_step: list[Callable[[], None]] = []
         self._control = control
         self._comm = control.comm
         self._flat = flat
@@ -125,6 +127,8 @@ class Decisions:
         if not self._compared:
             self._compared = True
             self._control.compare_settings(self._optimizer)
+            for call in self.before_first_step:
+                call()
 
     def _share(self, kind: str, value: Any) -> list[Any]:
         """A value of every rank whose loop goes on. Blocks."""
@@ -166,7 +170,7 @@ class Decisions:
 
     def zeroed(self, set_to_none: bool) -> None:
         """The loop has zeroed its gradients."""
-        self.void = False
+        self.skipping = False
         self._sets_to_none = set_to_none
 
     def before_step(self) -> bool:
@@ -176,7 +180,7 @@ class Decisions:
         Returns:
             Whether the step is taken.
         """
-        if self.void:
+        if self.skipping:
             return False
         flat = self._flat
         self.compare()
@@ -194,7 +198,7 @@ class Decisions:
         if self._skip:
             finite = all(self._share("step", finite))
         if not finite:
-            self.void = True
+            self.skipping = True
             self._count_skip()
         elif self._alike and self._some_unused is not False and not self._telling:
             # Where a method adds up several gradients, those of its first step count.
@@ -221,6 +225,10 @@ class Decisions:
             self._never_used.intersection_update(unused)
         return unused if self._sets_to_none else [i for i in unused if i in self._never_used]
 
+    def forget_unused(self) -> None:
+        """The layers have new indices, so find out anew which of them are used."""
+        self._never_used = self._some_unused = None
+
     def _count_skip(self) -> None:
         self.skipped += 1
         if self.skipped == 1:
@@ -238,7 +246,7 @@ class Decisions:
         if self._local:
             self.own_overflow = found
         else:
-            self.void = found = any(self._share("overflow", found))
+            self.skipping = found = any(self._share("overflow", found))
         self.skipped += found
         return found
 
@@ -252,7 +260,7 @@ class Decisions:
 
     def stepped(self) -> None:
         """The loop has called the optimizer."""
-        self.void = self.own_overflow = False
+        self.skipping = self.own_overflow = False
 
     def leave(self) -> None:
         """The loop has ended; all ranks call at their ends. Blocks if no step came before."""

@@ -228,6 +228,17 @@ def remedy() -> str:
     return _LINES[loaded[0] if loaded else "ddp"]
 
 
+def how_to_begin_again(model: nn.Module, optimizer: Optimizer, inside_ddp: bool) -> str:
+    """How the user ends one stage of a training and begins the next, in their framework's words."""
+    if not inside_ddp:
+        return "call tw.finish() and distribute() again on every rank"
+    if "lightning" in _frameworks(model, optimizer):
+        return "call trainer.fit() once for each stage, each with its own configure_optimizers()"
+    if remedy() == _LINES["transformers"]:
+        return "train each stage with a Trainer of its own"
+    return "call tw.finish(), wrap or prepare the model anew, and call tw.ddp_hook() again"
+
+
 def why_unwrapped() -> str:
     """What to do where a model should be in DistributedDataParallel by now and isn't."""
     if "accelerate.accelerator" in sys.modules and not torch.accelerator.is_available():

@@ -16,13 +16,14 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop._body import GRADIENT
 from thinwire.loop._data_checks import warn_of_unequal
 from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
+from thinwire.loop._local_files import holds_shared_model, when_to_save
 from thinwire.loop._loop import Loop
 from thinwire.loop._running import running, running_loop
 from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings, settings_of
+from thinwire.loop._states import State
 from thinwire.loop._stats import own_grads
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
@@ -63,21 +64,21 @@ class Start:
 
 
 def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **values: Any) -> bool:
-    """Save the whole training, while it goes on. All ranks call, last in the loop's body.
+    """Write a checkpoint in the background. Call it on all ranks, at the end of the loop's body.
 
         tw.save("checkpoints", every=500, loader=loader, scheduler=scheduler)
 
-    What `distribute` was given is saved by itself: model, optimizer, the method's memories; so are
-    the global random generators. A file is there whole or not at all, and what can't be written
-    warns and doesn't end the training: earlier checkpoints stay.
+    The model, the optimizer, the method's state and the global random generators are always saved.
+    A checkpoint is either complete or absent. A write that fails gives a warning, and the training
+    goes on with the earlier checkpoints in place.
 
     At SIGTERM all ranks save at the next call but two at most, finish, and end with exit code 143;
     after 25 seconds they end in any case. A handler of the script's own is left alone.
 
     Args:
         folder: one that all hosts share, or one of each host's own.
-        every: steps from one checkpoint to the next; it is left out while the one before is still
-            being written. 0: now, and not until that is.
+        every: steps from one checkpoint to the next. A checkpoint is skipped while the previous
+            one is still being written. With 0, each call waits for the previous one and saves.
         keep: checkpoints that stay, at least 1. The last two do in any case.
         values: further objects with a state (a loader from `shard`, schedulers, a GradScaler, an
             average of the model, generators), and numbers, texts and tensors.
@@ -86,7 +87,7 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
         Whether a checkpoint has been begun.
 
     Raises:
-        InputError: between backward and step, a method that can't be gone on with, or something
+        InputError: between backward and step, a method that can't be resumed, or something
             that can't be saved, naming it.
     """
     if (role := current_launch().role) is not None:
@@ -100,8 +101,8 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
 
 
 def load(folder: str | os.PathLike[str], **values: Any) -> Start:
-    """Resume from the newest whole checkpoint, if there is one. All ranks call, after `distribute`
-    and before the first step. Blocks.
+    """Resume from the newest complete checkpoint, if there is one. Call it on all ranks, after
+    `distribute` and before the first step. Blocks.
 
         start = tw.load("checkpoints", loader=loader, scheduler=scheduler, best=0.0)
         for epoch in range(loader.epoch, epochs): ...
@@ -113,9 +114,8 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
 
     Args:
         folder: as given to `save`, or one checkpoint. Missing files come from other hosts.
-        values: objects as given to `save`, whose state is put back into them; None for one that is
-            not to be. Of numbers, texts and tensors: what the training begins with where there is
-            no checkpoint.
+        values: the objects that were given to `save`; their states are restored in place. Pass
+            None to leave one out. Numbers, texts and tensors are the defaults for a first run.
 
     Returns:
         The steps done, and the values by name: `start.best`.
@@ -130,14 +130,19 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
 
 
 def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]:
-    """This rank's part of the method's state, for a checkpoint beside the model's and the
-    optimizer's: error memories, steps done, generators. Each rank saves its own, after a step.
+    """Return this rank's method state, for a checkpoint that you write yourself.
+
+        parts = {"model": model, "optimizer": optimizer, "method": tw}
+        torch.save({k: v.state_dict() for k, v in parts.items()}, f"rank{tw.rank()}.pt")
+
+    It holds the error feedback, the step count and the method's generators. Each rank must save
+    its own, after an `optimizer.step()`.
 
     Args:
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: a method that can't be resumed, or no such pair, or inside a step.
+        InputError: a method that can't be resumed, or no such optimizer, or inside a step.
     """
     loop = running_loop("state_dict()", optimizer)
     refuse_unresumable(loop.method, "state_dict()")
@@ -161,12 +166,14 @@ def load_state_dict(
     """Restore the method state saved by `state_dict`, right after `distribute`. Load the
     model's and the optimizer's state after `distribute`, too. All ranks call. Blocks.
 
+        tw.load_state_dict(torch.load(f"rank{tw.rank()}.pt")["method"])
+
     The run then ends with the bits of one that was never interrupted, if its data go on where they
     were.
 
     Args:
         state: of this rank, of a run with the same method and as many ranks.
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
         InputError: another run's, method's or rank's state, or after a step.
@@ -186,21 +193,21 @@ def load_state_dict(
         loop.compare_steps(steps)
     _match_layers(loop, state.get("layers"))
     mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
-    loop.go_on(steps, state["state"], state["rng"], state["shared_rng"])
+    loop.restart(steps, state["state"], state["rng"], state["shared_rng"])
 
 
 class _Training:
     """What is between `distribute` and `finish`, and its checkpoints.
 
     Args:
-        first: the loop that was begun first, over whose wire the ranks talk.
+        first: the loop that was begun first, over whose wire the ranks control.
     """
 
     def __init__(self, first: Loop):
         self.first = first
-        self._ranks = Ranks(first.comm.rank, first.comm.size, first.talk.share, first.comm)
+        self._ranks = Ranks(first.comm.rank, first.comm.size, first.control.share, first.comm)
         self._randomness = Randomness(first.flat.params_P.device)
-        self._savers = first.decisions.savers = first.talk.facts("savers")
+        self._savers = first.decisions.savers = first.control.gather("savers")
         self._stores: dict[str, Store] = {}
         self._seen = [0] * len(running)
         self._checked = False
@@ -297,7 +304,14 @@ class _Training:
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
             "values": {k: v for k, v in values.items() if not has_state(v)},
         }
-        return save_checkpoint(store, [loop.runner for loop in running], steps, extras)
+        begun = save_checkpoint(store, [loop.runner for loop in running], steps, extras)
+        own = [x for x in running if not holds_shared_model(x) and x.runner.global_params is None]
+        if begun and own:
+            self._say(
+                f"the checkpoint of step {steps} resumes every rank, but its model.pt is one "
+                f"rank's own model. {when_to_save(own[0].method)}"
+            )
+        return begun
 
     def _tell_once(self, what: str, text: str, speaker: int = 0) -> None:
         if what not in self._told:
@@ -424,11 +438,11 @@ def _can_save(loop: Loop) -> bool:
     if loop.method.paced:
         return False
     if loop.inside_step and not (
-        loop.body.wants is GRADIENT and (loop.decisions.skipped or loop.comm.size == 1)
+        loop.state is State.COMPUTING and (loop.decisions.skipped or loop.comm.size == 1)
     ):
         return False
     sizes = [grad.abs().sum() for grad in own_grads(loop.flat)]
-    return loop.decisions.void or not any(sizes) or not all(size.isfinite() for size in sizes)
+    return loop.decisions.skipping or not any(sizes) or not all(size.isfinite() for size in sizes)
 
 
 def _trained_layers(loop: Loop) -> list[str]:
@@ -454,7 +468,7 @@ def _match_layers(loop: Loop, saved: Sequence[str] | None) -> None:
         for name in flags:
             params[name].requires_grad_(name in saved)
         with contextlib.suppress(InputError):
-            loop._thaw()
+            loop.unfreeze()
     finally:
         for name, flag in flags.items():
             params[name].requires_grad_(flag)

@@ -41,17 +41,17 @@ def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:
     ranks must. With methods that don't step each time, the gradient is taken as it is now.
 
     Args:
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: no such pair is being trained.
+        InputError: the optimizer is not distributed.
     """
     for loop in running_loops("exchange()", optimizer):
         loop.exchange()
 
 
 def weigh(amount: float, optimizer: torch.optim.Optimizer | None = None) -> None:
-    """Let this rank's next step count by its samples or tokens; all ranks call, each step. Blocks.
+    """Weight this rank's next gradient by its samples or tokens. All ranks call. Blocks.
 
         tw.weigh(len(batch))
         optimizer.step()
@@ -61,26 +61,26 @@ def weigh(amount: float, optimizer: torch.optim.Optimizer | None = None) -> None
 
     Args:
         amount: at least 0; a rank may have none.
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: no such pair, or a method that doesn't add gradients up.
+        InputError: no such optimizer, or a method that doesn't add gradients up.
     """
     for loop in running_loops("weigh()", optimizer):
         loop.weigh(amount)
 
 
 def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
-    """What this rank has done and sent since `distribute`; also after `finish`. The bytes of a
-    model's several optimizers are added up.
+    """Return this rank's steps, bytes and waiting time since `distribute`; also after `finish`.
+    The bytes of a model's several optimizers are added up.
 
         print(tw.stats().sent, tw.stats().grad_norm)
 
     Args:
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: no such pair.
+        InputError: the optimizer was never distributed.
     """
     if not running:
         found = [each.stats for each in ended if optimizer in (None, each.optimizer())]

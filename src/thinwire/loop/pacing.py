@@ -81,6 +81,8 @@ class Pacer:
 
     def begin_round(self) -> tuple[int, Sequence[int]]:
         """The next round's length in steps of the plan, and each rank's number of steps in it."""
+        for loop in self.loops:
+            loop.follow_changes()
         self._restart(self._speeds)
         length, size = self._first.worker.ahead[0], len(self._speeds)
         return length, split_batch(length * size, self._speeds, size)
@@ -118,7 +120,7 @@ class Pacer:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
         self.leave_round()
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
-        told = self._first.talk.share([statistics.median(self._seconds), rates], "pace")
+        told = self._first.control.share([statistics.median(self._seconds), rates], "pace")
         if any(theirs != rates for _, theirs in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
@@ -137,7 +139,7 @@ class Pacer:
             worker, body = loop.worker, loop.body
             body.plan = replace(body.plan, speeds=tuple(speeds))
             generators = worker.rng.get_state(), worker.shared_rng.get_state()
-            loop.go_on(loop.steps, vars(worker.state), *generators)
+            loop.restart(loop.steps, vars(worker.state), *generators)
 
 
 def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:

@@ -17,9 +17,12 @@ from torch import nn
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop._auto import Chooser
+from thinwire.loop._control import connect_ranks
 from thinwire.loop._ddp_base import close_hooks, open_hooks
 from thinwire.loop._journal import Asked, Journal, VirtualSink, asked
+from thinwire.loop._local_files import watch_local_files
 from thinwire.loop._loop import Loop
+from thinwire.loop._one_model import keep_one_model
 from thinwire.loop._refuse import (
     Unexchanged,
     check,
@@ -32,7 +35,6 @@ from thinwire.loop._refuse import (
 )
 from thinwire.loop._running import Ended, at_exit, ended, running, running_loop
 from thinwire.loop._steps import rules_for
-from thinwire.loop._talk import connect_ranks
 from thinwire.loop.gradients import watch_gradients
 from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.methods import Auto, Method, build_method, load_method
@@ -99,37 +101,41 @@ def distribute(
     log_every: int = 10,
     **settings: Any,
 ) -> Distributed[M, O]:
-    """Train as a method says, in the loop that follows.
+    """Synchronize `model` across ranks with `method`, inside your own training loop.
 
         model, optimizer = tw.distribute(model, optimizer, method="auto")
+        for x, y in tw.shard(loader):
+            optimizer.zero_grad()
+            loss_function(model(x), y).backward()
+            optimizer.step()
+        tw.finish()
 
-    Alone it is a world of one; under torchrun each process is a rank. All ranks begin with rank 0's
-    parameters and buffers, of which only those that differ are sent.
+    Under torchrun each process is a rank; under plain python there is one rank. All ranks begin
+    with rank 0's parameters and buffers. Only the tensors that differ are sent.
 
-    From here to `finish`, `optimizer.step()` takes the method's step with
-    the gradient that this rank's loop has accumulated, and may wait for other ranks;
-    `optimizer.zero_grad()` keeps the gradients allocated, whatever `set_to_none` says. The mean
-    over the ranks counts every rank alike, unless `weigh` says otherwise. What stays the loop's
-    own: data, accumulation, clipping, schedulers, evaluation, buffers.
+    Until `finish`, `optimizer.step()` passes the accumulated gradient to the method, and may wait
+    for other ranks. `optimizer.zero_grad()` keeps the gradients allocated, whatever `set_to_none`
+    says. Every rank has the same weight in the mean, unless you call `weigh`. Your loop still
+    loads the data, accumulates, clips, steps its schedulers and evaluates.
 
     Args:
-        model: in training mode and on its device. Returned as it is: its forward pass and state
-            dict are the same as ever. Trainable parameters of one dtype on one device cost no copy.
-        optimizer: made from the model's parameters, or a list of such with parameters of their
-            own, each stepped as without thinwire. Frozen parameters take no part.
+        model: a module in training mode, already on its device. It is not wrapped, so its forward
+            pass and state dict stay the same. Trainable parameters of one dtype on one device are
+            not copied.
+        optimizer: an optimizer of the model's parameters, or a list of optimizers that share no
+            parameter. Frozen parameters are not exchanged until they are unfrozen.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
             "ssgd", and "auto" under `thinwire serve`. A launcher's `--method` takes its place.
-        name: of this pair, equal on all ranks; tells several pairs apart in messages.
+        name: tells several distributed models apart; it must be equal on all ranks.
         seed: of the method's random choices.
         clipping: what `torch.nn.utils.clip_grad_norm_` and `clip_grad_value_` act on between
             backward and step. "exchanged": on what the method applies, alike on all ranks, as with
             DistributedDataParallel; "own": on this rank's gradient, before the exchange. "auto" is
             "exchanged" where that is the mean of all gradients (ssgd) or gradients leave during
             backward (wfbp, lags), and "own" with the other methods.
-        non_finite: a gradient that is NaN or infinite on one rank: "raise" ends the training on all
-            before any memory has it, "skip" leaves out that step on all, or with local steps
-            on that rank. A GradScaler skips by
-            itself, on all ranks alike.
+        non_finite: what a NaN or infinite gradient on one rank does. "raise" ends the training on
+            all ranks before the gradient reaches the method's state. "skip" leaves the step out on
+            all ranks, or with local steps on that rank. A GradScaler skips such steps by itself.
         deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
         warn_after: seconds of such a wait after which it says who is missing.
         interface: name or address of the network to use.
@@ -137,8 +143,8 @@ def distribute(
             environment variable THINWIRE_RECORD. On all ranks or on none. On the virtual cluster
             `thinwire run` has its own.
         tensorboard: a folder to which rank 0 writes scalars; needs the package tensorboard.
-        progress: whether rank 0 tells on the error stream, every few seconds, how far and how fast
-            the training is; by default where that is a terminal, or as THINWIRE_PROGRESS says.
+        progress: whether rank 0 prints a progress line to stderr every few seconds. By default it
+            does on a terminal, or as THINWIRE_PROGRESS says.
         log_every: steps between lines of the record, and between scalars; at least 1.
         settings: of the method. For one that sends during backward (wfbp, lags), `accumulate` is
             how many backward passes come before each step, by default 1: it sends in the last.
@@ -164,7 +170,11 @@ def distribute(
     if launch.role is not None:
         launch.role.distribute(model, optimizer, arguments)
     else:
-        begin_loops(model, _listed(optimizer), **arguments)
+        for loop in begin_loops(model, _listed(optimizer), **arguments):
+            if loop.comm.size > 1:
+                keep_one_model(loop)
+                if not loop.method.traits.lockstep:
+                    watch_local_files(loop)
         launch.on_start(model)
     return Distributed(model, optimizer)
 
@@ -236,7 +246,7 @@ def _begin(
     try:
         loop.begin()
         loop.stops.append(watch_gradients(loop))
-        _tell(loop, wanted, name, seed, method, settings)
+        _start_journal(loop, wanted, name, seed, method, settings)
     except BaseException as error:
         loop.close(error)
         raise
@@ -247,7 +257,7 @@ def _begin(
     return loop
 
 
-def _tell(
+def _start_journal(
     loop: Loop,
     wanted: Asked,
     name: str,
@@ -255,7 +265,7 @@ def _tell(
     method: str | Method,
     settings: Mapping[str, Any],
 ) -> None:
-    """Give the loop a journal if anything is to be told."""
+    """Give the loop a journal if a record, TensorBoard or a progress display is wanted."""
     comm, size = loop.comm, loop.comm.size
     if isinstance(comm, RemoteComm):
         if comm.rank == 0:
@@ -321,11 +331,18 @@ def _expected(
 
 
 def finish() -> None:
-    """End what `distribute` began: the method's last exchange, a check that all ranks have equal
-    parameters where the method says so, and the goodbye; close the hooks of `ddp_hook`. Blocks.
+    """End the distributed training, and leave the same model on all ranks. Blocks.
 
-    Ranks may have taken unequal numbers of steps. With a synchronous method the ones that end first
-    go on here with empty gradients until the last has ended, so that all take as many.
+        tw.finish()
+        if tw.rank() == 0:
+            torch.save(model.state_dict(), "model.pt")
+
+    The method does its last exchange, the ranks compare digests of their models, and the
+    connections and the hooks of `ddp_hook` are closed. Buffers, such as BatchNorm's statistics,
+    become rank 0's. The model and the optimizer are ordinary again.
+
+    Ranks may have taken unequal numbers of steps. With a synchronous method, a rank that ends
+    early contributes zero gradients here until the last rank has ended.
 
     Raises:
         ThinwireError: what went wrong; the other ranks are told.
@@ -335,18 +352,20 @@ def finish() -> None:
 
 
 def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> None:
-    """Put numbers into the record, the view and TensorBoard; rank 0's count, others are left out.
+    """Log numbers to the run record, the progress display and TensorBoard.
 
-        tw.log(loss=loss, lr=scheduler.get_last_lr()[0])
-        tw.log(accuracy=0.91, loss=0.3)
+        tw.log(loss=loss, lr=scheduler.get_last_lr()[0])  # a training step
+        tw.log(test_loss=0.3)  # an evaluation
+        tw.log(accuracy=0.91, loss=0.3)  # an evaluation with an accuracy
 
-    `loss` is the training loss of the last step, of which every `log_every`-th is kept. With an
-    `accuracy` (of the test, 0..1) it is an evaluation, always kept, and `loss` that of the test: a
-    report then has a curve. Also after `finish`. Where nothing is recorded or shown, this costs
-    nothing.
+    `loss` is the training loss of the last step, and every `log_every`-th is kept. A call with
+    `test_loss` (or `val_loss`, `eval_loss`) or with `accuracy` (0..1) is an evaluation. It is
+    always kept, and reports draw it as a curve. Beside `accuracy`, `loss` is the held-out loss.
+    The curves show rank 0's numbers. The call also works after `finish`, and costs nothing where
+    nothing is recorded or shown.
 
     Args:
-        optimizer: of the pair that is meant; by default all.
+        optimizer: selects one of several distributed optimizers; by default all.
         values: numbers, or tensors of one, which are read only when written.
 
     Raises:
@@ -379,16 +398,18 @@ def size() -> int:
 
 
 def digests(optimizer: torch.optim.Optimizer | None = None) -> list[str]:
-    """16 hex digits of every rank's parameters, by rank; all ranks must call. Blocks.
+    """Return a hash of each rank's trained parameters, by rank. Call it on all ranks. Blocks.
+
+        assert len(set(tw.digests())) == 1  # the ranks hold the same model
 
     Args:
-        optimizer: of the pair that is meant, where there are several.
+        optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: no such pair is being trained.
+        InputError: the optimizer is not distributed.
     """
     loop = running_loop("digests()", optimizer)
-    return loop.talk.share(digest(loop.flat.params_P), "digests")
+    return loop.control.share(digest(loop.flat.params_P), "digests")
 
 
 # The end, however it comes.

@@ -15,19 +15,19 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire._base.flat import digest
 from thinwire.errors import InputError
 from thinwire.loop._control import Control
 from thinwire.loop._data_checks import warn_of_unequal
+from thinwire.loop._ddp_base import open_hooks
 from thinwire.loop._generators import Generators
 from thinwire.loop._journal import num_samples
 from thinwire.loop._loaders import Division, check_undivided, is_plain, made_generators
+from thinwire.loop._one_model import shared_model
 from thinwire.loop._running import running
 from thinwire.loop.public import rank, size
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_fingerprint
-from thinwire.wire.packet import DTYPES
 
 __all__ = ["evaluate", "total"]
 
@@ -66,14 +66,17 @@ def evaluate(
     measure: Measure,
     metric: Callable[..., Any] | None = None,
 ) -> Any:
-    """Test a model on data that the ranks share out, with the result of a single process.
+    """Evaluate a model with the batches divided among the ranks; all get the exact result.
 
         accuracy = tw.evaluate(model, tests, lambda x, y: model(x).argmax(dim=1) == y)
 
-    The model is in eval mode and without gradients meanwhile, on all ranks with rank 0's parameters
-    and buffers; afterwards it and all random generators are as they were. Batches stay whole: have
-    as many as ranks, or more. All ranks call, between `distribute` and `finish`. Blocks. At other
-    times there is no way to the other ranks, and each goes through all the data itself.
+    All ranks evaluate one model, in eval mode and without gradients. Where local steps have set
+    the trained parameters apart, that is their mean, with rank 0's buffers. Only tensors that
+    differ are sent. Afterwards the model and all random generators are as they were. Batches are
+    not split, so have at least as many as ranks.
+
+    Between `distribute` and `finish`, call it on all ranks; it blocks. At other times the ranks
+    are not connected, and each evaluates all the data itself.
 
     Args:
         model: for several, a `torch.nn.ModuleList` of them.
@@ -105,7 +108,7 @@ def evaluate(
             warn_of_unequal(marks)
         if isinstance(whole, DataLoader):  # once: from now on its caches differ by rank
             vars(whole)["_compared"] = True
-    with _borrowed(model, control), _undisturbed(model, whole):
+    with _one_model(model), _undisturbed(model, whole):
         for batch in _seeded(_part(whole, *place), *place):
             values = measure(*batch) if isinstance(batch, list | tuple) else measure(batch)
             named = values if isinstance(values, Mapping) else {"": values}
@@ -199,32 +202,14 @@ def _seeded(batches: Iterable[Any], first: int, step: int) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def _borrowed(model: nn.Module, control: Control | None) -> Iterator[None]:
-    """Within: all ranks have rank 0's parameters and buffers. Only what differs is sent."""
-    groups: dict[Any, list[torch.Tensor]] = {}
-    for kind, tensors in enumerate((model.parameters(), model.buffers()) if control else ()):
-        for tensor in tensors:
-            if tensor.dtype in DTYPES:
-                groups.setdefault((kind, tensor.dtype), []).append(tensor.data)
-    changed = []
-    try:
-        if control is not None:
-            own = [torch.cat([t.reshape(-1).cpu() for t in group]) for group in groups.values()]
-            told = control.share([digest(each) for each in own], "evaluated model")
-            for index, (group, kept) in enumerate(zip(groups.values(), own, strict=True)):
-                if any(marks[index] != told[0][index] for marks in told):
-                    control.broadcast(theirs := kept.clone(), index)
-                    changed.append((group, kept))
-                    _write(group, theirs)
+def _one_model(model: nn.Module) -> Iterator[None]:
+    """Within, all ranks hold the same model, where they are connected."""
+    with contextlib.ExitStack() as undo:
+        if _control() is not None:
+            for hook in open_hooks:
+                undo.enter_context(hook.shared())
+            undo.enter_context(shared_model(model, running))
         yield
-    finally:
-        for group, kept in changed:
-            _write(group, kept)
-
-
-def _write(tensors: list[torch.Tensor], flat: torch.Tensor) -> None:
-    for tensor, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
-        tensor.copy_(part.view(tensor.shape))
 
 
 class Values:

@@ -166,7 +166,12 @@ def _read(found: Found, index: int, runner: Runner, size: int) -> Snapshot:
     _check_shapes(found, runner, weights, entry["frozen"])
     groups = [len(group["params"]) for group in optimizers[0]["param_groups"]]
     if groups != (own := [len(group["params"]) for group in runner.body.optimizer.param_groups]):
-        raise _foreign(found, f"its optimizer has groups of {groups} tensors, this one's of {own}")
+        added = ". Add the groups that the training had added before loading it"
+        raise _foreign(
+            found,
+            f"its optimizer has groups of {groups} tensors, this one's of {own}"
+            + (added if groups[: len(own)] == own else ""),
+        )
     for then, now in zip(
         optimizers[0]["param_groups"], runner.body.optimizer.param_groups, strict=True
     ):
