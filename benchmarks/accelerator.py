@@ -18,6 +18,7 @@ parts on the CPU, with small models, and says what that leaves unchecked.
    device has, and a large matrix product beside `torch.utils.benchmark`. No clock is set.
 5. Frameworks: Transformers' Trainer and Lightning, each with plain DDP and with two methods. It
    compares their models, and the card's peak memory in the steps and while a checkpoint is written.
+6. A split model's gradients beside the whole model's: exact, in float16, and with 4 bits at a cut.
 
 Times are medians with the least and the most.
 """
@@ -43,6 +44,7 @@ from torch.utils.benchmark import Timer
 
 import thinwire as tw
 from _accelerator_frameworks import print_frameworks
+from _accelerator_split import print_split
 from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.printing import page
@@ -437,6 +439,8 @@ def main() -> None:
         found |= meters_and_bench(device)
     if everything or args.frameworks_only:
         found |= print_frameworks(cards * (device.type == "cuda"), group)
+    if everything or args.checks_only:
+        found |= print_split()
     print(f"took {time.perf_counter() - began:.0f} s")
     if args.json:
         args.json.write_text(json.dumps(found, indent=2) + "\n")

@@ -661,6 +661,12 @@ class Proxy:
         self._answer(dict(world.processors[self._view.endpoint.node].node.operation_weights))
         self._server.step_back(self._comm)
 
+    def _memory(self) -> None:
+        world = self._server.world
+        assert world is not None
+        self._answer(world.processors[self._view.endpoint.node].node.memory)
+        self._server.step_back(self._comm)
+
     def _begin(self, key: str | None, step: int, settings: Any) -> None:
         self._server.coordinator(key).begin(self._peer.rank, step, settings)
 

@@ -330,6 +330,11 @@ class RemoteComm(Comm):
         (weights,), _ = self._session.call(self, "weights")
         return weights
 
+    def node_memory(self) -> float | None:
+        """Bytes that this rank's node can hold, if its cluster says. Blocks in real time only."""
+        (memory,), _ = self._session.call(self, "memory")
+        return memory
+
     def begin_step(self, step: int, settings: Any) -> None:
         """See `Coordinator.begin`."""
         self._session.tell(self, "begin", self.key, step, settings)
