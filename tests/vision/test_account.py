@@ -78,6 +78,9 @@ UNREAD = {
     "labels in order": {"labels.txt": each("CLASS")},
     "an unknown column": {"t.csv": "image,patient,finding\n" + each("PATH,STEM,CLASS")},
     "other images": {"t.csv": "image,label\nx,mole\ny,wart"},
+    "an empty column": {"t.csv": "image,label\n" + each("PATH,")},
+    "a header alone": {"t.csv": "image,label\n"},
+    "an empty file": {"metadata.jsonl": ""},
     "UTF-16": {"x.json": each('"PATH"').encode("utf-16")},
 }
 
@@ -183,7 +186,7 @@ def test_labelme_gives_boxes_masks_and_classes(make):
     files = {
         "x/a.json": labelme(("wart", "polygon", corners), flags={"ill": True, "well": False}),
         "x/b.json": labelme(("mole", "rectangle", [[20, 10], [4, 2]])),
-        "y/c.json": labelme(("mole", "circle", [[20, 10], [20, 15]])),
+        "y/c.json": labelme(("Mole ", "circle", [[20, 10], [20, 15]])),
         "y/d.json": labelme(("mole", "point", [[1, 1]])),
     }
     a, b, c = found = make("x/a.png x/b.png y/c.png y/d.png", files)
@@ -258,6 +261,11 @@ def test_data_yaml_says_which_images_are_in_which_split(make, stated, expected):
 def test_class_folders_keep_the_split_that_lies_beside_them(make, files):
     found = make("a/1.png a/2.png b/1.png", files)
     assert [(r.label, r.split) for r in found] == [("a", "train"), ("a", "test"), ("b", "train")]
+
+
+def test_a_damaged_data_yaml_is_refused_since_it_has_the_split(make):
+    with pytest.raises(InputError, match=r"data\.yaml: not valid YAML"):
+        make("a.png", {"a.txt": "0 .5 .5 .2 .2", "data.yaml": "train:\n\t- a"})
 
 
 def test_isic_2016_has_two_classes(make):

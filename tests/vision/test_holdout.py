@@ -64,7 +64,7 @@ def test_a_model_that_always_gives_one_answer_is_called_out():
     truth = np.array([1] * 2 + [0] * 48)
     scores = assess(tally_labels("classification", truth, truth * 0, 2), ["benign", "malignant"])
     assert headline(scores) == (
-        "The model reaches 50.0 % balanced accuracy (95 % interval 46.3 to 82.9) on 50 test "
+        "The model reaches 50.0 % balanced accuracy (95 % interval 45.4 to 90.1) on 50 test "
         "images. Always answering benign scores 50.0 %. These test images don't show that the "
         "model beats a constant answer. The model never finds malignant."
     )
@@ -113,7 +113,7 @@ def test_twelve_right_answers_of_skin_are_no_certainty():
     sure = [1.0, 1.0, 1.0]
     rows = [{"groups": 6, "sensitivity": sure, "auc": sure}] * 2
     wider = for_small_counts({"by_class": rows, "auc": sure, "balanced_accuracy": sure})
-    assert wider["balanced_accuracy"] == pytest.approx([1, 0.724, 1], abs=1e-3)
+    assert wider["balanced_accuracy"] == pytest.approx([1, 0.658, 1], abs=1e-3)
     assert wider["auc"] == wider["by_class"][0]["auc"] == pytest.approx([1, 0.610, 1], abs=1e-3)
 
 

@@ -113,6 +113,18 @@ def test_mid_grey_is_mid_grey_in_every_mode(tmp_path, mode, value):
     assert load_image(tmp_path / "a.tif").getpixel((0, 0)) == (128, 128, 128)
 
 
+def test_transparency_becomes_white_without_whole_copies_of_the_image(tmp_path, monkeypatch):
+    pixels = np.random.default_rng(0).integers(0, 256, (2100, 1, 4), np.uint8).repeat(1024, 1)
+    (image := Image.fromarray(pixels)).save(tmp_path / "a.png")
+    composite, heights = Image.alpha_composite, []
+    expected = composite(Image.new("RGBA", image.size, "white"), image).convert("RGB")
+    monkeypatch.setattr(
+        Image, "alpha_composite", lambda a, b: heights.append(b.height) or composite(a, b)
+    )
+    assert np.array_equal(load_image(tmp_path / "a.png"), expected)
+    assert heights == [1024, 1024, 52]
+
+
 def test_broken_images_are_named_counted_and_skipped(make, tmp_path, capsys):
     make("cat/a.JPG [red]/b.png")
     png = (tmp_path / "[red]/b.png").read_bytes()

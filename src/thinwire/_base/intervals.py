@@ -26,18 +26,18 @@ def mean_of_shares(shares: Sequence[float], counts: Sequence[float]) -> Interval
     """The interval of the mean of independent shares, such as a balanced accuracy.
 
     The distances to the ends of the shares' own intervals add as squares, as in Newcombe's interval
-    for a difference. Those are Agresti and Coull's, since Wilson's cover too little near 0 and 1.
+    for a difference. Without the continuity correction, it covers as little as 90 % of the time.
     """
-    ends = [_agresti_coull(share, count) for share, count in zip(shares, counts, strict=True)]
+    ends = [_corrected(share, count) for share, count in zip(shares, counts, strict=True)]
     below = math.hypot(*(share - low for share, (low, _) in zip(shares, ends, strict=True)))
     above = math.hypot(*(high - share for share, (_, high) in zip(shares, ends, strict=True)))
     return (sum(shares) - below) / len(shares), (sum(shares) + above) / len(shares)
 
 
-def _agresti_coull(share: float, count: float) -> Interval:
-    centre = (share * count + _Z**2 / 2) / (count + _Z**2)
-    half = _Z * math.sqrt(centre * (1 - centre) / (count + _Z**2))
-    return max(0.0, centre - half), min(1.0, centre + half)
+def _corrected(share: float, count: float) -> Interval:
+    """Wilson's interval with the continuity correction of half a trial."""
+    half = 0.5 / count
+    return wilson(max(0.0, share - half), count)[0], wilson(min(1.0, share + half), count)[1]
 
 
 def allowing_for_unseen(score: float, interval: Interval, count: float) -> Interval:

@@ -165,7 +165,7 @@ def _worth(lines: list[str], separator: str) -> tuple[int, int]:
 def _split(lines: list[str], separator: str) -> list[Row]:
     if separator == " ":
         lines = [" ".join(line.split()) for line in lines]
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator, skipinitialspace=True)
     rows = []
     for cells in reader:
         cells = [cell.strip() for cell in cells]

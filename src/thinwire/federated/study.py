@@ -178,8 +178,7 @@ def train_images(
             data="digits" if shipped else train.root.name,
             notes=notes,
             warnings=[note for note in notes if SCORES_TOO_HIGH in note or LIKE_IID in note],
-            skew=skew[0],
-            iid_skew=skew[1],
+            skews={"split": skew[0], "iid": skew[1]},
         )
         log.begin("federated", settings.name, list(parts), table)
         result = simulate(workload, parts, settings, trace=True, **stage("federated"))

@@ -137,8 +137,8 @@ class Clients(msgspec.Struct, tag_field="kind", tag="clients", kw_only=True):
     """The run is a federation: `sizes` is each client's training images, `counts` its labels by
     class. In this record a step is a round, `sent` of a step or evaluation counts both directions,
     and `Eval.accuracy` is the `metric`. `data` names the images' folder and `notes` say how they
-    were read and divided; `warnings` are the notes that belong beside the result. `skew` is that of
-    the clients' classes, and `iid_skew` that of a random split into the same sizes."""
+    were read and divided; `warnings` are the notes that belong beside the result. `skews` has that
+    of the clients' classes as "split", and that of a random split as "iid"."""
 
     run: str
     metric: str
@@ -148,8 +148,7 @@ class Clients(msgspec.Struct, tag_field="kind", tag="clients", kw_only=True):
     data: str = ""
     notes: list[str] = []
     warnings: list[str] = []
-    skew: float | None = None
-    iid_skew: float | None = None
+    skews: dict[str, float] = {}
 
 
 class Scores(msgspec.Struct, tag_field="kind", tag="scores", kw_only=True):

@@ -126,19 +126,21 @@ def _jackknifed(
     rests = [[*parts[:i], *parts[i + 1 :]] for i in range(len(parts))]
     without = [rest[0].merge(*rest[1:]).scores(classes) for rest in rests if rest]
 
-    def interval(score: float, values: list[float | None], count: int) -> intervals.Interval:
+    def interval(score: float, values: list[float | None], count: float) -> intervals.Interval:
         spread = intervals.jackknife(score, [score if x is None else x for x in values])
         return intervals.allowing_for_unseen(score, spread, count)
 
-    overall = {
-        key: interval(x, [each.overall.get(key) for each in without], units)
-        for key, x in scores.overall.items()
-    }
-    by_class = {}
+    by_class, counts = {}, []
     for name, x in scores.by_class.items():
         holding = sum(bool(part.counts[0, classes.index(name)]) for part in parts)
-        count = units if holding == len(parts) else holding  # a rare class is in few parts
-        by_class[name] = interval(x, [each.by_class[name] for each in without], count)
+        counts.append(units if holding == len(parts) else holding)  # a rare class is in few parts
+        by_class[name] = interval(x, [each.by_class[name] for each in without], counts[-1])
+    # A mean over classes is as unsure as its rare classes make it.
+    effective = min(units, len(counts) ** 2 / sum(1 / max(1, count) for count in counts))
+    overall = {
+        key: interval(x, [each.overall.get(key) for each in without], effective)
+        for key, x in scores.overall.items()
+    }
     return overall, by_class
 
 

@@ -106,7 +106,7 @@ def compare_classes(train: ImageSet, test: ImageSet, task: str) -> list[str]:
         )
     if tested and (untested := [name for name in taught if name not in tested]):
         notes.append(
-            f"Classes that no test image has, so that no score covers them: {some(untested, 8)}."
+            f"Classes that no test image has, so no score covers them: {some(untested, 8)}."
         )
     return notes
 

@@ -78,6 +78,8 @@ def _sign(file: str, relative: str, stems: Collection[str], classes: Collection[
     if _BINARY_TABLE.search(file):
         return "may be a table of labels, but its format is not read"
     text = _ends(file).casefold()
+    if not text.strip() and file.lower().endswith((".csv", ".tsv", ".json", ".jsonl", ".xml")):
+        return "is empty, as after an export that failed"
     words = set(_WORD.findall(text))
     named = sum(map(is_picture, words)) + sum(len(word) > 4 and word in stems for word in words)
     # Short names such as "7" are in any file, so they count only if half of the images are there.

@@ -47,7 +47,7 @@ def read_yaml(file: Path) -> dict[str, Any]:
     """A YAML file's keys. All values are text, so a class may be called "no"."""
     with needs("pyyaml", "reading YOLO's data.yaml"):
         import yaml
-    text = read_text(file, table=True, limit=MAX_YAML)
+    text = read_text(file, table=True, limit=MAX_YAML).replace("\u00a0", " ")
     loader = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
     try:
         depth = 0

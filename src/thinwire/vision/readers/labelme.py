@@ -12,6 +12,7 @@ import numpy as np
 from thinwire.errors import InputError
 from thinwire.vision.images import IGNORE, Box, Mask, Record, in_order
 from thinwire.vision.readers.folder import Entry, Folder
+from thinwire.vision.readers.names import usual_names
 
 _KEYS = ("version", "flags", "shapes", "imagePath", "imageData", "imageHeight", "imageWidth")
 _SHAPE_KEYS = ("label", "points", "shape_type")
@@ -27,11 +28,13 @@ def is_labelme(data: Any) -> bool:
 
 def read_labelme(folder: Folder) -> list[Entry]:
     """Every shape with an area gives a box. Outlines give masks too, and a flag gives a class."""
+    shapes = (shape for data in folder.labelme.values() for shape in data["shapes"])
+    renamed = usual_names(folder, "label", (_label(s) for s in shapes if isinstance(s, dict)))
     found, outlined = [], False
     for file, data in folder.labelme.items():
         with folder.reading(file):
-            found.append(_entry(folder, file, data))
-            outlined |= any(s.get("shape_type", "polygon") in _OUTLINES for s in data["shapes"])
+            found.append(_entry(folder, file, data, renamed))
+            outlined |= any(_kind(s) in _OUTLINES for s in data["shapes"])
             folder.used.add(file)
     names = in_order(box.label for entry, _ in found for box in entry.record.boxes or ())
     if outlined and len(names) >= IGNORE:
@@ -42,17 +45,17 @@ def read_labelme(folder: Folder) -> list[Entry]:
         folder.mask_names = {value: name for name, value in values.items()}
     values |= {_IGNORED: -1, _BACKGROUND: 0}
     entries = []
-    for entry, shapes in found:
+    for entry, outlines in found:
         record = entry.record if names else replace(entry.record, boxes=None)
-        if outlined and shapes is not None:
-            drawn = tuple((values[label], [outline]) for label, outline in shapes)
+        if outlined and outlines is not None:
+            drawn = tuple((values[label], [outline]) for label, outline in outlines)
             record = replace(record, mask=Mask(shapes=drawn))
         entries.append(entry._replace(record=record))
     return entries
 
 
 def _entry(
-    folder: Folder, file: str, data: dict[str, Any]
+    folder: Folder, file: str, data: dict[str, Any], renamed: dict[str, str]
 ) -> tuple[Entry, list[tuple[str, np.ndarray]] | None]:
     """The entry without its mask, and the outlines in drawing order; None if one is missing."""
     name = os.path.basename(file)[:-5]  # the name inside is stale once files have been renamed
@@ -61,12 +64,13 @@ def _entry(
     for shape in data["shapes"]:
         folder.pass_over("LabelMe's shapes", (k for k in shape if shape[k] not in (None, "", {})))
         with folder.reading(file, skipped=False):
-            label, points = str(shape["label"]).strip(), _outline(shape)
+            label, points = _label(shape), _outline(shape)
+            label = renamed.get(label, label)
             if not label:
                 raise InputError("a shape has no label")
             if label not in (_IGNORED, _BACKGROUND):
                 boxes.append(Box(*points.min(0).tolist(), *points.max(0).tolist(), label))
-            if shape.get("shape_type") != "mask":
+            if _kind(shape) != "mask":
                 outlines.append((label, points.ravel()))
     folder.unused_keys["LabelMe's shapes"].difference_update(_SHAPE_KEYS)
     flags = [flag for flag, on in (data.get("flags") or {}).items() if on and flag != _IGNORED]
@@ -84,8 +88,16 @@ def _entry(
     return Entry(record, file, size), outlines if len(outlines) == len(data["shapes"]) else None
 
 
+def _label(shape: dict[str, Any]) -> str:
+    return "" if shape.get("label") is None else str(shape["label"]).strip()
+
+
+def _kind(shape: dict[str, Any]) -> str:
+    return str(shape.get("shape_type") or "polygon").strip().lower()
+
+
 def _outline(shape: dict[str, Any]) -> np.ndarray:
-    kind, points = shape.get("shape_type") or "polygon", np.array(shape["points"], np.float32)
+    kind, points = _kind(shape), np.array(shape["points"], np.float32)
     if kind not in (*_OUTLINES, "rectangle", "mask"):
         raise InputError(f"a {kind} of {shape['label']!r} has no area and is dropped")
     least = 2 if kind in ("circle", "rectangle", "mask") else 3

@@ -10,7 +10,7 @@ from dataclasses import replace
 from thinwire.vision.images import Record
 from thinwire.vision.readers.folder import Folder
 
-_INVISIBLE = re.compile(r"[\u00ad\u200b\u200e\u200f\u2060\ufeff]")
+_INVISIBLE = re.compile(r"[\x00\u00ad\u200b\u200e\u200f\u2060\ufeff]")
 _BINARY = (("benign", "malignant"), ("negative", "positive"), ("no", "yes"), ("false", "true"))
 """Pairs of words for which 0 and 1 have only one reading."""
 
@@ -18,14 +18,16 @@ _BINARY = (("benign", "malignant"), ("negative", "positive"), ("no", "yes"), ("f
 def unify_names(folder: Folder, records: list[Record]) -> None:
     """Read "Nevus" and "nevus" as one name. Single letters differ: they may be an alphabet."""
     for field in ("label", "client", "group"):
-        renamed = _usual(folder, field, (getattr(record, field) for record in records))
+        renamed = usual_names(folder, field, (getattr(record, field) for record in records))
         _rename(records, field, renamed)
     if folder.legacy:
         return
     _rename(records, "label", _numbers_as_words(folder, records))
     # Label files that number their classes have listed each name on purpose.
     if not (folder.category_ids or folder.mask_names):
-        renamed = _usual(folder, "label", (box.label for r in records for box in r.boxes or ()))
+        renamed = usual_names(
+            folder, "label", (box.label for r in records for box in r.boxes or ())
+        )
         for i, record in enumerate(records):
             if renamed and record.boxes:
                 boxes = (b._replace(label=renamed.get(b.label, b.label)) for b in record.boxes)
@@ -41,7 +43,7 @@ def tidy(name: str) -> str:
     return " ".join(_INVISIBLE.sub("", name).split()) or name
 
 
-def _usual(folder: Folder, field: str, names: Iterable[str | None]) -> dict[str, str]:
+def usual_names(folder: Folder, field: str, names: Iterable[str | None]) -> dict[str, str]:
     """The most frequent spelling of each name that has another."""
     usual: dict[str, str] = {}
     renamed = {}

@@ -108,6 +108,8 @@ def read_tables(folder: Folder) -> list[Entry]:
 def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
     file = sheet.name
     header, rows = _header(folder, sheet)
+    if not rows and "label" in roles_of(header, folder.chosen):
+        folder.unclear[file] = "has a header, but no rows"
     if not rows or not (columns := _columns(folder, file, header, rows)):
         return
     at, labelled = columns.at, columns.labelled
@@ -146,6 +148,8 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
             yield Entry(
                 Record(path, label, split, group, cells.get("client"), mask, boxes, own), source
             )
+    if "label" in at and all(row.at(at["label"]).lower() in BLANK for row in rows):
+        folder.unclear[file] = f"its column {header[at['label']]!r} is empty"
     if file in folder.used:
         _account(folder, file, columns, rows)
     elif labelled:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.files import read_text
+from thinwire.errors import InputError
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.documents import read_yaml
 from thinwire.vision.readers.folder import SPLITS, Entry, Folder
@@ -79,7 +80,11 @@ def _settings(
     for file in files:
         # LabelImg's classes.txt lies nearer than the data.yaml that has the splits.
         if not found["names"] or (file.suffix.lower() in (".yaml", ".yml") and not found["splits"]):
-            own = parsed(file) or {}
+            own = parsed(file)
+            if own is None and file.stem.lower().startswith("data") and not folder.legacy:
+                why = next(f.problem for f in folder.flaws if f.file == folder.relative(str(file)))
+                raise InputError(f"{file}: {why}. It has the classes and the split, so correct it")
+            own = own or {}
             if not found["names"] and own.get("names"):
                 for number, name in own["names"].items():
                     folder.category_ids.setdefault(name, number)
@@ -107,7 +112,7 @@ def _parsed(folder: Folder, file: Path) -> dict[str, Any] | None:
                 raise ValueError("names must be a list, or numbers with a name each")
             names = []
         pairs = names.items() if isinstance(names, dict) else enumerate(names)
-        names = {int(number): name.strip() for number, name in pairs}
+        names = {int(number): name.strip() or str(number) for number, name in pairs}
         if names:
             folder.pass_over(file.name, found.keys() - _KEYS)
         splits = {} if folder.legacy else _splits(folder, file, found)
