@@ -19,7 +19,7 @@ def card(*, large: bool) -> str:
 def test_sizes_and_resnets_figures_hold_and_a_card_stands_beside_the_v100(tmp_path):
     (tmp_path / "a.json").write_text(card(large=True))
     result = AcceleratorsPaper(tmp_path).run()
-    assert [line.holds for line in result.lines if line.judged] == [True] * 13
+    assert [line.holds for line in result.lines if line.judged] == [True] * 14
     mine = result.sections()["The published V100 beside mine (a.json)"]
     assert [(line.published, line.ours) for line in mine] == [(311.25, 640.0), (0.62, 0.5)]
 

@@ -10,6 +10,7 @@ import pytest
 from thinwire.collectives import costs
 from thinwire.reproduce import load_reproduction
 from thinwire.reproduce.gtopk import (
+    ALPHA_BETA,
     DEVICE,
     METHODS,
     MODELS,
@@ -34,8 +35,10 @@ def constants():
 
 def test_the_cost_model_is_met_to_the_printed_digits():
     lines = list(_alpha_beta())
+    printed = [text for row in ALPHA_BETA for text in row[2:]]
     assert len(lines) == 27
-    assert [line.name for line in lines if not line.holds] == []
+    for line, text in zip(lines, printed, strict=True):
+        assert f"{line.ours:.{len(text.partition('.')[2])}f}" == text
 
 
 @pytest.mark.parametrize("workers", WORKERS)

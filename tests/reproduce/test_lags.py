@@ -6,7 +6,7 @@ import pytest
 
 from thinwire.reproduce import lags, load_reproduction
 from thinwire.reproduce.lags import MODELS, WORKERS, Model
-from thinwire.schedule import sparse_finish, whole
+from thinwire.schedule import Cost, kept_of, layer_ratios, next_budgets, ring, sparse_finish, whole
 
 BY_NAME = {model.title: model for model in MODELS}
 
@@ -17,7 +17,7 @@ def test_the_lines_that_fail_are_the_lstm_and_the_dense_ones():
     assert {line.name.partition(",")[0] for line in result.failed if "dense" not in line.name} == {
         "LSTM-PTB"
     }
-    assert result.exit_code == 3
+    assert (result.count(running=True), result.count(running=False)) == ((5, 5), (4, 8))
 
 
 def test_the_fitted_iterations_are_the_published_ones():
@@ -50,7 +50,26 @@ def test_the_bound_is_what_perfect_overlap_gains():
         assert lags._bound(model, exchange) == pytest.approx(apart / together)
 
 
-def test_a_dense_exchange_replaces_the_gather_where_nothing_is_left_out():
-    seconds = lags._seconds((1.0, 0.0), lags.Cost(startup=0.25))
-    assert seconds(100, 1.0) == 0.25
-    assert seconds(100, 2.0) == 2.0
+@pytest.mark.parametrize("model", MODELS, ids=lambda m: m.title)
+def test_the_published_figures_follow_from_the_authors_own_formulas(model: Model):
+    assert lags.select(sum(lags._load(model)[1])) == pytest.approx(model.select, rel=0.002)
+    if model.bound is not None:
+        assert lags._bound(model, model.select) == pytest.approx(model.bound, rel=0.01)
+
+
+@pytest.mark.parametrize("model", MODELS, ids=lambda m: m.title)
+@pytest.mark.parametrize("fast", [False, True], ids=["1 Gbit", "10 GbE"])
+def test_tensors_are_sent_whole_where_that_hides_and_only_there(model: Model, fast: bool):
+    load, numel = lags._load(model)
+    startup, per_byte = lags.GATHER_TEN if fast else model.gather
+    ten = Cost(startup=lags.REDUCE_TEN[0], per_byte=lags.REDUCE_TEN[1])
+    reduce = ten if fast else ring(WORKERS, *lags.RING)
+
+    def exchange(n: int, ratio: float) -> float:
+        gathers = 2 * (startup + per_byte * 4 * WORKERS * kept_of(n, ratio))
+        return reduce(4 * n) if ratio == 1.0 else gathers
+
+    budget = next_budgets(load.ready)
+    ratios = layer_ratios(numel, budget, exchange, lags.select, 1 / model.density)
+    hidden = [exchange(n, 1.0) <= left for n, left in zip(numel, budget, strict=True)]
+    assert [ratio == 1.0 for ratio in ratios] == hidden

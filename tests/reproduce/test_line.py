@@ -5,7 +5,8 @@ import json
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.reproduce import Line, Result
+from thinwire.reproduce import Line, Result, resting_on
+from thinwire.reproduce.render import evidence
 
 
 def line(**fields) -> Line:
@@ -37,6 +38,7 @@ def test_a_line_holds_when_everything_it_is_judged_by_does(fields, holds):
         ({"kind": "fitted", "at_most": 1.0}, "fitted cannot be judged"),
         ({"kind": "beside", "at_most": 1.0}, "beside cannot be judged"),
         ({"kind": "guess"}, "valid: fitted"),
+        ({"basis": "hope"}, "valid: trained"),
         ({"tolerance": 0.1}, "needs a published figure"),
         ({"tolerance": 0.0, "published": 1.0}, "above 0"),
         ({"ours": float("nan")}, "finite"),
@@ -64,3 +66,18 @@ def test_json_says_what_follows_from_the_figures(small):
     assert values["holds"] is False
     assert [entry["holds"] for entry in values["lines"]] == [None, True, None, False]
     assert [entry["ratio"] for entry in values["lines"]] == [1.0, 0.9, None, None]
+
+
+def test_lines_that_run_the_method_are_counted_apart():
+    own = line(name="own", at_least=2.0, basis="trained"), line(name="unjudged")
+    lines = tuple(resting_on("formula", (*own, line(at_least=0.0))))
+    assert [each.basis for each in lines] == ["trained", "", "formula"]
+    result = Result(name="r", title="", source="", lines=lines, untested=("inference",))
+    assert evidence(result) == [
+        "Judged lines that run the method: 0 of 1 hold.",
+        "Judged by a formula or by others' data: 1 of 1 hold.",
+        "Not tested: inference.",
+    ]
+    assert result.to_dict()["method_runs"] == {"hold": 0, "judged": 1}
+    only = Result(name="r", title="", source="", lines=lines[2:])
+    assert evidence(only)[0] == "No judged line runs a method."

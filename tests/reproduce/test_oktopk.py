@@ -11,7 +11,9 @@ from thinwire.reproduce import oktopk as volume
 def test_no_worker_sends_6k_words():
     result = load_reproduction("oktopk").run()
     assert result.failed == ()
-    assert sum(line.at_most == 6.0 for line in result.lines) == 10
+    assert sum(line.at_most == 6.0 for line in result.lines) == 15
+    gathers = [line for line in result.lines if line.name.startswith("top-k")]
+    assert [line.ratio for line in gathers] == pytest.approx([1.0] * 5)
 
 
 def test_even_sets_send_about_what_the_formula_says():

@@ -9,12 +9,13 @@ from thinwire.reproduce._sazd_bed import decode_error, iteration
 
 
 @pytest.mark.slow
-def test_only_the_published_form_fails_and_only_at_width_1024():
+def test_the_published_form_is_no_better_than_a_polynomial_code_and_fails_at_width_1024():
     result = load_reproduction("sazd").run()
-    assert [line.name for line in result.failed] == ["published form"]
-    assert result.failed[0].ours < 0.7  # chance has a say in how badly it fails
+    names = [line.name for line in result.failed]
+    assert names == ["SAZD over the polynomial code", "published form", "published form"]
+    assert result.failed[-1].ours < 0.7  # chance has a say in how badly it fails
     ours = {line.name: line.ours for line in result.lines}
-    assert ours["polynomial code"] == 0.0
+    assert ours["polynomial code with nodes 1, 2, 3, ..."] == 0.0
     assert ours["SAZD, published form"] > 0.85
 
 

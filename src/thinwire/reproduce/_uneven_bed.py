@@ -15,7 +15,7 @@ from torch import nn
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import NonFiniteError, WorkerFailedError
 from thinwire.methods import Method
-from thinwire.report.record import End, Eval, Line, Values
+from thinwire.report.record import End, Eval, Line, Step, Values
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
@@ -114,6 +114,7 @@ class Trained:
     """A training's evaluations and logged numbers; `end` is None if it stopped early."""
 
     evals: list[Eval] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
     values: list[Values] = field(default_factory=list)
     end: End | None = None
 
@@ -147,6 +148,8 @@ def train(
     def emit(line: Line) -> None:
         if isinstance(line, Values):
             found.values.append(line)
+        elif isinstance(line, Step):
+            found.steps.append(line)
         elif isinstance(line, Eval):
             found.evals.append(line)
             if line.loss <= loss or line.time > seconds:

@@ -17,7 +17,7 @@ from thinwire.energy.slack import measured_curves
 from thinwire.errors import InputError
 from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 
 _GFLOP = {
     "matmul 2048": 17.2,
@@ -33,10 +33,11 @@ _PARAMETERS = {
     "VGG-16": (138, networks.vgg, ""),
     "ResNet-50": (26, networks.resnet, ""),
     "Transformer": (65, networks.transformer, ""),
-    "LSTM": (51, networks.lstm, "ours counts an embedding of 15 million beside the output layer"),
-    "Deep Speech 2": (87, networks.deepspeech2, "ours is smaller: five one-way GRU layers of 800"),
+    "LSTM": (51, networks.lstm, "ours has an embedding of 15 million beside the output layer; "
+             "one matrix for both would give 51, with the same operations"),
+    "Deep Speech 2": (87, networks.deepspeech2, ""),
     "Inception v3": (27, networks.inception, "ours has no auxiliary classifier (3.3 million)"),
-}
+}  # fmt: skip
 """Table 6: millions; our network, and how it differs."""
 
 _RESNET_128 = {"P100": (207.61, 0.85), "V100": (334.58, 0.62)}
@@ -88,7 +89,10 @@ class AcceleratorsPaper:
             "--data FOLDER puts the cards of `thinwire bench --json` in that folder beside the "
             "published V100. Their joules include the processor's where that has a sensor.",
         )
-        return result_of(self, [*_operations(), *_networks(), *_measured_again(), *yours], notes)
+        counts = resting_on("formula", (*_operations(), *_networks()))
+        untested = ("the speed and energy of any accelerator", "TPUs, which `bench` can't use")
+        lines = (*counts, *resting_on("data", _measured_again()), *yours)
+        return result_of(self, lines, notes, untested)
 
 
 def _operations() -> Iterator[Line]:

@@ -22,7 +22,7 @@ from thinwire.methods import (
 from thinwire.methods.adsp import implicit_momentum
 from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
@@ -30,6 +30,7 @@ SAMPLES, LOSS = 2048, 0.3
 
 _STEPS, _TRANSFER = (0.16, 0.13, 0.49), 0.25
 _CHECK = 6.0
+_FAR = 100.0  # stands for the ratio to a run that never reached the loss
 _RATES = (0.125, 0.5, 2, 8)
 _SAVED = {"BSP": 91.9, "SSP": 85.0, "AdaComm": 31.6, "fixed AdaComm": 50.0}
 
@@ -82,7 +83,8 @@ class ADSPPaper:
             "The implicit momentum is the theorem's formula, not a measurement.",
             "benchmarks/uneven.py has tuned the learning rate of each line on another seed.",
         )
-        return result_of(self, compare(fashion(self.data, "mlp", SAMPLES), _TUNED), notes)
+        lines = compare(fashion(self.data, "mlp", SAMPLES), _TUNED)
+        return result_of(self, resting_on("trained", lines), notes)
 
 
 def trial(task: Task, name: str, lr: float, seed: int, seconds: float = math.inf) -> Trained:
@@ -90,6 +92,11 @@ def trial(task: Task, name: str, lr: float, seed: int, seconds: float = math.inf
     cluster = cluster_of(task, _STEPS, [_TRANSFER] * 3, server=_TRANSFER / 3)
     settings = TrainSettings(batch=BATCH, epochs=150, evals=320, lr=lr, momentum=0)
     return train(CONTENDERS[name], task, cluster, settings, seed, LOSS, seconds)
+
+
+def _saved(ours: float, theirs: float) -> float:
+    """Percent of their time; −100 if our run never reached the loss."""
+    return 100 * (1 - ours / theirs) if ours < math.inf else -100.0
 
 
 def compare(task: Task, tuned: Mapping[str, float], seeds: int = 3) -> Iterator[Line]:
@@ -102,7 +109,7 @@ def compare(task: Task, tuned: Mapping[str, float], seeds: int = 3) -> Iterator[
         yield Line(
             section=f"Time saved to a training loss of {LOSS}, median of {seeds} seeds",
             name=f"against {name}",
-            ours=100 * (1 - times["ADSP"] / times[name]),
+            ours=_saved(times["ADSP"], times[name]),
             published=published,
             unit="%",
             kind="claim",
@@ -112,9 +119,10 @@ def compare(task: Task, tuned: Mapping[str, float], seeds: int = 3) -> Iterator[
     line = partial(Line, section="Time against the commit rate is U-shaped")
     curve = {name: time for name, time in times.items() if name.startswith("ΔC")}
     for name, time in {**curve, "with the search": times["ADSP"]}.items():
-        yield line(name=name, ours=time, unit="s", kind="beside")
+        if time < math.inf:
+            yield line(name=name, ours=time, unit="s", kind="beside")
     first, *middle, last = curve.values()
-    ratio = min(first, last) / min(middle)
+    ratio = min(_FAR, min(first, last) / min(middle)) if min(middle) < math.inf else 0.0
     yield line(name="the better end over the best between", ours=ratio, kind="claim", at_least=1)
     yield Line(
         section="Implicit momentum",

@@ -19,11 +19,11 @@ from thinwire.methods import (
 )
 from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
-__all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "trial"]
+__all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "fine_share", "trial"]
 
 SAMPLES, LOSS = 2048, 0.3
 
@@ -114,7 +114,12 @@ class ASHLPaper:
             "four clusters of 4 to 9 workers.",
         )
         task = fashion(self.data, "mlp", SAMPLES)
-        return result_of(self, compare(task, MIXES["3 workers as published"], _TUNED), notes)
+        lines = compare(task, MIXES["3 workers as published"], _TUNED)
+        untested = (
+            "the two stages together. These runs end at the loss at which the authors' fine stage "
+            "begins; benchmarks/ashl_cifar.py trains on",
+        )
+        return result_of(self, resting_on("trained", lines), notes, untested)
 
 
 def trial(
@@ -136,6 +141,12 @@ def trial(
     return train(method, task, mix.cluster(task, seed), settings, seed, LOSS, seconds)
 
 
+def fine_share(run: Trained) -> float:
+    """The part of a run of ASHL, up to its last evaluation, that was fine stage."""
+    began = min((each.time for each in run.values if each.values.get("fine_stage")), default=None)
+    return 0.0 if began is None else max(0.0, 1 - began / run.evals[-1].time)
+
+
 def compare(
     task: Task, mix: Mix, tuned: Mapping[str, tuple[float, int]], seeds: int = 3
 ) -> Iterator[Line]:
@@ -149,6 +160,8 @@ def compare(
         times[name] = median.time_to(LOSS)
         accuracies[name] = statistics.median(100 * run.evals[-1].accuracy for run in runs)
         note = f"{runs[0].time_to(LOSS):.0f} to {runs[-1].time_to(LOSS):.0f}"
+        if name.startswith("ASHL"):
+            note += f"; {100 * fine_share(median):.0f} % of the median run is fine stage"
         if name.startswith("ADSP") and median.values:
             searched = median.values[-1].values["search_seconds"]
             note += f"; {median.evals[-1].time // mix.check:.0f} checks, {searched:.0f} s in search"

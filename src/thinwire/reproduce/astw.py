@@ -16,7 +16,7 @@ from thinwire.methods import (
 )
 from thinwire.reproduce._uneven_bed import Trained, cluster_of, fashion, train
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
@@ -59,7 +59,8 @@ class ASTWPaper:
             "clients chosen, so it is the mean of every fifth of the last 30 rounds.",
             "benchmarks/uneven.py has tuned each method on another seed.",
         )
-        return result_of(self, compare(fashion(self.data, "cnn", SAMPLES), _TUNED), notes)
+        lines = compare(fashion(self.data, "cnn", SAMPLES), _TUNED)
+        return result_of(self, resting_on("trained", lines), notes)
 
 
 def trial(task: Task, name: str, lr: float, seed: int, rounds: int = ROUNDS) -> Trained:

@@ -47,7 +47,10 @@ def with_data(reproduction: Reproduction, folder: Path) -> Reproduction:
 
 
 def result_of(
-    reproduction: Reproduction, lines: Iterable[Line], notes: Iterable[str] = ()
+    reproduction: Reproduction,
+    lines: Iterable[Line],
+    notes: Iterable[str] = (),
+    untested: Iterable[str] = (),
 ) -> Result:
     """What a reproduction found, under its own name, title and source.
 
@@ -55,6 +58,7 @@ def result_of(
         reproduction: whose.
         lines: see `Result`.
         notes: see `Result`.
+        untested: see `Result`.
     """
     return Result(
         name=reproduction.name,
@@ -62,4 +66,5 @@ def result_of(
         source=reproduction.paper.cite(),
         lines=tuple(lines),
         notes=tuple(notes),
+        untested=tuple(untested),
     )

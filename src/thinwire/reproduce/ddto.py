@@ -21,7 +21,7 @@ from thinwire.placement import (
     evaluate,
 )
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import seed_for
 
 _SHOWN = {
@@ -59,7 +59,8 @@ class DDTOPaper:
 
     def run(self) -> Result:
         """See `Reproduction`."""
-        lines = (*_binary(), *_three_places(), *_larger(), *_change(), *_carried())
+        learned = resting_on("trained", (*_binary(), *_three_places(), *_larger(), *_change()))
+        lines = (*learned, *resting_on("simulated", _carried()))
         return result_of(
             self,
             lines,
@@ -73,6 +74,7 @@ class DDTOPaper:
                 "Refined is thinwire's addition: each device takes its cheapest part of all "
                 "proposals, and of those in which the least certain tasks go elsewhere.",
             ),
+            ("the publication's own claims, which were not available",),
         )
 
 

@@ -14,7 +14,7 @@ from thinwire.methods.sparseloco import SparseLoCo
 from thinwire.planner.simulate import simulate, trace
 from thinwire.reproduce._rounds_bed import BATCH, STEPS, WORKERS, scene_of, train
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.tasks import Text
 
 
@@ -45,7 +45,9 @@ class DiLoCoPaper:
             "The published gap is of a model of 51M parameters, 850 times this one.",
             "Rounds are simulated for 124M parameters, steps of 0.4 s and links of 1 Gbit/s.",
         )
-        return result_of(self, (*_losses(self.steps), *_exchange(), *_streaming()), notes)
+        trained = resting_on("trained", _losses(self.steps))
+        simulated = resting_on("simulated", (*_exchange(), *_streaming()))
+        return result_of(self, (*trained, *simulated), notes)
 
 
 def _losses(steps: int) -> Iterator[Line]:
@@ -70,7 +72,7 @@ def _exchange() -> Iterator[Line]:
     task, rounds = Text(), 3
     size = sum(param.nbytes for param in task.model().parameters())
     sent = train(SparseLoCo(every=10), 0.005, steps=10 * rounds, workers=2, task=task).sent
-    yield line(name="the task text, counted", ours=size * rounds / sent)
+    yield line(name="the task text, counted", ours=size * rounds / sent, basis="trained")
     found = simulate(scene_of(124_000_000, 0.4, 125e6), SparseLoCo(every=10))
     message = 10 * found.bytes_per_step / (WORKERS - 1)
     yield line(name="124M parameters, uniform indices", ours=4 * 124e6 / message)

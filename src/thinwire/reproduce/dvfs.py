@@ -24,7 +24,7 @@ from thinwire.errors import InputError
 from thinwire.extras import needs
 from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Kind, Line, Result
+from thinwire.reproduce.line import Kind, Line, Result, resting_on
 
 WORKLOADS = "gpu_dvfs_v100_workloads.csv"
 """Columns workload, core_mhz, relative_speed, power_w."""
@@ -85,7 +85,8 @@ class DVFSPaper:
             curves = read_workloads(self.data)
             lines += [*_workloads(curves), *_kernels(self.data), *_rules(curves)]
             lines += _two_clocks(self.data)
-        return result_of(self, lines, _notes(self.data))
+        untested = ("inference, where the paper saves 19.6 to 26.4 %", "a sweep on a real GPU")
+        return result_of(self, resting_on("data", lines), _notes(self.data), untested)
 
 
 def _saved(section: str, curve: Curve, name: str, series: str) -> Line:
@@ -265,8 +266,8 @@ def _notes(data: Path | None) -> tuple[str, ...]:
         "Power limits are from training jobs and profiles of the authors of Zeus (Apache-2.0), "
         "which come with thinwire. The publication set clocks instead; its savings by GPU, "
         "8.7 to 23.1 %, are "
-        "means over AlexNet, VGG-16, GoogLeNet and ResNet-50. Inference, where it has 19.6 to "
-        "26.4 %, isn't in these data.",
+        "means over AlexNet, VGG-16, GoogLeNet and ResNet-50. Only its least saving is judged: "
+        "it saves more on the P100 than on the V100, and these data have the other order.",
     )
     if data is None:
         return (

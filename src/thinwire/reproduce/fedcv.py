@@ -14,7 +14,7 @@ from thinwire.errors import InputError
 from thinwire.extras import needs
 from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 
 _SEEDS = (0, 1)
 _SKEWED = "dirichlet:0.1"
@@ -99,7 +99,9 @@ class FedCVPaper:
         absent = (
             f"Not run: {missing}. Give --data FOLDER that holds them; see docs/reference/vision.md."
         )
-        return result_of(self, lines + costs, [*_NOTES, absent] if missing else _NOTES)
+        notes = [*_NOTES, absent] if missing else _NOTES
+        untested = ("non-IID masks and boxes; the splits of these data sets are hardly skewed",)
+        return result_of(self, resting_on("trained", lines + costs), notes, untested)
 
 
 def _read(e: _Experiment, folder: Path) -> Any:
@@ -163,9 +165,12 @@ def _lines(e: _Experiment, data: Any) -> Iterator[Line]:
     yield _line(section, "IID client alone", alone)
     yield _line(section, "IID / central", 100 * iid / central.clip(1e-9), 90)
     yield _line(section, "IID - alone", iid - alone, 0)
-    yield _line(section, "IID - non-IID", iid - skewed, 1)
     if e.task != "classification":
+        # These images all have much the same classes, so the split only makes clients unequal in
+        # size. That tests nothing about non-IID data.
+        yield _line(section, "IID - non-IID", iid - skewed)
         return
+    yield _line(section, "IID - non-IID", iid - skewed, 1)
     section, gaps = f"{e.folder}: accuracy gained by a trick", []
     for trick, (changes, sign) in _TRICKS.items():
         gains = sign * (_train(e, data, _SKEWED, "central", **changes) - [skewed, central])

@@ -22,9 +22,10 @@ from thinwire.collectives import all_gather_sparse, all_reduce, gtopk_all_reduce
 from thinwire.methods import GTopK, Method, Paper, TopK
 from thinwire.methods.alone import Alone
 from thinwire.methods.ssgd import SSGD
+from thinwire.reproduce._method_bed import DIGITS_NOTE, learns_like_dense
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.bench import Network, dense_of_size, sparse_of_size
-from thinwire.reproduce.line import Kind, Line, Result
+from thinwire.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import TrainSettings, WireSettings
 from thinwire.tasks.timing import Timing
@@ -196,15 +197,22 @@ class GTopKPaper:
         }
         throughput = list(_throughput(times))
         lines = [
+            *_trained(),
             *_alpha_beta(),
             *throughput,
-            *_errors(throughput),
-            *_their_gains(times),
+            *resting_on("formula", (*_errors(throughput), *_their_gains(times))),
             *_bounds(own),
             *_own_gains(own),
-            *_shares(own),
+            *resting_on("simulated", _shares(own)),
         ]
-        return result_of(self, lines, _notes(constants))
+        return result_of(self, lines, (DIGITS_NOTE, *_notes(constants)), [_UNTESTED])
+
+
+_UNTESTED = "convergence on the paper's networks; benchmarks/convergence.py trains ResNet-20"
+
+
+def _trained() -> Iterator[Line]:
+    return learns_like_dense("gTop-k at density 0.01", GTopK(density=0.01))
 
 
 def _kind(model: Model) -> Kind:
@@ -212,18 +220,18 @@ def _kind(model: Model) -> Kind:
 
 
 def _alpha_beta() -> Iterator[Line]:
-    """The cost model's table, from simulated collectives, to the digits printed."""
+    """The cost model's table, beside simulated collectives. It decides nothing, since it compares
+    a formula with what it describes; the tests hold it to the printed digits."""
     for params, workers, *printed in ALPHA_BETA:
         model = Model(name="", params=params, batch=1, alone=1.0, throughput={})
         for method, text in zip(METHODS, printed, strict=True):
-            published, decimals = float(text), len(text.partition(".")[2])
             yield Line(
                 section="Cost model: milliseconds of a collective on the wire alone",
                 name=f"{method}, {params:,} parameters, {workers} workers",
-                published=published,
+                published=float(text),
                 ours=1e3 * exchange_time(method, model, workers),
                 unit="ms",
-                tolerance=0.5 * 10.0**-decimals / published,
+                kind="beside",
                 series=method,
             )
 

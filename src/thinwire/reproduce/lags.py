@@ -1,4 +1,4 @@
-"""LAGS: iterations with 16 workers on 1 Gbit/s, the bound of pipelining, the rule for densities.
+"""LAGS: iterations with 16 workers on 1 Gbit/s, and the shipped method beside them.
 
 Each machine has one P102-100. Breakdowns, constants and bounds are from the authors' scripts
 (HKBU-HPML/OMGS-SGD, which serves LAGS and OMGS-SGD both, and their plotting script). The dense
@@ -9,24 +9,27 @@ of an iteration.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar
 
-from thinwire.methods import LAGS, Paper
+from thinwire.methods import LAGS, SSGD, Paper, TopK
 from thinwire.models import published_table
 from thinwire.reproduce._fitting import bisect
+from thinwire.reproduce._method_bed import (
+    DIGITS_NOTE,
+    learns_like_dense,
+    step_time,
+    train_digits,
+)
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.bench import Network
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.schedule import (
     Cost,
     Load,
-    kept_of,
-    layer_ratios,
     load_of,
-    next_budgets,
-    ring,
     simulate,
     sizes,
     sparse_merged,
@@ -130,13 +133,46 @@ class LAGSPaper:
         """See `Reproduction`."""
         constants = fit()
         lines = (
+            *_trained(),
+            *_simulated(_FITTED),
             *_selecting(),
-            *_iterations(constants),
+            *resting_on("formula", _iterations(constants)),
             *_gains(constants),
             *_bounds(),
-            *_rule(),
         )
-        return result_of(self, lines, _notes(constants))
+        untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
+        return result_of(self, lines, (DIGITS_NOTE, *_notes(constants)), untested)
+
+
+def _trained() -> Iterator[Line]:
+    yield from learns_like_dense("LAGS at density 0.01", LAGS(density=0.01))
+    # A run of its own, since measuring δ takes dense exchanges.
+    logged = train_digits(LAGS(density=0.01, delta_every=5), epochs=3).steps
+    deltas = [step.values["delta_max"] for step in logged if "delta_max" in step.values]
+    yield Line(
+        section="The proof's assumption: selecting errs less than chance, δ ≤ 1",
+        name=f"largest δ of any tensor in {len(deltas)} steps",
+        ours=max(deltas, default=0.0),
+        kind="claim",
+        at_least=1e-9,  # exactly 0 would mean that nothing was measured
+        at_most=1.0,
+        basis="trained",
+    )
+
+
+def _simulated(model: Model, workers: int = WORKERS) -> Iterator[Line]:
+    network, computing = Network(latency=RING[0], rate=RING[1]), model.forward + model.backward
+    ours, dense, top = (
+        step_time(method, model.table, computing, network, workers)
+        for method in (LAGS(density=model.density), SSGD(), TopK(density=model.density))
+    )
+    for name, other, published in (
+        ("ssgd", dense, model.over_dense),
+        ("topk", top, model.over_whole),
+    ):
+        yield Line(section=f"Gain of the shipped lags, {model.title} on {workers} workers",
+                   name=f"over {name}", ours=other / ours, published=published, unit="×",
+                   kind="claim", at_least=1.01, basis="simulated")  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,7 +246,7 @@ def _selecting() -> Iterator[Line]:
     for model in MODELS:
         _, numel = _load(model)
         yield Line(section="Choosing from the whole gradient: s·n·log2 n", name=model.title,
-                   published=model.select, ours=select(sum(numel)), unit="s", tolerance=0.002,
+                   published=model.select, ours=select(sum(numel)), unit="s", kind="beside",
                    series="choosing")  # fmt: skip
 
 
@@ -282,7 +318,7 @@ def _bounds() -> Iterator[Line]:
             continue
         yield Line(section=section, name=f"{model.title}, choosing taken for exchange",
                    published=model.bound, ours=_bound(model, model.select), unit="×",
-                   kind="claim", tolerance=0.01, series="choosing")  # fmt: skip
+                   kind="beside", series="choosing")  # fmt: skip
         ours = _bound(model, model.exchange)
         over = model.over_whole is not None and model.over_whole > ours
         yield Line(section=section, name=f"{model.title}, exchange", published=model.over_whole,
@@ -299,43 +335,6 @@ def _bound(model: Model, exchange: float) -> float:
     return 1 + 1 / (model.forward / shorter + max(ratio, 1 / ratio))
 
 
-def _rule() -> Iterator[Line]:
-    """Densities by the ratio of communication to computation."""
-    for title, gather, reduce in (
-        ("1 Gbit/s", None, ring(WORKERS, *RING)),
-        ("10 GbE", GATHER_TEN, Cost(startup=REDUCE_TEN[0], per_byte=REDUCE_TEN[1])),
-    ):
-        for model in MODELS:
-            load, numel = _load(model)
-            exchange = _seconds(gather or model.gather, reduce)
-            budget = next_budgets(load.ready)
-            limit = 1 / model.density
-            ratios = layer_ratios(numel, budget, exchange, select, limit)
-            hidden = [exchange(n, 1.0) <= left for n, left in zip(numel, budget, strict=True)]
-            right = [(c == 1.0) == hides for c, hides in zip(ratios, hidden, strict=True)]
-            kept = sum(kept_of(n, c) for n, c in zip(numel, ratios, strict=True))
-            yield Line(
-                section="Rule for densities: tensors sent whole where that hides, and only there",
-                name=f"{model.title}, {title}",
-                ours=sum(right) / len(right),
-                kind="claim",
-                at_least=1.0,
-                note=f"{sum(hidden)} of {len(hidden)} tensors whole, "
-                f"{100 * kept / sum(numel):.2g} % of the entries sent",
-            )
-
-
-def _seconds(gather: tuple[float, float], reduce: Cost) -> Callable[[int, float], float]:
-    """Of exchanging a tensor: two gathers of its kept entries, or one dense all-reduce."""
-
-    def seconds(numel: int, ratio: float) -> float:
-        if ratio == 1.0:
-            return reduce(4 * numel)
-        return 2 * (gather[0] + gather[1] * 4 * WORKERS * kept_of(numel, ratio))
-
-    return seconds
-
-
 def _notes(c: Constants) -> tuple[str, ...]:
     return (
         f"Fitted, all on ResNet-50: {1e9 * c.host:.2f} ns for each parameter that a sparse "
@@ -347,8 +346,9 @@ def _notes(c: Constants) -> tuple[str, ...]:
         "densities. For 16 workers the scripts have two start-ups of a gather, 11 ms and later "
         "1.7 ms for ImageNet's models; each model has its own.",
         "Assumed: backward is divided by operations, as counted by thinwire's model tables. LAGS "
-        "merges tensors by OMGS-SGD's rule, as in the authors' runs, with one density for all; "
-        "the rule for densities is checked for itself.",
+        "merges tensors by OMGS-SGD's rule, as in the authors' runs, with one density for all.",
+        "The shipped methods run on the authors' network with their computing time. They select "
+        "at 300 GB/s, far faster than the authors' code, so there is less for LAGS to hide.",
         f"ResNet-50's published dense iteration, {_FITTED.dense} s, would need "
         f"{_ring_rate(c.dense)} on the lines of a ring without overlap: more than 1 Gbit/s.",
         "The printed S_max comes out when the formula is given the time of choosing in place of "

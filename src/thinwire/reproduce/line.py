@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal, TypeAlias
 
 from thinwire.errors import InputError
@@ -17,6 +18,20 @@ KINDS: dict[Kind, str] = {
     "beside": "for comparison, decides nothing",
 }
 """What a line is, and what that means."""
+
+Basis: TypeAlias = Literal["trained", "timed", "simulated", "formula", "data", ""]
+
+BASES: dict[Basis, str] = {
+    "trained": "the shipped method trains a model",
+    "timed": "it is timed on real processes",
+    "simulated": "its code runs without training, on a virtual cluster or on made-up values",
+    "formula": "a model or a count, for which no method runs",
+    "data": "others' measurements",
+}
+"""What a judged line rests on."""
+
+RUNNING: tuple[Basis, ...] = ("trained", "timed", "simulated")
+"""The bases of lines that a broken method can make fail."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +53,7 @@ class Line:
         at_most: the most.
         series: what it is drawn as in the picture; "" leaves it out.
         note: a reason, for the reader.
+        basis: what a judged line rests on, see `BASES`; "" if that isn't stated.
 
     >>> line = Line(section="s", name="n", ours=9.5, published=10.0, kind="claim", tolerance=0.1)
     >>> line.ratio, line.holds
@@ -55,11 +71,14 @@ class Line:
     at_most: float | None = None
     series: str = ""
     note: str = ""
+    basis: Basis = ""
 
     def __post_init__(self) -> None:
         where = f"line {self.name!r} of {self.section!r}"
         if self.kind not in KINDS:
             raise InputError(f"{where}: kind = {self.kind!r}; valid: {', '.join(KINDS)}")
+        if self.basis and self.basis not in BASES:
+            raise InputError(f"{where}: basis = {self.basis!r}; valid: {', '.join(BASES)}")
         if not math.isfinite(self.ours):
             raise InputError(f"{where}: ours = {self.ours!r}; it must be finite")
         if self.tolerance is not None and (self.published is None or not self.tolerance > 0):
@@ -110,6 +129,11 @@ class Line:
         return {**asdict(self), "ratio": self.ratio, "holds": self.holds}
 
 
+def resting_on(basis: Basis, lines: Iterable[Line]) -> Iterator[Line]:
+    """The lines, with this basis for every judged one that states none."""
+    return (replace(x, basis=basis) if x.judged and not x.basis else x for x in lines)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Result:
     """What a reproduction found.
@@ -120,6 +144,7 @@ class Result:
         source: the publication, as in a bibliography.
         lines: in the order in which they are to be read, those of a section together.
         notes: what was assumed and what was fitted, a sentence or more each.
+        untested: claims of the publication that no line tests, a phrase each.
     """
 
     name: str
@@ -127,6 +152,7 @@ class Result:
     source: str
     lines: tuple[Line, ...]
     notes: tuple[str, ...] = ()
+    untested: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         seen: dict[tuple[str, str], None] = {}
@@ -140,6 +166,12 @@ class Result:
     def failed(self) -> tuple[Line, ...]:
         """The judged lines that don't hold."""
         return tuple(line for line in self.lines if line.holds is False)
+
+    def count(self, *, running: bool) -> tuple[int, int]:
+        """How many judged lines hold, and how many there are: of those that run the method, or of
+        the others."""
+        lines = [x for x in self.lines if x.judged and (x.basis in RUNNING) == running]
+        return sum(bool(line.holds) for line in lines), len(lines)
 
     @property
     def exit_code(self) -> int:
@@ -161,6 +193,9 @@ class Result:
             "title": self.title,
             "source": self.source,
             "holds": not self.failed,
+            "method_runs": dict(zip(("hold", "judged"), self.count(running=True), strict=True)),
+            "others": dict(zip(("hold", "judged"), self.count(running=False), strict=True)),
+            "untested": list(self.untested),
             "lines": [line.to_dict() for line in self.lines],
             "notes": list(self.notes),
         }

@@ -21,11 +21,13 @@ from functools import cache
 from itertools import combinations, pairwise
 from typing import ClassVar, TypeAlias
 
-from thinwire.methods import Paper
+from thinwire.methods import SSGD, WFBP, ByteScheduler, Method, Paper, ParameterServer
 from thinwire.models import published_table
 from thinwire.reproduce._fitting import bisect, error_lines, median_line, percent_off
+from thinwire.reproduce._method_bed import step_time, train_digits
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Kind, Line, Result
+from thinwire.reproduce.bench import Network
+from thinwire.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.schedule import (
     BYTEPS_PARTITION,
     Cost,
@@ -50,6 +52,17 @@ PER_NODE = 4
 ALL_REDUCE = ("BSP-A2A", "WFBP-A2A", "MG-WFBP", "ByteScheduler-A2A")
 SERVERS = ("BSP-PS", "WFBP-PS", "ByteScheduler-PS")
 METHODS = ALL_REDUCE + SERVERS
+
+SHIPPED: dict[str, Method] = {
+    "BSP-A2A": SSGD(),
+    "WFBP-A2A": WFBP(),
+    "MG-WFBP": WFBP(groups="merged"),
+    "ByteScheduler-A2A": ByteScheduler(),
+    "BSP-PS": ParameterServer(shards=0),
+    "WFBP-PS": WFBP(via="servers"),
+    "ByteScheduler-PS": ByteScheduler(via="servers"),
+}
+"""The seven as thinwire trains with them. Its servers are on the workers' machines."""
 
 RDMA, TEN, TCP = "100 Gbit/s RDMA", "10 GbE", "100 Gbit/s TCP/IP"
 NETWORKS = (RDMA, TEN, TCP)
@@ -206,6 +219,7 @@ _WANTED_ERROR = 15.0  # percent, median over the cells that are predicted
 _WANTED_PAIRS = 0.8
 _WALL = 0.26
 _EQUAL = 0.02
+_TEN = Network(latency=STARTUPS_TEN[8] / (2 * (8 - 1)), rate=10e9 / 8)  # by a ring's hops
 _RESNET, _BASE, _LARGE = MODELS
 _ON_TEN = tuple((m.title, x) for m in (_RESNET, _LARGE) for x in ("BSP-PS", "WFBP-PS"))
 
@@ -247,7 +261,50 @@ class LosslessSurvey:
             *_faster_network(ours, published),
             *_wall(ours, published),
         )
-        return result_of(self, lines, _notes(constants))
+        shipped = (*_lossless(), *_overlap(), *_intensity())
+        return result_of(self, (*shipped, *resting_on("formula", lines)), _notes(constants))
+
+
+def _lossless() -> Iterator[Line]:
+    """Sums in another order differ in their last bits, and training enlarges that."""
+
+    def loss(method: Method) -> float:
+        return train_digits(method, epochs=0.6).evals[-1].loss
+
+    (_, plain), *others = SHIPPED.items()
+    expected = loss(plain)
+    for name, method in others:
+        yield Line(section="The shipped methods train as ssgd does: relative gap of the loss",
+                   name=name, ours=abs(loss(method) / expected - 1), kind="claim", at_most=1e-5,
+                   basis="trained")  # fmt: skip
+
+
+def _overlap(model: Model = _RESNET) -> Iterator[Line]:
+    """The finding that scheduling matters, by the shipped methods."""
+    steps = {
+        name: step_time(method, model.table, model.computing, _TEN, PER_NODE)
+        for name, method in SHIPPED.items()
+    }
+    for name, seconds in steps.items():
+        plain = "BSP-A2A" if name in ALL_REDUCE else "BSP-PS"
+        if name != plain:
+            yield Line(section=f"Gain of the shipped methods by overlap, {model.title} on 10 GbE",
+                       name=f"{name} over {plain}", ours=steps[plain] / seconds, unit="×",
+                       kind="claim", at_least=1.01, basis="simulated")  # fmt: skip
+
+
+def _intensity() -> Iterator[Line]:
+    """The finding that models of low intensity scale badly, by the shipped S-SGD."""
+    section, shares = "Part of ssgd's step that is computing, by model intensity, on 10 GbE", []
+    for model in MODELS:
+        table = published_table(model.table)
+        share = model.computing / step_time(SSGD(), model.table, model.computing, _TEN, PER_NODE)
+        shares.append((table.intensity * model.batch, share))
+        name = f"{model.title}: intensity {table.intensity:.0f}, batch {model.batch}"
+        yield Line(section=section, name=name, ours=share, kind="beside")
+    least = min(b / a for (_, a), (_, b) in pairwise(sorted(shares)))
+    yield Line(section=section, name="least gain from one intensity × batch to the next",
+               ours=least, kind="claim", at_least=1.01, basis="simulated")  # fmt: skip
 
 
 def _simulated(constants: Constants, networks: Sequence[str] = NETWORKS) -> Cells:
@@ -450,6 +507,8 @@ def _wall(ours: Cells, published: Cells) -> Iterator[Line]:
 
 def _notes(c: Constants) -> tuple[str, ...]:
     return (
+        f"The shipped methods train the digits for 13 steps, and are simulated on {PER_NODE} "
+        "machines with one GPU each. All other lines come from a model of the schedules.",
         f"Fitted, all on BERT-Large: {1e9 * c.host:.3f} ns a byte of copying, and "
         f"{c.bus / 1e9:.2f} GB/s of the bus inside a machine, from its BSP-A2A with RDMA; "
         f"{format_rate(c.tcp)} of 100 Gbit/s under TCP/IP, from its BSP-A2A there; messages that "

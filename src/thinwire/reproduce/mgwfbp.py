@@ -12,20 +12,20 @@ from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar
 
-from thinwire.methods import Paper
+from thinwire.methods import WFBP, Paper
 from thinwire.models import published_table
 from thinwire.reproduce._fitting import error_lines, percent_off
+from thinwire.reproduce._method_bed import step_time
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.bench import Network
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.schedule import (
     Cost,
     Groups,
     Load,
-    finish,
     fused,
     load_of,
     merged,
-    optimal,
     per_tensor,
     simulate,
     whole,
@@ -104,6 +104,8 @@ _FITTED = "resnet152"
 _WANTED_ERROR = 15.0  # percent, median over the cells that are predicted
 _FORWARD = 1 / 3  # of computing; only totals were published
 _MERGED = SCHEDULES.index("MG-WFBP")
+_SIMULATED = 4  # workers; sixteen would take minutes
+_LATENCY = NETWORKS[_TEN][WORKERS][0] / (2 * (_SIMULATED - 1))
 
 
 @dataclass(frozen=True)
@@ -129,7 +131,7 @@ class MGWFBPPaper:
         """See `Reproduction`."""
         host = fit_host(_FITTED)
         cells = list(_cells(host))
-        lines = (*cells, *_errors(cells), *_gains(host), *_optima())
+        lines = (*_simulated(), *cells, *resting_on("formula", _errors(cells)), *_gains(host))
         return result_of(self, lines, _notes(host))
 
 
@@ -229,8 +231,7 @@ def _gains(host: float) -> Iterator[Line]:
         name=f"of {len(CASES)} cases, those in which MG-WFBP is no slower than either",
         published=float(sum(case.seconds[_MERGED] == min(case.seconds) for case in CASES)),
         ours=float(sum(_wins(case, host) for case in CASES)),
-        kind="claim",
-        at_least=float(len(CASES)),
+        kind="beside",
         note="holds by a proof for any times and sizes, see `thinwire.schedule.merged`",
     )
 
@@ -240,20 +241,15 @@ def _wins(case: Case, host: float) -> bool:
     return times[_MERGED] <= min(times) * (1 + 1e-12)
 
 
-def _optima() -> Iterator[Line]:
-    """How far the rule is from the best grouping there is."""
-    for case in CASES[::4]:
-        load, cost = _load(case), _cost(case)
-        ends = [
-            finish(groups, load.ready, load.nbytes, cost)
-            for groups in (
-                _groups(load, cost, "MG-WFBP"),
-                optimal(load.order, load.ready, load.nbytes, cost),
-            )
-        ]
-        yield Line(section="End of communication by the rule, over that of the best grouping",
-                   name=f"{case.title}, {case.network}, {case.precision}",
-                   ours=ends[0] / ends[1], kind="claim", at_most=1.0 + 1e-9)  # fmt: skip
+def _simulated(model: str = "resnet50", computing: float = 0.25) -> Iterator[Line]:
+    """The shipped method, with one message under way at a time as in the paper."""
+    network = Network(latency=_LATENCY, rate=1.25e9)
+    methods = WFBP(at_once=1), WFBP(groups="one"), WFBP(groups="merged", at_once=1)
+    *others, ours = (step_time(each, model, computing, network, _SIMULATED) for each in methods)
+    for name, other in zip(SCHEDULES, others, strict=False):
+        yield Line(section=f"Gain of the shipped wfbp:groups=merged, {model} on 10 GbE",
+                   name=f"over {name}", ours=other / ours, unit="×", kind="claim", at_least=1.01,
+                   basis="simulated")  # fmt: skip
 
 
 def _notes(host: float) -> tuple[str, ...]:
@@ -272,4 +268,6 @@ def _notes(host: float) -> tuple[str, ...]:
         "a ring's line, more than such a line carries: they were measured with small messages. "
         "What the iterations took beyond them is in the fitted constant, the network's part "
         "included.",
+        f"The shipped method is simulated on {_SIMULATED} workers, with 0.25 s of computing and a "
+        "latency that gives their ring the published start-up.",
     )

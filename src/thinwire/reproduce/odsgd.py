@@ -18,7 +18,7 @@ from thinwire.methods import (
 )
 from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
@@ -67,7 +67,13 @@ class ODSGDPaper:
             "The form with cadcasgd has no local momentum, as in the authors' example.",
             "benchmarks/uneven.py has tuned each method on another seed, and adds CIFAR-10.",
         )
-        return result_of(self, compare(fashion(self.data, "cnn", SAMPLES), _TUNED), notes)
+        untested = (
+            "the authors' local update in a long run with a tuned local rate; these runs have 150 "
+            "steps, fewer than the authors' warm-up",
+            "uneven machines, on which ASGD can be faster",
+        )
+        lines = compare(fashion(self.data, "cnn", SAMPLES), _TUNED)
+        return result_of(self, resting_on("trained", lines), notes, untested)
 
 
 def trial(task: Task, name: str, lr: float, momentum: float, seed: int) -> Trained:

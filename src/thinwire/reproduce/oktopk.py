@@ -12,14 +12,17 @@ from thinwire.collectives import Sparse, all_gather_sparse, gtopk_all_reduce, su
 from thinwire.collectives.oktopk import agree_regions, oktopk_all_reduce
 from thinwire.collectives.sparse import index_dtype
 from thinwire.methods import OkTopk, Paper
+from thinwire.reproduce._method_bed import BATCH, train_digits
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.bench import Network, sparse_of_size
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import generator_for
+from thinwire.tasks import Digits
 from thinwire.wire.base import Comm
 
 _WORKERS = (2, 4, 8, 16, 32)
 _NUMEL, _KEPT = 320_000, 3_200
+_DENSITY, _STEPS = 0.1, 6
 _WORD = 4
 _BOUND = 6.0
 _NETWORK = Network(latency=1e-4, rate=125e6)
@@ -40,7 +43,8 @@ class OkTopkVolume:
 
     def run(self) -> Result:
         """See `Reproduction`."""
-        lines = (*_volumes("even", 1.0), *_volumes("skewed", 4.0), *_others())
+        drawn = resting_on("simulated", (*_volumes("even", 1.0), *_volumes("skewed", 4.0)))
+        lines = (*map(_trained, _WORKERS), *drawn, *_others())
         return result_of(
             self,
             lines,
@@ -51,8 +55,33 @@ class OkTopkVolume:
                 f"Sets of {_KEPT:,} of {_NUMEL:,} elements, drawn at random: evenly, or the more "
                 "often the smaller their index, as where one layer has the large gradients. "
                 "Counts and the borders of regions are included, packet headers are not.",
+                f"The method itself trains on the digits at density {_DENSITY}, without coded "
+                f"indices. Its figure is the mean of steps 2 to {_STEPS}, headers included.",
             ),
         )
+
+
+def _trained(workers: int) -> Line:
+    """The difference of two runs leaves out the first step, which selects exactly."""
+    task, method = Digits(), OkTopk(density=_DENSITY, packing="plain")
+    first, all_ = (
+        train_digits(method, 0, steps * workers * BATCH / task.num_train, _NETWORK.cluster(workers))
+        for steps in (1, _STEPS)
+    )
+    assert first.end is not None
+    assert all_.end is not None
+    sent = max(b - a for a, b in zip(first.end.sent, all_.end.sent, strict=True)) / (_STEPS - 1)
+    kept = int(_DENSITY * sum(each.numel() for each in task.model().parameters()))
+    return Line(
+        section="Words sent by the busiest worker in training, over k",
+        name=f"{workers} workers",
+        published=_BOUND,
+        ours=sent / (_WORD * kept),
+        kind="claim",
+        at_least=0.5,  # a method that sends next to nothing would keep any bound
+        at_most=_BOUND,
+        basis="trained",
+    )
 
 
 def _volumes(how: str, skew: float) -> Iterator[Line]:
@@ -87,8 +116,8 @@ def _others() -> Iterator[Line]:
         gather = _most_words(workers, lambda comm: all_gather_sparse(comm, meta))
         tree = _most_words(workers, lambda comm: gtopk_all_reduce(comm, meta, _KEPT))
         yield Line(section=section, name=f"top-k, {workers} workers",
-                   published=2.0 * (workers - 1), ours=gather, kind="claim",
-                   tolerance=1e-9, series="top-k")  # fmt: skip
+                   published=2.0 * (workers - 1), ours=gather, kind="beside",
+                   series="top-k")  # fmt: skip
         # Half of the published figure, which is that of the longest path, up and down.
         yield Line(section=section, name=f"gTop-k, {workers} workers",
                    published=4.0 * (workers - 1).bit_length(), ours=tree,

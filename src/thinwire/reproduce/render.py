@@ -20,10 +20,13 @@ from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, frame, ticks
 from thinwire.report.pages import fill
 from thinwire.report.table import Cell, Table
-from thinwire.reproduce.line import KINDS, Line, Result
+from thinwire.reproduce.line import BASES, KINDS, Line, Result
 
 KIND_WORDS = "; ".join(f"{kind}: {meaning}" for kind, meaning in KINDS.items())
 """What the kinds of lines mean, in one sentence."""
+
+BASIS_WORDS = "; ".join(f"{basis}: {meaning}" for basis, meaning in BASES.items())
+"""What lines rest on, in one sentence."""
 
 HOLDS = {None: Cell(""), True: Cell("yes", mark="yes"), False: Cell("NO", mark="no")}
 
@@ -41,10 +44,24 @@ def report(result: Result) -> RenderableType:
     for section, lines in result.sections().items():
         parts += [Text(), Text(section, style="bold"), _table(lines)]
         parts += [Text(f"- {line.name}: {line.note}") for line in lines if line.note]
-    parts += [Text(), Text(f"{KIND_WORDS}.", style="dim")]
+    parts += [Text(), Text(f"{KIND_WORDS}.", style="dim"), Text(f"{BASIS_WORDS}.", style="dim")]
     parts += [Text(f"- {note}") for note in result.notes]
-    parts += [Text(), Text(verdict(result), style="bold")]
+    parts += [Text(), *map(Text, evidence(result)), Text(verdict(result), style="bold")]
     return Group(*parts, *(Text(f"- {text}") for text in failures(result)))
+
+
+def evidence(result: Result) -> list[str]:
+    """What the verdict rests on and what it leaves out, in sentences."""
+    running, others = result.count(running=True), result.count(running=False)
+    sentences = []
+    if running[1]:
+        sentences.append("Judged lines that run the method: {} of {} hold.".format(*running))
+    if any(line.judged and not line.basis for line in result.lines):
+        sentences.append("Other judged lines: {} of {} hold.".format(*others))
+    elif others[1]:
+        sentences += [] if running[1] else ["No judged line runs a method."]
+        sentences.append("Judged by a formula or by others' data: {} of {} hold.".format(*others))
+    return sentences + [f"Not tested: {claim}." for claim in result.untested]
 
 
 def failures(result: Result) -> list[str]:
@@ -90,11 +107,12 @@ def ratio_text(line: Line) -> str:
 def _table(lines: list[Line]) -> Table:
     units = {line.unit: None for line in lines}
     unit = f", {next(iter(units))}" if len(units) == 1 and next(iter(units)) else ""
-    rows = [
-        (x.name, figure(x.published), figure(x.ours), ratio_text(x), x.kind, HOLDS[x.holds])
-        for x in lines
-    ]
-    return Table("line", f"published{unit}", "ours", "ratio", "kind", "holds", rows=rows, wrap=True)
+    basis = ["rests on"] if any(line.basis for line in lines) else []
+    table = Table("line", f"published{unit}", "ours", "ratio", "kind", *basis, "holds", wrap=True)
+    for x in lines:
+        figures = figure(x.published), figure(x.ours), ratio_text(x)
+        table.add_row(x.name, *figures, x.kind, *(x.basis for _ in basis), HOLDS[x.holds])
+    return table
 
 
 def picture_svg(result: Result) -> str:
@@ -106,18 +124,19 @@ def picture_page(result: Result) -> str:
     """A self-contained page: verdict, picture, tables, notes."""
     sections = []
     for section, lines in result.sections().items():
-        table = Table("line", "published", "ours", "unit", "ratio", "kind", "wanted", "holds")
+        titles = "line", "published", "ours", "unit", "ratio", "kind", "rests on", "wanted", "holds"
+        table = Table(*titles)
         for x in lines:
             figures = figure(x.published), figure(x.ours), x.unit, ratio_text(x)
-            table.add_row(x.name, *figures, x.kind, x.wanted, HOLDS[x.holds])
+            table.add_row(x.name, *figures, x.kind, x.basis, x.wanted, HOLDS[x.holds])
         sections.append((section, table, [f"{x.name}: {x.note}" for x in lines if x.note]))
     return fill(
         "reproduce.html",
         result=result,
         verdict=verdict(result).rstrip(":"),
-        failed=failures(result),
+        failed=[*failures(result), *evidence(result)],
         picture=_chart(result).svg,
-        kinds=KIND_WORDS,
+        kinds=f"{KIND_WORDS}. {BASIS_WORDS}",
         sections=sections,
     )
 

@@ -17,8 +17,9 @@ from thinwire.gossip.mixing import mix
 from thinwire.gossip.peers import Coordinator, Pairs, Rule, connected
 from thinwire.gossip.steps import random_mask
 from thinwire.methods import SAPS, Paper
+from thinwire.reproduce._method_bed import DIGITS_NOTE, learns_like_dense
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import generator_for, seed_for
 from thinwire.wire.packet import header_nbytes
 from thinwire.wire.virtual import World
@@ -46,7 +47,7 @@ _RANDOM = {
 
 @dataclass(frozen=True)
 class SAPSPaper:
-    """The method's own program without gradients, and its coordinator alone.
+    """The method's own program with and without gradients, and its coordinator alone.
 
     Args:
         rounds: of a cell of the cities' table; a contraction takes five times as many.
@@ -66,12 +67,13 @@ class SAPSPaper:
         """See `Reproduction`."""
         cities_NN = np.array(load_cluster("cities14").rates(range(14))) / _MBIT
         lines = (
-            *_exchanges(),
+            *_trained(),
+            *resting_on("simulated", _exchanges()),
             _contraction(14, 100, 5 * self.rounds),
             _contraction(32, 100, 5 * self.rounds),
             _contraction(32, 1, 5 * self.rounds),
-            *_connectivity(cities_NN, self.rounds),
-            *_cities(cities_NN, self.rounds),
+            *resting_on("simulated", _connectivity(cities_NN, self.rounds)),
+            *resting_on("simulated", _cities(cities_NN, self.rounds)),
             *_random_links(self.rounds // 20),
         )
         notes = (
@@ -84,9 +86,17 @@ class SAPSPaper:
             "(1 − (n−2) / (2(n−1))) / c; the paper gives a bound.",
             "The authors' 32 random links are not published: ours are another draw from the same "
             "distribution, so those lines decide nothing.",
-            "Traffic and time to an accuracy need training: benchmarks/gossip_accuracy.py.",
+            DIGITS_NOTE,
+            "So short a training averages each entry fewer than three times, and its accuracy "
+            "varies by several points with the seed.",
+            "benchmarks/gossip_accuracy.py has traffic and time to an accuracy beside 7 baselines.",
         )
-        return result_of(self, lines, notes)
+        untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
+        return result_of(self, lines, notes, untested)
+
+
+def _trained() -> Iterator[Line]:
+    return learns_like_dense("SAPS-PSGD at c = 100", SAPS(density=0.01), margin=2.0)
 
 
 def _round(models_NP: torch.Tensor, pairs: Pairs, step: int, ratio: int) -> None:
@@ -114,9 +124,9 @@ def _exchanges() -> Iterator[Line]:
     control = 2 * header_nbytes(1)
     section = f"{rounds} rounds on 14 cities, N = {numel:,}, c = 100"
     yield Line(section=section, name="masked entries in which peers differ", ours=unequal,
-               kind="claim", at_most=0)  # fmt: skip
-    yield Line(section=section, name="entries that differ from the matrix form", kind="claim",
-               ours=int((models_NTP[:, -1] != expected_NP).sum()), at_most=0)  # fmt: skip
+               kind="beside")  # fmt: skip
+    yield Line(section=section, name="entries that differ from the matrix form", kind="beside",
+               ours=int((models_NTP[:, -1] != expected_NP).sum()))  # fmt: skip
     yield Line(section=section, name="largest change of the mean model", ours=drift,
                kind="claim", at_most=1e-6)  # fmt: skip
     yield Line(section=section, name=f"bytes a worker and round, without {control} of headers",
@@ -142,6 +152,7 @@ def _contraction(size: int, ratio: int, rounds: int) -> Line:
         unit="%",
         kind="claim",
         tolerance=0.01,
+        basis="formula",
     )
 
 

@@ -9,10 +9,12 @@ from typing import ClassVar
 from thinwire.methods import Paper
 from thinwire.reproduce._sazd_bed import accuracy, decode_error, iteration
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 
 _K, _S = 8, 2
 _WIDTHS = (256, 512, 1024)
+_ONE_IMAGE = 0.002
+"""The least gain that counts: one of the 360 test images is 0.0028."""
 _CLIFF_EPOCHS = 5
 """After fewer, how far the published form has broken down depends on which answers were lost."""
 _CODES = {"dense": "published form", "sazd": "with plain blocks", "circular": "around a circle"}
@@ -41,13 +43,15 @@ class SAZDPaper:
         """See `Reproduction`."""
         return result_of(
             self,
-            (*_against_polynomials(), *_cliff(), *_traffic()),
+            resting_on("simulated", (*_against_polynomials(), *_cliff(), *_traffic())),
             (
                 "The abstract gives claims and no figures, and the full text wasn't at hand: the "
                 "shifts and the decoding of the published form follow from its description.",
                 f"Layers of 64-width-width-10 on the digits, the square one coded with k = {_K}, "
                 f"s = {_S} in float32; 69 steps, 115 at width 1024. An accuracy of 0 is a "
                 "training that diverged; 0.1 is guessing.",
+                "The polynomial code has its nodes between −1 and 1, as `code='polynomial'` has. "
+                "The paper's nodes are not known.",
                 "Errors of the published form grow with the rows of a block, not with k: decoding "
                 "takes each row from the one before it.",
             ),
@@ -57,17 +61,37 @@ class SAZDPaper:
 def _against_polynomials() -> Iterator[Line]:
     section = f"Accuracy with {_S} of {_K + _S} answers lost in every product, width 256"
     plain, published = accuracy(None, 256), accuracy("dense", 256)
-    polynomial = accuracy("vandermonde", 256)
-    yield Line(section=section, name="without a code", ours=plain, kind="beside")
-    yield Line(section=section, name="SAZD, published form", ours=published, kind="beside")
-    yield Line(section=section, name="polynomial code", ours=polynomial, kind="beside")
+    polynomial = accuracy("polynomial", 256)
+    rows = {
+        "without a code": plain,
+        "SAZD, published form": published,
+        "polynomial code": polynomial,
+        "polynomial code with nodes 1, 2, 3, ...": accuracy("vandermonde", 256),
+    }
+    for name, ours in rows.items():
+        yield Line(section=section, name=name, ours=ours, kind="beside")
     yield Line(
         section=section,
         name="SAZD over the polynomial code",
         ours=published - polynomial,
         kind="claim",
-        at_least=0.0,
+        at_least=_ONE_IMAGE,
+        basis="trained",
     )
+    yield from _errors_against_polynomials()
+
+
+def _errors_against_polynomials() -> Iterator[Line]:
+    theirs = decode_error("polynomial", 256, _K, _S)
+    for code, title in _CODES.items():
+        yield Line(
+            section="Error of a product over that of the polynomial code, width 256",
+            name=title,
+            ours=decode_error(code, 256, _K, _S) / theirs,
+            kind="claim",
+            at_most=0.5,
+            basis="simulated",
+        )
 
 
 def _cliff() -> Iterator[Line]:
@@ -92,6 +116,7 @@ def _cliff() -> Iterator[Line]:
             ours=accuracy(code, 1024, epochs=_CLIFF_EPOCHS),
             kind="claim",
             at_least=round(plain - 0.006, 4),
+            basis="trained",
         )
 
 

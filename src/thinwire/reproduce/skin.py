@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from thinwire.errors import InputError
 from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.skin.settings import ENSEMBLES, NOTICE, check_packages, members_of
 
 
@@ -54,7 +54,6 @@ class SkinPaper:
             raise InputError(f"{self.data}: the test set needs at least two classes")
         notes = [
             "The paper trains its CNNs whole; these backbones are frozen.",
-            "Its claim that 100 classes are much harder than 10 isn't tested.",
             *(
                 []
                 if "crop" in results["models"]
@@ -63,7 +62,8 @@ class SkinPaper:
             *results["notes"],
             NOTICE,
         ]
-        return result_of(self, _lines(results), notes)
+        untested = ("that 100 classes are much harder than 10",)
+        return result_of(self, resting_on("trained", _lines(results)), notes, untested)
 
 
 def _estimate(interval: list[float]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from thinwire.methods import Paper
 from thinwire.planner.simulate import simulate
 from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result
+from thinwire.reproduce.line import Line, Result, resting_on
 
 _PARAMETERS = 30_846_720
 _RING_BYTES = 2 * 3 / 4 * 4 * _PARAMETERS
@@ -82,7 +82,7 @@ class WanGrid:
             "DDP's exchanges took longer on shaped links than one all-reduce of the same bytes. "
             "Nothing was fitted to close that gap.",
         )
-        return result_of(self, (*steps, *links), notes)
+        return result_of(self, (*resting_on("simulated", steps), *links), notes)
 
 
 def _step(cell: _Cell, given: dict[int, _Cell]) -> Line:
