@@ -66,6 +66,13 @@ def model(
         markup=False,
     )
     console.print(layers_table(table, depth))
+    if table.num_params:
+        console.print(
+            f"Model intensity: {table.intensity:,.1f} multiply-accumulates of a sample's training "
+            f"for each parameter, {table.intensity * table.batch:,.0f} with this batch. The lower "
+            "it is, the more of a step the exchange of gradients takes.",
+            highlight=False,
+        )
     console.print(
         f"Operations (two per multiply-accumulate) and bytes kept for backward, of {table.batch} "
         f"samples; gradient: in which order complete. Source: {table.source}.",

@@ -39,6 +39,9 @@ class Storage:
         frozen_bytes: of these.
         loss_bytes: held at the loss, per sample.
         attention_bytes: the part of a sample's kept bytes that fused attention does without.
+        width: channels of a causal language model's hidden states; 0 for other models.
+        vocabulary: rows of its embedding.
+        tied: whether its head is its embedding.
     """
 
     value_bytes: int = 4
@@ -47,6 +50,9 @@ class Storage:
     frozen_bytes: int = 0
     loss_bytes: int = 0
     attention_bytes: int = 0
+    width: int = 0
+    vocabulary: int = 0
+    tied: bool = False
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -144,6 +150,14 @@ class ModelTable:
     def macs(self) -> int:
         """Multiply-accumulates of the forward pass of one sample."""
         return round(self.forward_flops / (2 * self.batch))
+
+    @property
+    def intensity(self) -> float:
+        """Model intensity: multiply-accumulates of one sample's training for each parameter that
+        learns. The lower it is, the more of a step the exchange of gradients takes; 0 without any.
+        """
+        macs = (self.forward_flops + self.backward_flops) / (2 * self.batch)
+        return macs / self.num_params if self.num_params else 0.0
 
     @property
     def ready_order(self) -> tuple[int, ...]:
@@ -247,6 +261,7 @@ class ModelTable:
             "source": self.source,
             "num_params": self.num_params,
             "macs_per_sample": self.macs,
+            "intensity": self.intensity,
             "forward_flops": self.forward_flops,
             "backward_flops": self.backward_flops,
             "activation_bytes": self.activation_bytes,
