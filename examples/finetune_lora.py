@@ -4,6 +4,8 @@
     torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/finetune_lora.py book.txt
     torchrun --nnodes 2 --node-rank 1 --master-addr HOST0 examples/finetune_lora.py book.txt
 
+With --split each machine holds only some of the model's layers, for a model that fits on none.
+
 It ends with an adapter in --output_dir and a sample. The same command resumes a run that was
 stopped. It takes all flags of TrainingArguments. The defaults suit a CPU; on a GPU raise --length
 and --per_device_train_batch_size. It needs `pip install '.[frameworks]'`.
@@ -29,6 +31,7 @@ try:
 except ModuleNotFoundError as error:
     sys.exit(f"{error}. Install: pip install transformers accelerate peft")
 
+import thinwire as tw
 from thinwire.integrations.transformers import ThinwireCallback, last_checkpoint
 
 
@@ -39,6 +42,8 @@ def parse(argv: list[str] | None = None) -> tuple[TrainingArguments, argparse.Na
     parser.add_argument("--length", type=int, default=64, help="tokens of a sample")
     parser.add_argument("--held_out", type=int, default=32, help="samples to evaluate on")
     parser.add_argument("--full", action="store_true", help="train all weights, without LoRA")
+    parser.add_argument("--split", action="store_true", help="spread the layers over the ranks")
+    parser.add_argument("--dtype", default="auto", help="of the weights, such as float32")
     parser.set_defaults(
         output_dir="adapter",
         max_steps=120,
@@ -54,8 +59,13 @@ def parse(argv: list[str] | None = None) -> tuple[TrainingArguments, argparse.Na
         ddp_find_unused_parameters=False,
         use_cpu=not torch.accelerator.is_available(),
     )
-    if "--full" in (sys.argv if argv is None else argv):
+    flags = sys.argv if argv is None else argv
+    if "--full" in flags:
         parser.set_defaults(output_dir="model", learning_rate=5e-5)
+    if "--split" in flags:  # accumulated batches keep all machines busy
+        parser.set_defaults(gradient_accumulation_steps=8, max_steps=30, logging_steps=5)
+        parser.set_defaults(eval_steps=10, save_steps=10)
+        parser.set_defaults(dtype="auto" if torch.accelerator.is_available() else "float32")
     return parser.parse_args_into_dataclasses(argv)
 
 
@@ -76,14 +86,18 @@ def build(args: TrainingArguments, own: argparse.Namespace) -> Trainer:
     tenth = len(rows) // 10
 
     set_seed(args.seed)  # equal adapters on all hosts: nothing is sent before the first round
-    model = AutoModelForCausalLM.from_pretrained(own.model)
+    if own.split:
+        batch = args.per_device_train_batch_size * own.length
+        model = tw.split_pretrained(own.model, dtype=own.dtype, tokens=batch, full=own.full)
+    else:
+        model = AutoModelForCausalLM.from_pretrained(own.model, dtype=own.dtype)
     lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
     return Trainer(
         model if own.full else get_peft_model(model, lora),
         args,
         train_dataset=rows[:-tenth],
         eval_dataset=rows[-tenth :: max(1, tenth // own.held_out)][: own.held_out],
-        callbacks=[ThinwireCallback(method="localsgd", every=20)],  # thinwire
+        callbacks=[] if own.split else [ThinwireCallback(method="localsgd", every=20)],  # thinwire
     )
 
 
