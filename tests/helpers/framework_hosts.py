@@ -26,12 +26,12 @@ X = torch.randn(3, 40, 8, 4, generator=torch.Generator().manual_seed(0))
 EVERY = 4
 
 
-def on_hosts(size, folder, *checks):
+def on_hosts(size, folder, *checks, deadline=400):
     """Each check runs on all ranks, each a host with a folder of its own."""
     common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "test"}
     env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(size)]
     file, names = inspect.getfile(checks[0]), [check.__name__ for check in checks]
-    ended = run_processes(host, size, folder, file, names, env_of=env_of, deadline=400)
+    ended = run_processes(host, size, folder, file, names, env_of=env_of, deadline=deadline)
     assert ended == [None] * size, ended
 
 

@@ -305,11 +305,12 @@ def inexact_checkpoints(folder):
     with tw.ddp_hook(model, **line("diloco")):
         step(model, optimizer, 0)
         tw.save(f"{folder}/ours")
-        with pytest.warns(UserWarning, match="saves its own model at step 1"):
-            model.state_dict()
+        own, shown = weights(net), loaded(net.state_dict())
+        assert all_gathered(shown) == [shown] * 2
+        assert shown != own
 
 
-def test_a_script_is_told_what_is_not_shared_or_not_resumed(tmp_path):
+def test_a_script_is_told_what_is_not_resumed_and_saves_the_shared_model(tmp_path):
     on_two_hosts(inexact_checkpoints, str(tmp_path))
 
 

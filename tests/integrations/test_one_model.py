@@ -109,6 +109,12 @@ def moving_average():
         assert [text for text in told() if "writes both" in text and "'ema.0.weight'" in text]
         assert vector(torch.load("both")["model"]) == close_to(mean_after(script.steps))
     tw.finish()
+    with said() as told:
+        torch.save(script.model.state_dict(), "final")
+        torch.save(average, "late")
+    assert [text.partition(",")[0] for text in told()] == [
+        f"thinwire: rank {tw.rank()} writes late"
+    ]
 
 
 def too_late():
@@ -393,8 +399,27 @@ def accelerate_saves_and_loads():
     assert sorted(vector(load_file("state/model.safetensors"))) == close_to(sorted(mean_after(6)))
 
 
+def fabric_loads_rank_0s_file():
+    from lightning import Fabric
+
+    for resume in (False, True):
+        fabric, net = Fabric(accelerator="cpu", devices=1, num_nodes=2, strategy="ddp"), network()
+        fabric.launch()
+        model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), lr=0.05))
+        tw.ddp_hook(model, method="localsgd", every=EVERY)
+        state = {"model": model, "optimizer": optimizer}
+        if resume:
+            fabric.load("saved", state)
+        for number in range(6 * resume, 9):
+            step(model, optimizer, tw.rank(), number)
+            if number + 1 == 6:
+                fabric.save("saved", state)
+        tw.finish()
+        assert one_model(net) == close_to(mean_after(9))
+
+
 def test_lightning_and_accelerate_share_and_resume_without_a_shared_folder(tmp_path):
     on_hosts(
         2, tmp_path, lightning_resumes_from_rank_0s_file, lightning_averages_weights,
-        lightning_unfreezes, accelerate_saves_and_loads,
+        lightning_unfreezes, accelerate_saves_and_loads, fabric_loads_rank_0s_file,
     )  # fmt: skip

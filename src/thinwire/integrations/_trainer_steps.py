@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from thinwire._base.torch_internals import tree_leaves, tree_map_only
+from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.loop._ddp_base import AbstractHook
 from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._ddp_waits import between_rounds
@@ -52,6 +52,10 @@ class TrainerSteps:
         averaged = trainer.args.average_tokens_across_devices and self._hook.comm.size > 1
         if not (averaged and isinstance(count, torch.Tensor)):
             averaged = False
+        elif self._excess is None and any(map(may_be_compiled, model.modules())):
+            # A compiler would trace `_Count`, so here the name must tell.
+            classifies = any("Classification" in type(m).__name__ for m in model.modules())
+            self._excess = self._hook.comm.size if classifies else 1
         elif self._excess is None:
             count, _Count.used = count.as_subclass(_Count), False
         with self._without_waits():
@@ -76,7 +80,7 @@ class TrainerSteps:
         if not isinstance(hook, LoopHook) or hook.sharing is None or hook.waits is None:
             yield
             return
-        if hook.method.paced:  # `PacedTrainer` keeps everything on its rank
+        if hook.method.follows_speed:  # `PacedTrainer` keeps everything on its rank
             with hook.sharing.stepping():
                 yield
             return

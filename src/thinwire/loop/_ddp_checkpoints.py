@@ -25,7 +25,7 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop._control import Control
 from thinwire.loop._ddp_base import AbstractHook, Part
-from thinwire.loop._ddp_files import complete_folder, part_name
+from thinwire.loop._ddp_files import complete_file, complete_folder, part_name
 from thinwire.loop._ddp_group import share
 from thinwire.loop._wrappers import alive, asked_by_thinwire, replaced
 from thinwire.loop.launch import current_launch
@@ -157,8 +157,9 @@ class ScriptCheckpoints:
             hook.undo.callback(handle.remove)
         strategy = vars(wrapped).get("_strategy")  # Fabric's
         if strategy is not None:
-            self._save = strategy.save_checkpoint
-            hook.undo.enter_context(replaced(strategy, save_checkpoint=self._save_gathered))
+            self._save, self._load = strategy.save_checkpoint, strategy.load_checkpoint
+            ours = {"save_checkpoint": self._save_gathered, "load_checkpoint": self._load_completed}
+            hook.undo.enter_context(replaced(strategy, **ours))
 
     def _write(self, models: Any, weights: Any, folder: str) -> None:
         self._hook.before_saving()
@@ -174,6 +175,9 @@ class ScriptCheckpoints:
             self._saving = gather_parts(self._hook)
             undo.callback(setattr, self, "_saving", None)
             self._save(*args, **kwargs)
+
+    def _load_completed(self, path: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._load(complete_file(str(path)), *args, **kwargs)
 
     def _embed(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """In the first parameter group, whose keys `load_state_dict` keeps: so it doesn't matter

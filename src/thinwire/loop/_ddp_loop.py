@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.loop._ddp_base import AbstractHook
+from thinwire.loop._ddp_saving import watch_saving
 from thinwire.loop._ddp_sharing import Sharing
 from thinwire.loop._ddp_waits import Waits
 from thinwire.loop._journal import Values
@@ -61,6 +62,7 @@ class LoopHook(AbstractHook):
             self.undo.callback(refresh_scaled_steps, loop.optimizer)
         if self._ddp is not None:
             self.sharing = Sharing(self.model, self.loops, self.undo)
+            self.undo.callback(watch_saving(self.model, self.sharing, self.comm.rank))
             self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo)
 
     def mute_ddp(self) -> None:

@@ -3,7 +3,7 @@
 The mean lies in other memory, and the parameters point to it for a while. Inside `together()` that
 is on all ranks at once. Otherwise it begins when a rank evaluates the model, takes its state dict,
 writes it to a file or passes a barrier, and ends when that rank trains again. Digests decide what
-is averaged, what was changed meanwhile, and whether a file holds the shared weights.
+is averaged and what was changed meanwhile.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from thinwire.loop._hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop._intercept import this_thread
 from thinwire.loop._loop import Loop
 from thinwire.loop._wrappers import asked_by_thinwire, replaced
-from thinwire.loop._writes import watch_writes, weights_in, with_tensors
 from thinwire.loop.launch import current_launch
 from thinwire.methods import DiLoCo, LocalSGD, SlowMo, SparseLoCo
 from thinwire.units import format_size
@@ -75,10 +74,14 @@ class Sharing:
         model: the module inside the wrappers.
         loops: that train it, just begun, with two ranks or more.
         undo: takes what is to be undone at the hook's end.
+
+    Attributes:
+        shared_marks: the digests of all parameters that were ever shown as shared.
+        gave_own: whether the script has taken a state dict of this rank's own weights.
     """
 
     def __init__(self, model: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
-        self._paused = False
+        self._paused = self.gave_own = False
         self._model, self._loops, self._loop = model, loops, loops[-1]
         self._meetings = None if self._loop.comm.simulated else Meetings(self._loop.comm)
         self._swaps: list[_Swap] = []
@@ -92,7 +95,7 @@ class Sharing:
         self._collectives = [0, 0]
         self._final_at = -1
         self._final: Weights | None = None
-        self._shared_marks: set[str] = set()
+        self.shared_marks: set[str] = set()
         self._sums = {name: _sum(x) for name, x in self._untrained()}
         for loop in loops:
             loop.before_step.append(self._before_step)
@@ -103,7 +106,6 @@ class Sharing:
         undo.callback(add_forward_pre_hook(model, self._on_forward, prepend=True))
         undo.callback(add_state_dict_hook(model, self._on_state_dict))
         undo.callback(patch("utils.data.DataLoader.__iter__", self._on_pass))
-        undo.callback(watch_writes(self._on_write))
 
     @property
     def showing(self) -> bool:
@@ -115,7 +117,7 @@ class Sharing:
         return Moment(self._loop.steps, self._evaluating)
 
     @property
-    def _local(self) -> bool:
+    def local(self) -> bool:
         """Whether the ranks have taken steps of their own and go on, and the script is asking."""
         apart = self._stepped and not (self._ending or self._loop.method.traits.lockstep)
         return apart and this_thread() == self._thread
@@ -153,7 +155,7 @@ class Sharing:
         return Weights({name: p.data for name, p in params.items() if name not in same}, buffers)
 
     def _offer(self) -> None:
-        if self._meetings is not None and self._local and not self._swaps:
+        if self._meetings is not None and self.local and not self._swaps:
             with torch.inference_mode(False):
                 self._meetings.offer(self._moment, self._weights().on_host())
 
@@ -195,7 +197,7 @@ class Sharing:
             for name, values in mean.own.buffers.items() if self._loop.comm.rank else ():
                 if name in buffers and buffers[name].shape == values.shape:
                     buffers[name].data.copy_(values)
-        self._shared_marks.update(swap.marks.values())
+        self.shared_marks.update(swap.marks.values())
         self._tell_of(mean)
 
     def _tell_of(self, mean: Mean) -> None:
@@ -323,7 +325,7 @@ class Sharing:
         if model.training and torch.is_grad_enabled():
             self.hide()
             self._gradients = self._gradient_marks()
-        elif model.training or self._swaps or not self._local or self._inside_step:
+        elif model.training or self._swaps or not self.local or self._inside_step:
             return
         elif self._trains or not torch.is_grad_enabled():  # some scripts train in eval mode
             rarely = self._rarely("forward")
@@ -338,8 +340,14 @@ class Sharing:
 
     def before_saving(self, what: str) -> None:
         """Something is taken that belongs to the saved weights: show the mean now. May block."""
-        if self._local and self._rarely(what):
+        if not self.local or self._depth:
+            return
+        if self._rarely(what):
             self._ask()
+        if self._swaps:
+            self._final_at = self._loop.steps
+        elif not self.gave_own:
+            self.gave_own = not self._alike()
 
     def before_collective(self) -> None:
         """The script is about to wait for the other ranks, of which one may be saving."""
@@ -355,7 +363,7 @@ class Sharing:
         """All ranks have passed a barrier, as scripts do before they save. Blocks."""
         if self._loop.method.traits.lockstep or inside_backward():
             return
-        free = self._local and self._in_step and not (self._depth or self._inside_step)
+        free = self.local and self._in_step and not (self._depth or self._inside_step)
         if all(self._loop.control.share(free and self._rarely("barrier"), "after a barrier")):
             self.hide()
             mean = self._find(self._weights())
@@ -385,43 +393,23 @@ class Sharing:
 
     # Files.
 
-    def _on_write(self, content: Any, file: str) -> Any:
-        """What a file is to hold: the shared weights in the place of this rank's own."""
-        if not self._local:
-            return content
-        shapes = {param.shape for param in self._model.parameters()}
-        if not any(x.shape in shapes for _, x in weights_in(content)):
-            return content
-        now = self._weights()
-        shapes = {x.shape for x in now.params.values()}
-        found = [(key, x, fingerprint(x)) for key, x in weights_in(content) if x.shape in shapes]
-        own = self._swaps[0].own_marks if self._swaps else now.marks
-        names = {mark: name for name, mark in own.items()}
-        known = self._shared_marks
-        if not any(m in names or m in known or _name_in(key, now.params) for key, _, m in found):
-            return content
-        if reason := self._ask():
-            if not self._alike():
-                self._warn_of_own(f"writes its own model to {file}", reason)
-            return content
-        if not self._depth:
+    def own_marks(self) -> dict[str, str]:
+        """The digests of this rank's own parameters, of those that may differ between ranks."""
+        return self._swaps[0].own_marks if self._swaps else self._weights().marks
+
+    def show_for_file(self, file: str) -> bool:
+        """Show the mean, since the model is being written, or else warn. May block.
+
+        Returns:
+            Whether the parameters are the shared ones now.
+        """
+        reason = self._ask()
+        if reason and not self._alike():
+            self._warn_of_own(f"writes its own model to {file}", reason)
+            return False
+        if not (reason or self._depth):
             self._final_at = self._loop.steps
-        shared, new, strange = dict(self._model.named_parameters()), {}, []
-        for key, x, mark in found:
-            if mark in known:
-                continue
-            if mark in names:
-                new[id(x)] = shared[names[mark]].detach().to(x.device)
-            elif (name := _name_in(key, now.params)) and not torch.equal(shared[name].to(x), x):
-                strange.append(key)
-        if strange:
-            _warn(
-                f"rank {self._loop.comm.rank} writes {file} at step {self._loop.steps}, and "
-                f"{len(strange)} of its tensors, first {strange[0]!r}, are not those of the model "
-                "that the ranks share. A moving average or an earlier copy of this rank's weights "
-                f"differs from the other ranks' under {type(self._loop.method).__name__}"
-            )
-        return with_tensors(content, new)
+        return True
 
     def _warn_of_own(self, does: str, reason: str) -> None:
         remedy = "do it right after torch.distributed.barrier() or wait_for_everyone()"
@@ -440,7 +428,7 @@ class Sharing:
         self.hide()
         while self._swaps:
             self._pop()
-        if self._local and not failed:
+        if self.local and not failed:
             with torch.inference_mode(False):
                 self._final = self._weights().on_host()
             if self._meetings is not None:
@@ -493,16 +481,6 @@ def _sum(tensor: torch.Tensor) -> str:
         return ""
     wide = torch.float32 if tensor.is_floating_point() and tensor.itemsize < 4 else None
     return repr(tensor.data.sum(dtype=wide).item())
-
-
-def _name_in(key: str, params: dict[str, torch.Tensor]) -> str | None:
-    """The parameter that a key of a file ends with.
-
-    >>> _name_in("ema.module.head.weight", {"weight": None, "head.weight": None})
-    'head.weight'
-    """
-    parts = key.split(".")
-    return next((n for i in range(len(parts)) if (n := ".".join(parts[i:])) in params), None)
 
 
 def _warn(text: str) -> None:

@@ -33,6 +33,9 @@ _COLLECTIVES = (
 _WATCHED = 20
 """Steps between rounds that are counted before anything is said."""
 
+_RARE = 0.02
+"""Waits in a smaller part of the steps aren't worth a word."""
+
 _REMEDIES = {
     "_maybe_log_save_evaluate": "Set logging_steps to a multiple of {period}",
     "_track_num_input_tokens": 'Set include_num_input_tokens_seen="no"',
@@ -134,9 +137,8 @@ class Waits:
             self.tell_cost()
 
     def tell_cost(self) -> None:
-        """Say what was counted, if the ranks have waited in more than one step and haven't been
-        told yet."""
-        if self._told or self._steps_with < 2 or self._began is None:
+        """Say what was counted, once, unless the ranks have waited only now and then."""
+        if self._told or self._steps_with < max(2, _RARE * self._steps) or self._began is None:
             return
         self._told = True
         (name, place, remedy), _ = self._sites.most_common(1)[0]
