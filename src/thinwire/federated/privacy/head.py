@@ -34,7 +34,9 @@ _SCALING = (("size", 8.0), ("size", 2.0), ("mean", 0.0), ("size", 3.0), ("spread
 NUM_SCALING = len(_SCALING)
 
 _BIAS = 0.3  # the constant input, beside features of norm 1
-_RATE, _MOMENTUM = 6.0, 0.7
+_RATE, _MOMENTUM = 12.0, 0.7
+_QUIET = 0.005  # with more noise than this in a mean gradient, shorter steps overfit it less
+_NEWEST = 0.4  # the model is a moving average of the steps, which damps noise and oscillation
 _GRID = 2.0**-24
 
 
@@ -50,19 +52,20 @@ class Examples:
     def __init__(self, x_ND: Tensor, labels: Tensor, patients: Sequence[str | None]):
         numbers: dict[Hashable, int] = {}
         own = [numbers.setdefault((p,) if p else i, len(numbers)) for i, p in enumerate(patients)]
-        self._x_ND, self._labels = x_ND.double().nan_to_num(0, 0, 0), labels
+        self._x_ND, self._labels = x_ND.float(), labels
+        self._last: tuple[Tensor, ...] = ()
         self._patient_N = torch.tensor(own, dtype=torch.int64)
         self.patients, self._sizes = patients, self._patient_N.bincount()
 
     def answer(self, question: Mapping[str, Any]) -> Tensor:
         """The exact sum for a question of `PrivateHead`, whatever numbers the question holds."""
-        z_ND = (self._x_ND - question["centre"]) / question["scale"]
-        z_ND = z_ND.nan_to_num(0).clamp(-1e6, 1e6)
+        inputs_ND, lengths_N = self._inputs(question["centre"], question["scale"])
         hot_NC = F.one_hot(self._labels, question["classes"]).double()
-        norms = z_ND.norm(dim=1, keepdim=True).clamp(min=1e-12)
         if question["kind"] == "gradient":
-            total_V = self._gradient(F.pad(z_ND, (0, 1), value=_BIAS), hot_NC, question["weights"])
+            total_V = self._gradient(inputs_ND, lengths_N, hot_NC, question["weights"])
         else:
+            z_ND = inputs_ND[:, :-1]
+            norms = z_ND.norm(dim=1, keepdim=True).clamp(min=1e-12)
             if question["kind"] == "size":
                 sizes = (norms.log() / question["reach"]).nan_to_num(0).clamp(-1, 1)
                 rows = torch.cat([0.5 * hot_NC, 0.75**0.5 * sizes], 1)
@@ -76,10 +79,20 @@ class Examples:
         room = 1 - _GRID * len(total_V) ** 0.5
         return (total_V * room / _GRID).round() * _GRID + 0.0
 
-    def _gradient(self, z_ND: Tensor, hot_NC: Tensor, weights_DC: Tensor) -> Tensor:
+    def _inputs(self, centre_D: Tensor, scale_D: Tensor) -> tuple[Tensor, Tensor]:
+        """The scaled features with the constant input, and their norms; kept over the rounds."""
+        if not (self._last and self._last[0].equal(centre_D) and self._last[1].equal(scale_D)):
+            z_ND = self._x_ND.double().sub_(centre_D).div_(scale_D).nan_to_num_(0).clamp_(-1e6, 1e6)
+            z_ND = F.pad(z_ND, (0, 1), value=_BIAS)
+            self._last = centre_D, scale_D, z_ND, z_ND.norm(dim=1)
+        return self._last[2], self._last[3]
+
+    def _gradient(
+        self, z_ND: Tensor, lengths_N: Tensor, hot_NC: Tensor, weights_DC: Tensor
+    ) -> Tensor:
         error_NC = (z_ND @ weights_DC.double()).softmax(1).nan_to_num(0) - hot_NC
         norms = z_ND.new_zeros(len(self._sizes))
-        norms[self._patient_N] = z_ND.norm(dim=1) * error_NC.norm(dim=1)
+        norms[self._patient_N] = lengths_N * error_NC.norm(dim=1)
         by_patient = self._patient_N.argsort().split(self._sizes.tolist())
         for patient in (self._sizes > 1).nonzero()[:, 0].tolist():
             rows = by_patient[patient]
@@ -104,6 +117,7 @@ class PrivateHead:
             "scale": torch.ones(num_features),
             "weights": weights_DC,
             "velocity": weights_DC,
+            "average": weights_DC,
         }
 
     @property
@@ -148,13 +162,15 @@ class PrivateHead:
             s["scale"] = (s["scale"] * divisor_D * same_norm).float()
         else:
             s["velocity"] = _MOMENTUM * s["velocity"] + mean_V.view_as(s["weights"])
-            s["weights"] = s["weights"] - _RATE * s["velocity"]
+            rate = _RATE * max(0.25, _QUIET / max(error, _QUIET))
+            s["weights"] = s["weights"] - rate * s["velocity"]
+            s["average"] = s["average"].lerp(s["weights"], _NEWEST)
 
     def linear(self) -> tuple[Tensor, Tensor]:
         """The weights (D × C) and the bias (C) for features as the backbone gives them."""
         s = self.state
-        weights_DC = s["weights"][:-1] / s["scale"][:, None]
-        bias_C = _BIAS * s["weights"][-1] - s["centre"].double() @ weights_DC
+        weights_DC = s["average"][:-1] / s["scale"][:, None]
+        bias_C = _BIAS * s["average"][-1] - s["centre"].double() @ weights_DC
         return weights_DC.float(), bias_C.float()
 
 
