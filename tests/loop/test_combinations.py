@@ -51,7 +51,8 @@ EXACT = ("ssgd", "ddp", "wfbp", "bytescheduler")
 
 REFUSALS = {
     "one process": lambda d: d.method == "alone",
-    "thinwire run": lambda d: d.method in ("backup", "ashl", "gradcode"),
+    "thinwire run": lambda d: d.method == "gradcode",
+    "thinwire serve": lambda d: d.method == "backup",
     "does not support resuming": lambda d: d.stop and not d.traits.resumable,
     "keeps the model on a server": lambda d: d.saver == "torch" and d.servers,
     "was frozen when": lambda d: d.freeze == "thaw" and (d.servers or not d.traits.resumable),

@@ -29,7 +29,7 @@ SYNCHRONOUS: dict[str, dict[str, Any]] = {
     "adacomm": {"every": 2, "check": 2},
     "astw": {"every": 1, "fraction": 0.6, "loop": 3, "deep": 1},
 }
-SERVED = ("ssp", "dcasgd", "easgd", "adsp")
+SERVED = ("ssp", "dcasgd", "easgd", "adsp", "ashl")
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
 
 
@@ -79,10 +79,9 @@ def test_a_loop_is_told_what_a_method_needs(tmp_path: Path):
         own_loop(0, "asgd", tmp_path / "c")
 
 
-@pytest.mark.parametrize("name", ["ashl", "backup"])
-def test_methods_that_could_hang_a_loop_are_refused_there(name: str):
-    with pytest.raises(InputError, match="Use adsp or ssp"):
-        check_method(method=build_method(name, {}), model=nn.Linear(1, 1), size=2)
+def test_a_method_that_could_hang_a_loop_is_refused_there():
+    with pytest.raises(InputError, match="Use adsp, ashl or ssp"):
+        check_method(method=build_method("backup", {}), model=nn.Linear(1, 1), size=2)
 
 
 @dataclass(frozen=True, kw_only=True)

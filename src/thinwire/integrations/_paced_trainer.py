@@ -88,7 +88,7 @@ class PacedTrainer:
 
     def take_over(self) -> None:
         """Start between two steps, if the method goes by speed by now."""
-        if self._active or not self._loop.method.paced:
+        if self._active or not self._loop.method.follows_speed:
             return
         trainer, self._active = self._trainer, True
         for patch in (

@@ -142,7 +142,8 @@ class _RankEvents(TrainerCallback):
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
         self._steps = TrainerSteps(trainer, hook)
-        if isinstance(hook, LoopHook) and (hook.method.paced or (auto and not pacing_hint(loader))):
+        may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
+        if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
             self._paced = PacedTrainer(trainer, hook, loader)
         if args.eval_on_start:
             self._sharing.enter_context(hook.shared())

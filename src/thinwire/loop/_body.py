@@ -25,6 +25,7 @@ from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
 from thinwire.loop._states import Request, State
 from thinwire.methods import Method
+from thinwire.methods.meetings import Place
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
@@ -49,6 +50,7 @@ class LoopBody:
 
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
+        place: where the script is, for a server that must not block the script's barriers.
         journal: of the loop.
         served: what the servers beside this rank train.
         timed: whether anybody reads where the program's time goes.
@@ -69,6 +71,7 @@ class LoopBody:
         self.served: list[ServedBody] = []
         self.plan = plan
         self.done = 0
+        self.place = Place(0)
         self._loss: Any = math.nan
         self.comm = comm
         self.overlap = overlap

@@ -10,7 +10,7 @@ import functools
 import hashlib
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from pathlib import Path
 from typing import Any
 
@@ -120,6 +120,16 @@ def divided_data(size: int, unused: bool = False) -> list[dict[str, str]]:
     if isinstance(sampler, DistributedSampler) and sampler.num_replicas == size:
         found.append(data_fingerprint(sampler.dataset) | {"sampler's seed": str(sampler.seed)})
     return found
+
+
+def own_samples(size: int) -> int | None:
+    """The samples in this rank's training loader; None if the ranks divide one data set, or if the
+    loader has no length."""
+    loader = last_loader()
+    if loader is None or isinstance(loader.dataset, IterableDataset) or divided_data(size):
+        return None
+    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+    return len(sampler) if isinstance(sampler, Sized) else None
 
 
 def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:

@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -37,15 +38,17 @@ from torch import nn
 
 from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.flat import Flat
+from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop._beginning import compare_models, equalize, rounds_alike, send_missing
 from thinwire.loop._body import LoopBody, ServedBody
 from thinwire.loop._control import Control, LoopComm, disconnect
 from thinwire.loop._cost import ForwardCost
-from thinwire.loop._data_checks import FirstBatches, watch_samplers
+from thinwire.loop._data_checks import FirstBatches, own_samples, watch_samplers
 from thinwire.loop._hooks import add_forward_pre_hook
 from thinwire.loop._journal import Journal, Values
+from thinwire.loop._losses import BackwardLoss
 from thinwire.loop._optimizer import Takeover
 from thinwire.loop._overlap import Overlap
 from thinwire.loop._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
@@ -119,6 +122,7 @@ class Loop:
         stride: global steps that the next local step counts for. With steps by speed,
             `tw.rounds()` sets it, and it is None between two rounds.
         length: steps of the whole training; 0 if unknown.
+        samples: the size of this rank's data set, if the script has given it.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
@@ -148,6 +152,7 @@ class Loop:
         self.servers: list[Meter] = []
         self.stride = None if method.paced else 1
         self.length = 0
+        self.samples: int | None = None
         self.inside_ddp = False
 
         self.before_step: list[Callable[[], None]] = []
@@ -160,6 +165,7 @@ class Loop:
         self._rules = rules
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
+        self._loss: BackwardLoss | None = None
         self._changes = Changes(model, optimizer)
         self._takeover = Takeover(optimizer)
         self._plan = Plan(
@@ -219,11 +225,22 @@ class Loop:
                     self.servers.append(served.comm.meter)
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
             self._ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
+        if self.method.weighs_by_data:
+            self.decisions.before_first_step.append(self._share_data_sizes)
         self.runner.advance()
         self._attach()
         self._counts.begin()
         if not isinstance(self.method, Auto):
             self.cautions.begin(self.model)
+            self.cautions.unknown_links()
+
+    def _share_data_sizes(self) -> None:
+        """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""
+        sizes = self.control.share(self.samples or own_samples(self.comm.size), "data sizes")
+        if all(sizes) and len(set(sizes)) > 1:
+            self.body.plan = replace(self.body.plan, data_sizes=tuple(sizes))
+            if self.comm.rank == 0:
+                tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
 
     def expect(self, steps: float, pacing_hint: str | None = None) -> None:
         """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
@@ -272,6 +289,9 @@ class Loop:
         self.stops += [self._takeover.end, watch_samplers(self._training)]
         if several or self._overlap is not None:
             self._watch_forward()
+        if self.method.takes_loss:
+            self._loss = BackwardLoss()
+            self.stops.append(self._loss.stop)
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -330,6 +350,8 @@ class Loop:
             self._overlap.refuse_given("zero_grad() was called")
         follow_moves(self.flat)
         self.flat.begin_step()
+        if self._loss is not None:
+            self._loss.take()  # of a step that was skipped
         self.decisions.zeroed(set_to_none)
 
     def on_step(self, closure: Any) -> Any:
@@ -400,6 +422,9 @@ class Loop:
     def _run_step(self, request: Request) -> None:
         """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
+        self.body.place = self.body.place._replace(step=self.steps + (self.stride or 0))
+        if self._loss is not None and (loss := self._loss.take()) is not None:
+            self.body.see({"loss": loss})
         if self._ends is not None and not self.method.paced:
             self._ends.begin(self.steps + 1)
         self._advance_step(request)

@@ -21,6 +21,10 @@ from thinwire.methods.serving import Served
 _WRAPPERS = ("DistributedDataParallel", "DataParallel")
 _SHARDED = ("FullyShardedDataParallel", "FSDPModule")
 
+_LORA_ROUND = 20
+"""Rounds of so many steps reach DDP's held-out loss in benchmarks/finetune.py. Longer ones have not
+been measured."""
+
 
 def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Reject what is no plain model with a plain optimizer.
@@ -121,10 +125,15 @@ def why_not_in_loops(method: Method, size: int) -> str:
             f"{name} needs other workers' batches, which a script's loop can't provide. "
             "Use thinwire run, or another method"
         )
-    if isinstance(method, Served) and method.waits_for_faster and size > 1:
+    if (
+        isinstance(method, Served)
+        and method.waits_for_faster
+        and size > 1
+        and not method.follows_speed
+    ):
         return (
             f"{name} blocks ranks at different steps, so a script would hang at its next barrier. "
-            "Use adsp or ssp, or train a task with thinwire run"
+            "Use adsp, ashl or ssp, or train with thinwire serve"
         )
     if not (method.num_servers or method.equal_steps or method.paced):
         return (
@@ -146,7 +155,7 @@ def warn_of_lora(method: Method, model: nn.Module) -> None:
     """Say where both factors of low-rank adapters are averaged after local steps."""
     names = " ".join(name.lower() for name, p in model.named_parameters() if p.requires_grad)
     both = any(f"lora_{a}" in names and f"lora_{b}" in names for a, b in ("ab", ("down", "up")))
-    if both and not method.traits.lockstep and not method.num_servers:
+    if both and method.period > _LORA_ROUND and not (method.traits.lockstep or method.num_servers):
         warnings.warn(
             f"{type(method).__name__} averages the two factors of each LoRA adapter separately, "
             "which is not the average of their products; the error grows with the steps between "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -16,14 +17,19 @@ from thinwire.loop._running import running_loops
 from thinwire.loop._settings import settings_of
 from thinwire.loop._wrappers import alive, replaced, unwrapped
 from thinwire.loop.launch import current_launch
+from thinwire.methods.meetings import Place
 from thinwire.worker.batches import split_batch
 
 _TRIES = 100
 """Passes of the loop's body without a step, as a GradScaler skips them, before that is an error."""
 
+_FIRST_ROUND, _LONGEST_ROUND = 8, 128
+"""Steps of a round, for a method that has no rounds of its own. The first ones are short, because
+the speeds are still unknown. Later ones are long, because all ranks meet after each."""
+
 
 def rounds(steps: int) -> Iterator[Iterator[int]]:
-    """The rounds of a training; with `pace="speed"`, faster ranks take more steps in each.
+    """Iterate over rounds of steps; with `pace="speed"` or `ashl`, faster ranks take more steps.
 
         for steps in tw.rounds(3000):  # alike on all ranks: save and test here
             for step in steps:  # this rank's share: one optimizer.step() each
@@ -36,7 +42,7 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     one step until it has chosen.
 
     Args:
-        steps: of a rank of average speed; rounded up to whole rounds where they go by speed.
+        steps: of a rank of average speed; with `pace="speed"` rounded up to whole rounds.
 
     Raises:
         InputError: a round was left early, or the ranks' learning rates have drifted apart.
@@ -51,17 +57,17 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     loop.expect(steps, pacing_hint="")
     if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
         loop.choose()
-    while not loop.method.paced:
+    while not loop.method.follows_speed:
         if done >= steps:
             return
         period = 1 if loop.chooser is not None and loop.chooser.pending else loop.method.period
         first, done = done, min(done + period - done % period, steps)
         yield iter(range(first, done))
-    pacer, schedulers = Pacer(loops), _schedulers_of(loops)
+    pacer, schedulers = Pacer(loops, steps), _schedulers_of(loops)
     while loop.steps < steps or loop.steps % loop.method.period:
         done = loop.steps
         yield _own_steps(pacer, schedulers)
-        if loop.stride is not None or loop.steps == done:
+        if pacer.in_round or loop.steps == done:
             raise InputError("a round of tw.rounds() was left early: break in the outer loop only")
 
 
@@ -70,10 +76,17 @@ class Pacer:
 
     Args:
         loops: of one model, one for each optimizer.
+        steps: of the whole training, if known.
+
+    Attributes:
+        in_round: whether a round has begun and not ended.
     """
 
-    def __init__(self, loops: Sequence[Loop]):
+    def __init__(self, loops: Sequence[Loop], steps: float = math.inf):
         self.loops = loops
+        self.in_round = False
+        self._steps = steps
+        self._began = 0.0
         self._first = loops[0]
         self._equal = self._speeds = [1.0] * self._first.comm.size
         self._seconds: list[float] = []
@@ -83,9 +96,19 @@ class Pacer:
         """The next round's length in steps of the plan, and each rank's number of steps in it."""
         for loop in self.loops:
             loop.follow_changes()
-        self._restart(self._speeds)
-        length, size = self._first.worker.ahead[0], len(self._speeds)
-        return length, split_batch(length * size, self._speeds, size)
+        first, size = self._first, len(self._speeds)
+        if first.method.paced:
+            self._restart(self._speeds)
+            length = first.worker.ahead[0]
+        else:
+            length = min(max(first.steps, _FIRST_ROUND), _LONGEST_ROUND)
+            length = int(min(length, self._steps - first.steps))
+        counts = split_batch(length * size, self._speeds, size)
+        for loop in self.loops:
+            stride = length / counts[first.comm.rank]
+            loop.body.place = Place(loop.steps, stride, until=loop.steps + length)
+        self.in_round, self._began = True, first.comm.now()
+        return length, counts
 
     def tries(self, done: int) -> Iterator[None]:
         """Yield until the caller has taken a step, after which `done` of the plan's are done."""
@@ -112,15 +135,18 @@ class Pacer:
 
     def leave_round(self) -> None:
         """Let all ranks count alike again, for checkpoints and for the end."""
-        self._restart(self._equal)
+        self.in_round, paced = False, self._first.method.paced
+        if paced:
+            self._restart(self._equal)
         for loop in self.loops:
-            loop.stride, loop.comm.step = None, loop.steps
+            loop.stride, loop.comm.step = None if paced else 1, loop.steps
+            loop.body.place = Place(loop.steps)
 
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
         self.leave_round()
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
-        told = self._first.control.share([statistics.median(self._seconds), rates], "pace")
+        told = self._first.control.share([self._step_time(), rates], "pace")
         if any(theirs != rates for _, theirs in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
@@ -128,6 +154,13 @@ class Pacer:
                 "or compute the rate from the step that tw.rounds() gives"
             )
         self._speeds, self._seconds = [1 / max(each, 1e-9) for each, _ in told], []
+
+    def _step_time(self) -> float:
+        """Seconds of one of this rank's steps in the round that has just ended."""
+        if self._first.method.paced:
+            return statistics.median(self._seconds)
+        # A rank exchanges with the server by itself, so its link is part of its speed.
+        return (self._first.comm.now() - self._began) / len(self._seconds)
 
     def _busy(self) -> float:
         meters = {id(loop.comm.meter): loop.comm.meter for loop in self.loops}

@@ -90,6 +90,7 @@ def distribute(
     method: str | Method | None = None,
     name: str = "",
     seed: int = 0,
+    samples: int | None = None,
     clipping: Literal["auto", "exchanged", "own"] = "auto",
     non_finite: Literal["raise", "skip"] = "raise",
     deadline: float = 300.0,
@@ -128,6 +129,8 @@ def distribute(
             "ssgd", and "auto" under `thinwire serve`. A launcher's `--method` takes its place.
         name: tells several distributed models apart; it must be equal on all ranks.
         seed: of the method's random choices.
+        samples: the size of this rank's own data set, by which fedavg and astw weigh the ranks. By
+            default it is the length of the DataLoader's sampler.
         clipping: what `torch.nn.utils.clip_grad_norm_` and `clip_grad_value_` act on between
             backward and step. "exchanged": on what the method applies, alike on all ranks, as with
             DistributedDataParallel; "own": on this rank's gradient, before the exchange. "auto" is
@@ -170,7 +173,7 @@ def distribute(
     if launch.role is not None:
         launch.role.distribute(model, optimizer, arguments)
     else:
-        for loop in begin_loops(model, _listed(optimizer), **arguments):
+        for loop in begin_loops(model, _listed(optimizer), samples=samples, **arguments):
             if loop.comm.size > 1:
                 keep_one_model(loop)
                 if not loop.method.traits.lockstep:
@@ -180,6 +183,16 @@ def distribute(
 
 
 _DEFAULTS = dict(distribute.__kwdefaults__ or {}) | {"method": "ssgd"}
+
+
+def _check_samples(samples: int, method: Method) -> None:
+    if not isinstance(samples, int) or samples < 1:
+        raise InputError(f"samples = {samples!r}: the size of this rank's data set, at least 1")
+    if not method.weighs_by_data and current_launch().method is None:
+        raise InputError(
+            f"samples has no effect with {type(method).__name__}; fedavg and astw use it. To "
+            "weigh each step's gradient, call tw.weigh()"
+        )
 
 
 def begin_loops(
@@ -216,6 +229,7 @@ def _begin(
     method: str | Method,
     name: str,
     seed: int,
+    samples: int | None,
     clipping: str,
     non_finite: str,
     deadline: float,
@@ -226,6 +240,8 @@ def _begin(
     wanted = asked(*map(settings.pop, ("record", "tensorboard", "progress", "log_every")))
     chosen, accumulate = choose_method(method, settings)
     check_method(chosen, model, size())
+    if samples is not None:
+        _check_samples(samples, chosen)
     if size() > 1 and not isinstance(chosen, Auto):
         warn_of_lora(chosen, model)
     rules = rules_for(chosen, accumulate, clipping, non_finite)
@@ -243,6 +259,7 @@ def _begin(
     options = {"deadline": deadline, "warn_after": warn_after, "interface": interface}
     comm = connect_ranks(chosen, flat.params_P.numel(), expected, options)
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
+    loop.samples = samples
     try:
         loop.begin()
         loop.stops.append(watch_gradients(loop))

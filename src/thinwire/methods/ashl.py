@@ -51,7 +51,8 @@ class ASHL(Served):
     `x ← x + Δ_i · H_i / Σ_j H_j`, with H counted in samples of the latest cycles. The rules follow
     the code released under the paper's title. Unlike there, profiling trains and holds nobody up,
     upload and download are taken to be equally fast, the loss is the workers' training loss, and
-    one learning-rate schedule spans both stages.
+    one learning-rate schedule spans both stages. In a script, the staleness bound gives way where
+    holding a rank back could block a barrier.
 
     Args:
         coarse: local steps of the slowest worker in the coarse stage, at least 1.
@@ -89,6 +90,12 @@ class ASHL(Served):
     )
     local_steps: ClassVar[bool] = True
     waits_for_faster: ClassVar[bool] = True
+    takes_loss: ClassVar[bool] = True
+
+    @property
+    def follows_speed(self) -> bool:
+        """See `Method`."""
+        return True
 
     def __post_init__(self) -> None:
         check_at_least(1, coarse=self.coarse, fine=self.fine)
@@ -251,6 +258,9 @@ class _Rule(Rule):
         self._plan()
         return self._release()
 
+    def release(self, worker: int) -> Replies:
+        return {worker: self._reply(worker)}
+
     def _add(self, tensors: Sequence[torch.Tensor], share: float) -> None:
         if len(tensors) == 1:
             self.center.params.add_(tensors[0], alpha=share)
@@ -300,17 +310,28 @@ class _Rule(Rule):
             plan = plan_cycle(list(known.values()), method.fine, ratio)
         else:
             plan = plan_cycle([p._replace(select=0) for p in known.values()], method.coarse)
-        for worker, assigned in zip(known, plan, strict=True):
+        logged = {"fine_stage": self.is_fine, "cycle_steps": sum(each.steps for each in plan)}
+        for (worker, profile), assigned in zip(known.items(), plan, strict=True):
             self._members[worker].assigned = assigned
-        self.center.log(fine_stage=self.is_fine, cycle_steps=sum(each.steps for each in plan))
+            logged |= {
+                f"worker {worker}: profiled_step_time": profile.step,
+                f"worker {worker}: profiled_link_time": profile.up,
+                f"worker {worker}: planned_steps": assigned.steps,
+                f"worker {worker}: planned_density": self._density(assigned),
+            }
+        self.center.log(**logged)
 
     def _release(self) -> Replies:
         limit = min(self.workers.values(), default=0) + self._method.bound
         return {i: self._reply(i) for i in list(self._held) if self.workers[i] <= limit}
 
+    def _density(self, assigned: Assignment | None) -> float:
+        if assigned is None or (self.is_fine and not self._adaptive):
+            return self._method.density
+        return assigned.ratio / self._entry if assigned.ratio < 1 else 1.0
+
     def _reply(self, worker: int) -> Message:
-        assigned, density = self._members[worker].assigned, self._method.density
-        if assigned is not None and (self._adaptive or not self.is_fine):
-            density = assigned.ratio / self._entry if assigned.ratio < 1 else 1.0
+        assigned = self._members[worker].assigned
+        density = self._density(assigned)
         held = self.center.now() - self._held.pop(worker)
         return self.model(steps=assigned.steps if assigned else 1, density=density, held=held)

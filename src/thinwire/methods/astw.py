@@ -63,6 +63,7 @@ class ASTW(Method):
         FedAvg.traits, traffic="as fedavg; deep layers go up in `deep` of `loop` rounds"
     )
     proposed: ClassVar[bool] = FedAvg.proposed
+    weighs_by_data: ClassVar[bool] = True
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"method.every": 2}}}
 

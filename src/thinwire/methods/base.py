@@ -149,6 +149,8 @@ class Method(ABC):
         traits: what a user chooses it by.
         num_servers: servers it needs.
         proposed: whether `thinwire plan` may propose it, unless `looks` is overridden.
+        takes_loss: whether a script's loop gives it the loss of each backward pass as `w.loss`.
+        weighs_by_data: whether a script's loop gives it `Plan.data_sizes`.
         tuned: training settings with which it learns best, by task and by its own settings, such as
             {"digits": {"": {"lr": 0.2}, "every=8": {"lr": 0.1}}}; "method.KEY" is a setting of
             its own. The task "*" stands for all that aren't named.
@@ -158,6 +160,8 @@ class Method(ABC):
     traits: ClassVar[Traits] = Traits(traffic="not stated", staleness="not stated")
     num_servers: ClassVar[int] = 0
     proposed: ClassVar[bool] = True
+    takes_loss: ClassVar[bool] = False
+    weighs_by_data: ClassVar[bool] = False
     tuned: ClassVar[Tuned] = {}
 
     @classmethod
@@ -199,6 +203,12 @@ class Method(ABC):
     def paced(self) -> bool:
         """Whether all workers meet after rounds in which faster ones take more steps."""
         return self.traits.synchronous and not (self.num_servers or self.equal_steps)
+
+    @property
+    def follows_speed(self) -> bool:
+        """Whether `tw.rounds` and a Trainer give faster ranks more steps. A `paced` method needs
+        that; another one may only gain from it."""
+        return self.paced
 
     @property
     def form(self) -> str:

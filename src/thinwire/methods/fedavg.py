@@ -35,9 +35,9 @@ class FedAvg(Method):
     where their steps are discarded. `thinwire fed train` has FedAvg's variants.
 
     Update rule: `x ← x + Σ_i s_i · C(x_i − x)` over the chosen workers. s_i is a worker's share of
-    their data (`train.parts`), or else of their batches. Below density 1 this is S-FedAvg (Konečný
-    et al. 2016): C keeps k random entries, times m/k, and no index travels. Batch-norm statistics
-    travel whole and are averaged alike. Momentum stays local.
+    their data (`train.parts`, or a script's loader), or else of their batches. Below density 1 this
+    is S-FedAvg (Konečný et al. 2016): C keeps k random entries, times m/k, and no index travels.
+    Batch-norm statistics travel whole and are averaged alike. Momentum stays local.
 
     Args:
         every: local steps in a round, at least 1.
@@ -67,6 +67,7 @@ class FedAvg(Method):
     )
     # Local SGD computes the same without one link that carries everything.
     proposed: ClassVar[bool] = False
+    weighs_by_data: ClassVar[bool] = True
 
     @property
     def period(self) -> int:
@@ -201,7 +202,9 @@ def _statistics(w: Worker) -> list[torch.Tensor]:
 
 def data_sizes(w: Worker) -> Sequence[int]:
     """Each worker's weight: the size of its own data, or else its share of each batch."""
-    return w.stream.sizes if isinstance(w.stream, OwnSamples) else w.plan.shares
+    return (
+        w.stream.sizes if isinstance(w.stream, OwnSamples) else w.plan.data_sizes or w.plan.shares
+    )
 
 
 def chosen_for(w: Worker, fraction: float, number: int) -> list[int]:

@@ -52,6 +52,16 @@ class Cautions:
                 "torch.optim.swa_utils.update_bn(loader, model, device), or use GroupNorm"
             )
 
+    def unknown_links(self) -> None:
+        """The method runs in a script, where no cluster file gives the rates of the links."""
+        method = self._method
+        by_rate = isinstance(method, SAPS) and method.peers != "random"
+        if by_rate and self._size > 2 and not getattr(method, "measure", 0):
+            self._warn(
+                "pairs the ranks at random, because it doesn't know the rates of their links. "
+                'Pass measure=20 to measure them while training, or peers="random" to keep this'
+            )
+
     def length(self, steps: float) -> None:
         """Check the steps of the whole training: as soon as they are known, or at the end."""
         if self._has_length or self._size == 1 or not 0 < steps < math.inf:

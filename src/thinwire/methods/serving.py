@@ -19,6 +19,7 @@ import torch
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.methods.base import Method, Traits
+from thinwire.methods.meetings import HasPlace, Meetings, numbers_of
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 
@@ -115,6 +116,10 @@ class Rule(ABC):
             commits again meanwhile, it gets one reply for both.
         """
 
+    def release(self, worker: int) -> Replies:
+        """Answer a waiting worker now, because the workers that it waits for may wait for it."""
+        return {}
+
     def fetched(self, worker: int) -> Mapping[str, float]:
         """A worker of `thinwire serve` takes the model; it finds these in `w.state.fetched`."""
         return {}
@@ -180,8 +185,9 @@ class Served(Method):
             replies at once, and its replies carry no numbers.
         local_steps: whether workers step their own optimizers. The transport then tells them the
             run's samples with each reply (`Worker.progress`).
-        waits_for_faster: whether a worker may wait for one that has taken more steps. Users' loops
-            refuse such methods, because ranks that meet at equal steps would deadlock.
+        waits_for_faster: whether a worker may wait for one that has taken more steps. Ranks that
+            meet at equal steps would deadlock, so scripts refuse such a method unless it
+            `follows_speed`. Its rule must then implement `release` and reply with "steps".
     """
 
     num_servers: ClassVar[int] = 1
@@ -206,7 +212,7 @@ class Served(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        client = _Client(w)
+        client = _Client(w, self.waits_for_faster)
         self.work(w, client.commit)
         # A user's loop has ended first: wait for the model that all end with.
         if not client.over:
@@ -240,8 +246,9 @@ def pull(w: Worker, reply: Message | None) -> bool:
 class _Client:
     """A rank's connection to the server. An empty tensor means "done" in both directions."""
 
-    def __init__(self, w: Worker):
+    def __init__(self, w: Worker, tells_place: bool = False):
         self.over = False
+        self._script = w.replica if tells_place and isinstance(w.replica, HasPlace) else None
         self._w = w
         self._counted = w.begun
 
@@ -250,6 +257,8 @@ class _Client:
         steps, self._counted = w.begun - self._counted, w.begun
         if steps > 1:
             numbers["samples"] = steps * w.plan.shares[w.rank]
+        if self._script is not None:
+            numbers |= numbers_of(self._script.place)
         w.send(w.size, message.tensors[0], "commit", *message.tensors[1:], **numbers)
         reply = w.receive(w.size, "reply")
         if not reply.tensors:
@@ -270,6 +279,7 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
     working = dict.fromkeys(range(s.size))
     waiting: dict[int, None] = {}
     ended: list[int] = []
+    meetings = Meetings()
     s.evaluate(samples)
     while working:
         came = s.receive(ANY, "commit")
@@ -282,6 +292,7 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
             replies = rule.left(rank) if samples < s.plan.samples else {}
         elif samples < s.plan.samples:
             numbers = dict(came.numbers)
+            meetings.committed(rank, numbers)
             used = int(numbers.pop("samples", s.plan.shares[rank]))
             tensors = tuple(x.to(s.params.device) for x in came.tensors)
             replies = rule.commit(rank, Message(tensors, numbers, used))
@@ -290,6 +301,14 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
         over = samples >= s.plan.samples
         if not (over and local_steps):  # they would start a whole round in vain
             progress = {"samples": samples} if local_steps else {}
+            for rank, reply in replies.items():
+                meetings.replied(rank, reply.numbers.get("steps", 1))
+            computing = [each for each in working if each in replies or each not in waiting]
+            for rank in [each for each in waiting if each not in replies]:
+                if not meetings.may_hold(rank, computing):
+                    for released, reply in rule.release(rank).items():
+                        meetings.replied(released, reply.numbers.get("steps", 1))
+                        replies[released] = reply
             for rank in [each for each in replies if each in waiting]:
                 del waiting[rank]
                 reply = replies[rank]

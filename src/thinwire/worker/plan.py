@@ -136,6 +136,7 @@ class Plan:
         evaluate_at: "batch": rank 0's model, whenever due at the start of a step; "call": only
             where the method calls `evaluate`, for methods whose replicas differ in between.
         log_every: log the training loss every so many steps.
+        data_sizes: samples that each rank of a script has of its own; None if equal or unknown.
     """
 
     shares: tuple[int, ...]
@@ -148,6 +149,7 @@ class Plan:
     eval_every: int = 10
     evaluate_at: str = "batch"
     log_every: int = 1
+    data_sizes: tuple[int, ...] | None = None
 
     @functools.cached_property
     def global_batch(self) -> int:
