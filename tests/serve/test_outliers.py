@@ -86,7 +86,8 @@ def test_one_huge_gradient_does_not_reach_the_model(lab, monkeypatch, method, wo
     lab.train(server, *[lab.client() for _ in range(workers)])
     assert max(x.abs().max() for x in torch.load(lab.folder / "run/model.pt").values()) < 5
     told = [line for line in lab.lines if "dropped an update of worker" in line]
-    assert len(told) == server.status().dropped == 1, lab.lines
+    assert len(told) == server.status().dropped
+    assert len(told) == 1 or (workers == 2 and not told)  # the other may end the run before it
 
 
 def test_the_usual_size_outlives_a_restart_and_a_dropped_commit_is_not_resent(lab):

@@ -76,8 +76,10 @@ def test_the_run_keeps_its_settings_over_a_restart_and_names_each_difference(lab
     }.items():
         assert codes(start("join", **variables)) == [2], "".join(lab.lines)
         lab.wait_for_line(words, 2)
+    (lab.folder / "train.py").write_text(f"{SCRIPT}print()")
     assert codes(start("join", MIXED="1"), server) == [0, 0], "".join(lab.lines)
-    lab.wait_for_line("differ in autocast: off against bfloat16", 2)
+    lab.wait_for_line("autocast: off against bfloat16", 2)
+    lab.wait_for_line("the script's text: ", 2)
     assert weights() == pytest.approx([1] * 8, abs=0.01)
 
 
@@ -97,7 +99,7 @@ def test_honest_large_updates_are_all_taken(lab, start):
 
 
 def test_a_diverging_run_fails_and_resumes_with_a_smaller_rate(lab, start):
-    server = start("serve", RATE="0.9")
+    server = start("serve", "--save-every", "600", RATE="0.9")
     assert codes(start("join", RATE="0.9", GAMMA="1"), server) == [1, 1], "".join(lab.lines)
     assert not (lab.folder / "run/model.pt").exists()
     assert torch.load("run/state.pt")["center"]["params"].abs().max() < 100

@@ -153,6 +153,7 @@ def test_methods_learn_in_rounds_with_a_computed_rate(lab, method):
     weight = torch.load("run/model.pt")["2.weight"][0]
     assert weight[0] > 0.5 > 2 * weight[1:].abs().max()
     assert read_record(lab.folder / "run").runs[0].end.samples >= 120
+    assert not any("dropped" in line for line in lab.lines)
 
 
 def test_loops_that_would_train_wrongly_are_refused(lab):

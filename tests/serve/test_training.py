@@ -82,7 +82,7 @@ def test_every_method_learns_through_a_lost_reply_and_can_be_resumed(lab, method
     server = lab.server(method, {"lr": 0.05, "epochs": 4}, wait_for=2)
     first = Moons().evaluate(server._setup.replica.model)[1]
     _, *commits = lab.train(server, lab.client(), lab.client())
-    assert sum(commits) == server.status().commits
+    assert (server.status().commits, server.status().dropped) == (sum(commits), 0)
     assert Moons().evaluate(trained(lab))[1] < first
     server.close()
     assert lab.server(method, {"lr": 0.05, "epochs": 8}).status().commits == sum(commits)

@@ -190,7 +190,6 @@ def serve(
     """Run a parameter server that workers may join and leave at any time.
 
         thinwire serve --method auto --out runs/lab train.py --learning_rate 1e-4
-
         thinwire serve --task digits --out runs/lab
 
     It prints the `thinwire join` command for the workers. Together they do the training that the

@@ -2,7 +2,8 @@
 
 transport   address protocol connection handshake listener
 server      center roster shard sessions peers log server status page
+its checks  facts agreement frozen outliers screening
 worker      link client
 both        job rounds launch
-scripts     script pacing trainer
+scripts     script pacing trainer cards
 """

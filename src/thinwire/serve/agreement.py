@@ -20,13 +20,14 @@ class Agreement:
         saved: the server's stored state; empty for a new run.
         command: a digest of the server's script, arguments and settings. If it has changed since
             the state was stored, the workers may bring another rate, length and clipping.
+        remarks: the server's own.
     """
 
-    def __init__(self, saved: Mapping[str, Any], command: str):
+    def __init__(self, saved: Mapping[str, Any], command: str, remarks: Mapping[str, str] = {}):
         state = saved.get("agreement", {})
         # Older folders hold only the vocabulary.
         self._facts: dict[str, str] = dict(state.get("facts", saved.get("vocabulary", {})))
-        self._remarks: dict[str, str] = dict(state.get("remarks", {}))
+        self._remarks: dict[str, str] = {**state.get("remarks", {}), **remarks}
         self._earlier: dict[str, str] = {}
         self._command = command
         if state.get("command", command) != command:
@@ -51,12 +52,9 @@ class Agreement:
                 "this worker draws the same batches as another, because tw.rank() is 0 on every "
                 "worker: iterate over a DataLoader after tw.distribute(), or don't seed in the loop"
             )
-        if found := differences(self._earlier, join.facts):
-            return f"the run before its restart and this worker differ in {printable(found)}"
-        for remarks in (self._remarks, *(other.remarks for other in others)):
-            if found := differences(remarks, join.remarks):
-                return f"the run's workers and this one differ in {printable(found)}"
-        return ""
+        usual = {k: x for other in others for k, x in other.remarks.items()} | self._remarks
+        found = differences(self._earlier | usual, join.facts | join.remarks)
+        return found and f"the run so far and this worker differ in {printable(found)}"
 
     def fix(self, join: Join) -> None:
         """An update of this worker has entered the model."""

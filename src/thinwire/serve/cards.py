@@ -30,7 +30,7 @@ def show_one_card(device: str | None) -> None:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # Apple's GPU can't be hidden
         return
     if device in (None, "auto"):
-        _show("xpu" if torch.xpu._is_compiled() else "cuda", 0)
+        _show("xpu" if getattr(torch.version, "xpu", None) else "cuda", 0)
         return
     if not (found := re.fullmatch(r"(cuda|xpu)(?::(\d{1,4}))?", device)):
         raise InputError(f"--device {device}: this host takes cuda:N, xpu:N, cpu or all")

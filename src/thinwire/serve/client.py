@@ -149,8 +149,6 @@ class Client:
         if found and not self.settings.own_data:
             self._refuse(f"{found}. Give both the same data, or join with --own-data")
         self._take_frozen(table)
-        if found := differences(theirs.remarks, own.remarks):
-            self._say(f"warning: the server and this worker differ in {printable(found)}")
 
     def _refuse(self, difference: str) -> NoReturn:
         reason = f"the server and this worker differ in {difference}"

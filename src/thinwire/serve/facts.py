@@ -30,10 +30,14 @@ _MAX_TEXT, _MAX_GROUPS, _MAX_FACTS = 72, 16, 160  # all facts together must fit 
 _KERNELS = ("params", "param_names", "foreach", "fused", "capturable", "differentiable")
 _PROGRESS = ("last_epoch", "verbose")
 _OF_HOST = re.compile(
-    r"(^|_)(dir|path|file|port|host|url|device|proc|workers?|cache|log|logging|report|token|key|"
-    r"secret|password|vllm|eval|save|offload|offloading|timeout|version|revision|dtype|kernels?|"
-    r"implementation|checkpointing|rank|runtime|mapping|quantization|architectures|hub|init)(_|$)"
+    r"(^|_)(dir|path|file|port|host|url|device|gpus?|proc|workers?|threads|rank|cache|runtime|"
+    r"log|logging|print|report|wandb|project|name|id|seed|timestamp|date|output|eval|save|hub|"
+    r"token|key|secret|password|remote|timeout|version|revision|architectures|mapping|init|"
+    r"dtype|quantization|kernels?|implementation|checkpointing|offload|offloading|padding_free|"
+    r"vllm|paged|batching)(_|$)"
 )
+"""Words in the names of settings that may differ between hosts, or must not leave them."""
+
 _TRAINING_ARGUMENTS = (
     *("label_smoothing_factor", "neftune_noise_alpha", "optim_args", "optim_target_modules"),
     *("dataloader_drop_last", "group_by_length", "train_sampling_strategy"),
@@ -133,9 +137,14 @@ def _values(function: Any, steps: Sequence[int]) -> list[float]:
 
 def model_facts(model: nn.Module) -> dict[str, str]:
     """What changes a model's arithmetic and not its tensors, such as dropout and activations."""
-    found = {}
-    for name, adapter in getattr(model, "peft_config", {}).items():
-        settings = _shared(vars(adapter))
+    found, adapters = {}, getattr(model, "peft_config", {})
+    shapes = [
+        f"r={getattr(each, 'r', None)}, alpha={getattr(each, 'lora_alpha', None)}"
+        for each in adapters.values()
+    ]
+    found["adapter shape"] = "; ".join(shapes) or "none"  # as older folders store it
+    for name, adapter in adapters.items():
+        settings = {k: x for k, x in _shared(vars(adapter)).items() if k not in ("r", "lora_alpha")}
         found |= _facts(f"adapter{f' {name}' * (name != 'default')} ", settings)
     to_dict = getattr(getattr(model, "config", None), "to_dict", None)
     if callable(to_dict):  # the layers of transformers change with its version; the config doesn't

@@ -201,6 +201,6 @@ def gradient_norm(params: Sequence[torch.Tensor]) -> float:
     grads = [x.coalesce().values() if x.is_sparse else x for x in grads]
     if not grads:
         return 0.0
-    norms = torch._foreach_norm(grads)
+    norms = torch._foreach_norm(grads)  # pyright: ignore[reportPrivateImportUsage]
     total = float(torch.stack([x.to(grads[0].device, torch.float32) for x in norms]).norm())
     return total if math.isfinite(total) else math.hypot(*(norm(x.reshape(-1)) for x in grads))

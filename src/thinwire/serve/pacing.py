@@ -95,7 +95,7 @@ class Pacing:
         self._unhook = add_forward_pre_hook(loop.model, self._on_forward, with_kwargs=True)
         undo.callback(self._unhook)
         self._clippings: set[str] = set()
-        self._remarks: dict[str, str] = {}
+        self._remarks = dict(client.setup.fingerprint.remarks)
         self._unpatch = patch(CLIP, self._on_clipping) if find(CLIP) else lambda: None
         undo.callback(self._unpatch)
         params_P = client.setup.params

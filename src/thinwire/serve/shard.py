@@ -120,7 +120,9 @@ class Shard:
         self.commits = self.dropped = self.sent = self._drawn = 0
         self._setup, self._num_rates = setup, len(setup.rates())
         command = setup.command, setup.fingerprint.facts, setup.plan.steps
-        self._agreement = Agreement(saved or {}, short_digest(repr(command)))
+        self._agreement = Agreement(
+            saved or {}, short_digest(repr(command)), setup.fingerprint.remarks
+        )
         self._losses = [0.0, 0]  # summed over samples, and those samples
         self.screening = Screening(setup, center)
         if saved is not None:

@@ -122,9 +122,7 @@ class ServedCallback(TrainerCallback):
         """Take the run's step for the Trainer's."""
         pacing, before = self._pacing, state.global_step - 1
         if pacing is None:
-            raise InputError(
-                "a server can't skip this Trainer's own training loop"
-            )
+            raise InputError("a server can't skip this Trainer's own training loop")
         stopped = control.should_training_stop and state.global_step < state.max_steps
         self._jump(state, state.max_steps if pacing.over else pacing.place)
         state.epoch = state.global_step / self._epoch_steps
