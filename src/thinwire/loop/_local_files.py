@@ -62,7 +62,9 @@ def watch_local_files(loop: Loop) -> None:
         files.end()
         if _stop_last is not None:
             _stop_last()
-        _stop_last = stop if files.local_steps else stop()
+        _stop_last = stop
+        if not files.local_steps:
+            stop()
 
     loop.stops.append(outlast)
 

@@ -145,7 +145,7 @@ class Loop:
         self.optimizer = optimizer
         self.flat = flat
         self.comm = comm
-        self.control = self.talk = Control(comm)
+        self.control = Control(comm)
         self.chooser: Choosing | None = None
         self.cautions = Cautions(method, comm.rank, comm.size)
         self.journal: Journal | None = None
@@ -523,8 +523,6 @@ class Loop:
         """Restart the method from a state; see `MethodState`. May block."""
         saved = MethodState(steps=steps, state=state, ranks={}, rng=rng, shared_rng=shared_rng)
         self.runner.restart(saved)
-
-    go_on = restart
 
     def unfreeze(self) -> None:
         """Take in parameters that have become trainable. All ranks call, at the same step."""

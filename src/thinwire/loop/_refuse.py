@@ -252,10 +252,16 @@ class Unexchanged:
     Args:
         model: the loop's.
         exchanged: gives the parameters of all loops.
+        inside_ddp: tells whether a hook has begun the loop.
     """
 
-    def __init__(self, model: nn.Module, exchanged: Callable[[], Iterable[nn.Parameter]]):
-        self._model, self._exchanged = model, exchanged
+    def __init__(
+        self,
+        model: nn.Module,
+        exchanged: Callable[[], Iterable[nn.Parameter]],
+        inside_ddp: Callable[[], bool],
+    ):
+        self._model, self._exchanged, self._inside_ddp = model, exchanged, inside_ddp
         self._sums: dict[str, str] | None = {}
         self._steps = 0
 
@@ -273,10 +279,12 @@ class Unexchanged:
         moved = [name for name, now in self._sums.items() if before.get(name, now) != now]
         if moved:
             self._sums = None
+            instead = "Give thinwire all optimizers: tw.distribute(model, [optimizer, other], ...)"
+            if self._inside_ddp():
+                instead = "Create all optimizers before the first step, or use add_param_group()"
             warnings.warn(
                 f"{len(moved)} parameters ({', '.join(moved[:3])}) are trained but not exchanged, "
-                "so each rank ends with its own. Give thinwire all optimizers: "
-                "tw.distribute(model, [optimizer, other], ...)",
+                f"so each rank ends with its own. {instead}",
                 stacklevel=5,
             )
 

@@ -209,7 +209,7 @@ def begin_loops(
         end_loops(loops, error)
         raise
     if loops[0].comm.size > 1:
-        loops[0].after_step.append(Unexchanged(model, _exchanged))
+        loops[0].after_step.append(Unexchanged(model, _exchanged, lambda: loops[0].inside_ddp))
     if isinstance(auto := loops[0].method, Auto):
         given = _DEFAULTS | arguments
         chooser = Chooser(loops, auto, given["clipping"], given["non_finite"])

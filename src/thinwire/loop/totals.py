@@ -140,7 +140,7 @@ def _checked(name: str, value: Any) -> Any:
 
 def _control() -> Control | None:
     """The way to the other ranks; None where there are none, or no loop."""
-    return running[0].talk if running and running[0].comm.size > 1 else None
+    return running[0].control if running and running[0].comm.size > 1 else None
 
 
 # The part of a rank.
