@@ -98,7 +98,21 @@ def _storage_of(model: nn.Module, loss_bytes: int, attention_bytes: int) -> Stor
         frozen_bytes=sum(param.numel() * bits for param, bits in frozen.items()) // 8,
         loss_bytes=loss_bytes,
         attention_bytes=attention_bytes,
+        **_language_facts(model),
     )
+
+
+def _language_facts(model: nn.Module) -> dict[str, Any]:
+    """What a split needs to know of a causal language model of transformers, also inside PEFT."""
+    for module in model.modules():
+        inner: Any = module
+        if type(inner).__name__.endswith(("ForCausalLM", "LMHeadModel")) and "config" in vars(
+            inner
+        ):
+            vocabulary, width = inner.get_input_embeddings().weight.shape
+            tied = bool(getattr(inner.config, "tie_word_embeddings", False))
+            return {"width": width, "vocabulary": vocabulary, "tied": tied}
+    return {}
 
 
 class _Attention(TorchFunctionMode):

@@ -15,6 +15,7 @@ from thinwire.planner.predict import Prediction
 from thinwire.planner.result import TARGETS, Plan, Proposal
 from thinwire.planner.rounds import Wire
 from thinwire.planner.rule import Advice
+from thinwire.planner.splitting import advise_split
 from thinwire.planner.workload import compute_times
 from thinwire.report.words import sooner_words
 from thinwire.units import format_count, format_energy, format_size, format_time
@@ -36,7 +37,11 @@ def explained(plan: Plan, cluster: Cluster, advice: Advice | None) -> Plan:
     plan = replace(plan, assumptions=(*plan.assumptions, *_assumptions(plan, cluster)))
     if row is None:
         verdict = f"Training {job.name} does not fit in memory: {shortage(job, cluster.nodes)}"
-        return replace(plan, verdict=verdict, why=(_memory(plan, plan["alone"], cluster),))
+        why = (_memory(plan, plan["alone"], cluster),)
+        if split := advise_split(job, cluster, plan.settings.accumulate):
+            verdict = f"{verdict.replace('What fits', 'What fits unsplit')} {split.verdict}"
+            return replace(plan, verdict=verdict, why=(*split.why, *why), split=split)
+        return replace(plan, verdict=verdict, why=why)
     verdict = _with_deadline(_verdict(plan, row, cluster), plan, row)
     return replace(
         plan,
@@ -114,8 +119,11 @@ def _why(plan: Plan, row: Prediction, advice: Advice | None) -> Iterator[str]:
 
 def _memory(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     nodes = [cluster.nodes[i] for i in row.nodes] or cluster.nodes
-    need = max(memory_by_node(plan.workload, nodes, row.method), key=lambda each: each.device)
-    return f"Memory of a device: {need}."
+    needs = memory_by_node(plan.workload, nodes, row.method)
+    text = f"Memory of a device: {max(needs, key=lambda each: each.device)}."
+    pairs = zip(needs, nodes, strict=True)
+    tight = [node.name for need, node in pairs if need.fits(node) and not need.fits_ddp(node)]
+    return text + (f" That is too much for {', '.join(tight)}." if tight else "")
 
 
 def _proposal(plan: Plan, row: Prediction, verdict: str) -> Proposal | None:

@@ -104,7 +104,10 @@ def plan_report(plan: Plan, *more: RenderableType) -> RenderableType:
     }
     parts = [Text(plan.verdict, "bold"), Text(), Text(plan.title), plan_table(plan)]
     parts += [Text(" ".join(_legend(plan)), "dim"), bullets(sections), *more]
-    if row and plan.line:
+    if plan.split:
+        heading = "\nIn your script, in place of from_pretrained (docs/guides/split.md):"
+        parts += [Text(heading, "bold"), unbroken(plan.line)]
+    elif row and plan.line:
         paced = row.settings.get("pace") == "speed"
         how = ", which takes its steps from tw.rounds (docs/guides/rounds.md)" if paced else ""
         parts += [Text(f"\nIn your script{how}:", "bold"), unbroken(plan.line)]

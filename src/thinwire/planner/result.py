@@ -12,6 +12,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.models.table import check_count
 from thinwire.planner.machines import listed
 from thinwire.planner.predict import Prediction, Settings
+from thinwire.planner.splitting import SplitAdvice
 from thinwire.planner.workload import Workload
 from thinwire.units import format_count
 
@@ -121,6 +122,7 @@ class Plan:
         aim: what was asked for.
         skipped: by label, why a method was not simulated.
         measured_links: if not, each row's `step_range` applies.
+        split: the advice for a language model that fits on no machine.
     """
 
     workload: Workload
@@ -140,6 +142,7 @@ class Plan:
     aim: Objective = field(default_factory=Objective)
     skipped: dict[str, str] = field(default_factory=dict)
     measured_links: bool = False
+    split: SplitAdvice | None = None
 
     def __getitem__(self, name: str) -> Prediction:
         """The row of a method, the advised one first, or of a label. Unless it has a row of its
@@ -174,6 +177,8 @@ class Plan:
     def line(self) -> str:
         """The line to paste into a script; "" for one machine, or if nothing fits."""
         row = self.chosen
+        if self.split is not None:
+            return self.split.line
         if row is None or row.method == "alone":
             return ""
         given = {"method": row.program, **row.settings}.items()
