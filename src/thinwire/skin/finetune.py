@@ -76,7 +76,9 @@ def fine_tune(clinic: Clinic, settings: FineTuning, seed: int, folder: Path) -> 
     data = [(c.record.label, c.fold, annotated(c.record)) for c in clinic.cases], frozen.digests()
     views_of = [member[1:] for member in frozen.members]
     name = _digest(settings, seed, views_of, data)  # ranks that differ in it refuse each other
-    folder /= _digest(name, loop.size(), [Path(path).name for path in views.paths])
+    # Images of more than 8 bits that are scaled in another way are other images.
+    files = [f"{Path(r.path).name}{r.levels or ''}" for r in views.records]
+    folder /= _digest(name, loop.size(), files)
     loop.distribute(
         model, optimizer, method=settings.method, name=name, deadline=_DEADLINE, progress=False
     )
