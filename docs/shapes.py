@@ -13,6 +13,9 @@ from pathlib import Path
 
 from PIL import Image, ImageDraw
 
+from thinwire.vision import read_images, train_test
+from thinwire.vision.task import VisionTask
+
 PICTURE = Path(__file__).parent / "images/federated.png"
 CORNERS = {"disc": 40, "square": 4, "triangle": 3}
 IMAGES, SIDE = 400, 96
@@ -39,9 +42,8 @@ def draw_images(folder: Path) -> None:
         mask.save(folder / f"masks/{number}.png")
 
 
-def tile(files: list[Path]) -> Image.Image:
-    """The first pictures, in rows."""
-    pictures = [Image.open(file) for file in files[: COLUMNS * ROWS]]
+def tile(pictures: list[Image.Image]) -> Image.Image:
+    """The pictures in rows."""
     width, height = (side + GAP for side in pictures[0].size)
     sheet = Image.new("RGB", (COLUMNS * width - GAP, ROWS * height - GAP), "white")
     for place, picture in enumerate(pictures):
@@ -55,7 +57,9 @@ def main() -> None:
         draw_images(data)
         command = [sys.executable, "-m", "thinwire", "fed", "train", str(data), "--out", str(out)]
         subprocess.run([*command, *OPTIONS.split()], check=True)
-        sheet = tile(sorted((out / "predictions").iterdir()))
+        task, (_, test) = VisionTask.load(out / "model"), train_test(read_images(data))
+        spaced = test.records[:: len(test) // (COLUMNS * ROWS)][: COLUMNS * ROWS]
+        sheet = tile([task.draw(record) for record in spaced])
         sheet.quantize(128, dither=Image.Dither.NONE).save(PICTURE, optimize=True)
 
 
