@@ -35,12 +35,16 @@ PACKAGE_OF = {
     "huggingface_hub": "huggingface-hub",
     "yaml": "pyyaml",
     "faster_coco_eval": "faster-coco-eval",
+    "pillow_heif": "pillow-heif",
+    "segmentation_models_pytorch": "segmentation-models-pytorch",
 }
 """Import name to distribution, where they differ."""
 
 OPTIONAL = (
     "pandas",
     "pillow",
+    "pillow-heif",
+    "segmentation-models-pytorch",
     "scipy",
     "transformers",
     "lightning",
