@@ -190,7 +190,7 @@ class UsualSize:
         if self._kind == "change of buffers":  # variances of inputs that nobody has normalized
             return 1e4 * math.sqrt(self._numel)
         if self._kind == "gradient":
-            return 1e3 * self._weights * update.steps
+            return max(1e3 * self._weights, 3 * math.sqrt(self._numel)) * update.steps
         adam = update.lr * update.steps * math.sqrt(self._numel)  # moves each weight by the rate
         return 10 * max(self._weights, adam)
 
