@@ -120,9 +120,7 @@ def _check_script(context: typer.Context, script: list[str] | None) -> None:
         )
     for name in _FOR_TASKS:
         if name in given:
-            raise InputError(
-                f"--{name} is for tasks; a script's own options follow the script"
-            )
+            raise InputError(f"--{name} is for tasks; a script's own options follow the script")
 
 
 def serve(
