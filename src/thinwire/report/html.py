@@ -27,6 +27,7 @@ from thinwire.report.compare import Comparison
 from thinwire.report.curves import AXES, METRICS, Curve, curves_of
 from thinwire.report.gantt import MAX_ROWS, gantt
 from thinwire.report.pages import fill
+from thinwire.report.profiles import profile_tables, split_name
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Run
 from thinwire.report.replay import replay
@@ -85,6 +86,7 @@ def report_html(record: Record, comparison: Comparison) -> str:
         steps=steps,
         phases=phases,
         workers=[(run, worker_table(rows)) for run, rows in first_runs(record)],
+        profiles=list(profile_tables(record)),
         logged=list(_logged_charts(record)),
         wire_models=sorted({run.start.wire_model for run in record.runs if run.start.wire_model}),
         columns=columns_of(comparison),
@@ -241,9 +243,10 @@ def _logged_of(run: RunRecord) -> dict[str, dict[str, list[tuple[float, float]]]
         who = f"worker {line.rank}" if line.rank < size else "server"
         if line.rank > size:
             who = f"server {line.rank - size}"
-        for name, value in line.values.items():
+        for key, value in line.values.items():
+            about, name = split_name(key)
             if math.isfinite(value):
-                found.setdefault(name, {}).setdefault(who, []).append((line.time, value))
+                found.setdefault(name, {}).setdefault(about or who, []).append((line.time, value))
     return found
 
 

@@ -18,6 +18,7 @@ from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
 from thinwire.report.predicted import predicted_table
+from thinwire.report.profiles import profile_tables
 from thinwire.report.reader import Record, read_record
 from thinwire.report.sample import print_samples
 from thinwire.report.summary import curves_csv, summary_csv, summary_json
@@ -102,7 +103,7 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
         console.print(Text(f"No room here for: {', '.join(hidden)}; the page has them."))
     for remark in remarks(comparison, record):
         console.print(Text(plain(remark, console)))
-    for title, table in workers_tables(record):
+    for title, table in [*workers_tables(record), *profile_tables(record)]:
         console.print()
         console.print(Text(plain(title, console)))
         console.print(table)

@@ -1,0 +1,137 @@
+"""ASHL in a script: steps by speed, both stages, the loss by itself, and barriers."""
+
+from __future__ import annotations
+
+import io
+import warnings
+
+import pytest
+import torch
+from rich.console import Console
+from torch import nn
+
+import thinwire as tw
+from thinwire.loop import pacing
+from thinwire.loop._running import running_loop
+from thinwire.methods.meetings import Meetings, Place, numbers_of
+from thinwire.report import read_record, render
+from thinwire.report.profiles import profile_tables
+from thinwire.testing.processes import run_processes
+
+STEPS = 100
+
+
+def pair():
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def loss_of(model):
+    x = torch.randn(8, 4)
+    return (model(x) - x.sum(1, keepdim=True)).square().mean()
+
+
+def step(model, optimizer):
+    optimizer.zero_grad()
+    loss_of(model).backward()
+    optimizer.step()
+
+
+def by_speed(rank, folder):
+    """Rank 1 says that it is three times as slow. No loss is logged."""
+    model, optimizer = pair()
+    scheduler, own = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.5, STEPS), 0
+    pacing.Pacer._step_time = lambda pacer: 1 + 2 * rank
+    with tw.distribute(model, optimizer, method="ashl", coarse=2, threshold=0.5, record=folder):
+        for steps in tw.rounds(STEPS):
+            for _ in steps:
+                step(model, optimizer)
+                scheduler.step()
+                own += 1
+    return own, scheduler.last_epoch, model.weight[0].tolist()
+
+
+def with_barriers(rank):
+    """No rank may be a cycle ahead, and all meet after each step."""
+    model, optimizer = pair()
+    with tw.distribute(model, optimizer, method="ashl", threshold=99.0, bound=0, deadline=20):
+        for _ in range(60):
+            step(model, optimizer)
+            tw.total(steps=1)
+    return model.weight[0].tolist()
+
+
+def everything(rank, size, folder):
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    return {"by speed": by_speed(rank, folder), "barriers": with_barriers(rank)}
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("record")
+    results = run_processes(everything, 2, folder, deadline=120)
+    assert all(isinstance(each, dict) for each in results), results
+    return *results, folder
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_faster_rank_takes_more_steps_and_all_end_with_one_trained_model(found):
+    fast, slow = (each["by speed"] for each in found[:2])
+    assert (fast[0], slow[0]) == (8 + 138, 8 + 46)  # the first round is divided equally
+    assert fast[1] == slow[1] == STEPS
+    assert fast[2] == slow[2] == pytest.approx([1] * 4, abs=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_staleness_bound_gives_way_to_barriers(found):
+    assert found[0]["barriers"] == found[1]["barriers"] == pytest.approx([1] * 4, abs=0.2)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_report_shows_each_workers_profile_and_the_switch(found):
+    ((_, table),) = profile_tables(read_record(found[2]))
+    workers, stages, _, _, steps, _ = (list(column.cells) for column in table.columns)
+    assert (workers[-2:], stages[-2:]) == (["0", "1"], ["fine", "fine"])
+    assert min(map(int, steps[-2:])) == 2  # the slowest worker takes `fine` steps
+    files = render(found[2], console=Console(file=(shown := io.StringIO()), width=120)).files
+    for text in (shown.getvalue(), files[0].read_text()):
+        assert "the fine stage began after" in text
+        assert "planned steps" in text
+
+
+def test_the_loss_is_the_unscaled_sum_of_a_steps_backward_passes():
+    model, optimizer = pair()
+    scaler, plain = torch.GradScaler("cpu"), torch.Tensor.backward
+    with warnings.catch_warnings(action="ignore"), tw.distribute(model, optimizer, method="ashl"):
+        for _ in range(2):
+            losses = [loss_of(model) / 2 for _ in range(2)]
+            for loss in losses:
+                scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            assert running_loop("the test").worker.loss == pytest.approx(sum(losses).item())
+    assert torch.Tensor.backward is plain
+
+
+@pytest.mark.parametrize(
+    ("other", "steps", "held"),
+    [
+        (Place(10), 4, True),
+        (Place(17), 4, False),  # it reaches step 20 before it commits again
+        (Place(10, stride=3), 4, False),
+        (Place(10, until=12), 4, False),  # its stride in the next round is unknown
+    ],
+)
+def test_a_rank_is_held_only_for_one_that_commits_before_its_step(other, steps, held):
+    meetings = Meetings()
+    meetings.committed(1, numbers_of(other))
+    meetings.replied(1, steps)
+    assert meetings.may_hold(0, [])  # a task's worker
+    meetings.committed(0, numbers_of(Place(20)))
+    assert meetings.may_hold(0, [1]) == held
+    assert not meetings.may_hold(0, [])
