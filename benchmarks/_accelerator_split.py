@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import os
 import tempfile
@@ -23,11 +24,11 @@ def gradients_of(model: Any, device: torch.device, half: torch.dtype | None) -> 
     import peft
 
     torch.manual_seed(1)
-    lora = peft.LoraConfig(r=4, target_modules="all-linear", init_lora_weights=False)
+    lora = peft.LoraConfig(r=4, target_modules=["v_proj"], init_lora_weights=False)
     model = peft.get_peft_model(model, lora).to(device).train()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.1)
     scaler = torch.GradScaler(device.type, init_scale=1024, enabled=half is not None)
-    for length in (9, 14, 5):
+    for length in (9, 14):
         ids = torch.randint(3, 100, (2, length)).to(device)
         with torch.autocast(device.type, half) if half else torch.enable_grad():
             loss = model(ids, labels=ids, use_cache=False).loss
@@ -37,17 +38,23 @@ def gradients_of(model: Any, device: torch.device, half: torch.dtype | None) -> 
     return {name: p.grad.cpu() for name, p in model.named_parameters() if p.grad is not None}
 
 
-def errors_of(folder: str, device: torch.device, cases: Any = CASES) -> dict[str, float]:
+def errors_of(
+    folder: str, device: torch.device, cases: Any = CASES, **options: Any
+) -> dict[str, float]:
     """On one rank, by case: its gradients' distance from the whole model's, over their norm."""
     from transformers import AutoModelForCausalLM
 
     from thinwire.split import split_pretrained
 
+    @functools.cache
+    def of_whole(half: torch.dtype | None) -> dict[str, Any]:
+        return gradients_of(AutoModelForCausalLM.from_pretrained(folder, **options), device, half)
+
     found = {}
     for case in cases:
         half, bits, _ = CASES[case]
-        whole = gradients_of(AutoModelForCausalLM.from_pretrained(folder), device, half)
-        own = gradients_of(split_pretrained(folder, bits=bits), device, half)
+        whole = of_whole(half)
+        own = gradients_of(split_pretrained(folder, bits=bits, **options), device, half)
         right, mine = (torch.cat([each[name].flatten() for name in own]) for each in (whole, own))
         found[case] = ((mine - right).norm() / right.norm()).item()
     return found

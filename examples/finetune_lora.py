@@ -104,7 +104,11 @@ def build(args: TrainingArguments, own: argparse.Namespace) -> Trainer:
 def main() -> None:
     args, own = parse()
     trainer = build(args, own)
-    trainer.train(args.resume_from_checkpoint or last_checkpoint(args.output_dir))
+    if own.split:  # only rank 0 has checkpoints, and its word counts
+        saved = any(Path(args.output_dir).glob("checkpoint-*/trainer_state.json"))
+        trainer.train(args.resume_from_checkpoint or saved)
+    else:
+        trainer.train(args.resume_from_checkpoint or last_checkpoint(args.output_dir))
     trainer.save_model()
     if trainer.is_world_process_zero():
         prompt = trainer.eval_dataset[0]["input_ids"][None, :12].to(args.device)

@@ -164,6 +164,34 @@ def own_files(root):
     return [name for name, p in model.named_parameters() if p.numel() and not p.is_meta]
 
 
+def merged(root):
+    """An adapter that was saved, loaded onto a split model, and merged into it."""
+    with_lora(split_pretrained(root / "llama")).save_pretrained(root / "adapter")
+    model = peft.PeftModel.from_pretrained(split_pretrained(root / "llama"), root / "adapter")
+    model.merge_and_unload().save_pretrained(root / "merged")
+
+
+def embedding_adapters(root):
+    """Rank 0 holds the tied embedding, too, and must not save its own untrained adapter of it."""
+
+    def run(model):
+        model = with_lora(
+            model, target_modules=["embed_tokens", "v_proj"], modules_to_save=["norm"]
+        )
+        trained(model.train(), steps=1)
+        model.save_pretrained(root / f"embedding {hasattr(model, '_split')}")
+
+    return both(root / "llama tied", run)
+
+
+def other_state(root):
+    model = split_pretrained(root / "llama")
+    optimizer = torch.optim.Adam(model.parameters())
+    optimizer.state[next(p for p in model.parameters() if p.is_meta)] = {"step": torch.ones(())}
+    model(**next(batches())).loss.backward()
+    optimizer.step()
+
+
 def other_batches(root):
     model = split_pretrained(root / "llama")
     ids = torch.full((1, 4), 5 + int(os.environ["RANK"]))
@@ -177,7 +205,7 @@ def program(rank, size, root):
         more += [own_loss, overflow, experts_saved, dropout, fewer_bits, own_files]
         cases["wrong cuts"] = lambda root: split_pretrained(root / "llama", cuts=[4])
         cases["other bits"] = lambda root: split_pretrained(root / "llama", bits=(4, 8)[rank])
-        more.append(other_batches)
+        more += [merged, embedding_adapters, other_state, other_batches]
     return each_case(cases | {case.__name__: case for case in more}, root)
 
 
@@ -266,6 +294,22 @@ def test_a_model_is_saved_in_pieces_under_the_names_that_it_came_with(runs, root
     whole_pretrained(root / "saved experts")
 
 
+def test_an_adapter_loads_onto_a_split_model_and_merges(runs, root):
+    assert [rank["merged"] for rank in runs[2]] == [None, None]
+    right = with_lora(whole_pretrained(root / "llama")).merge_and_unload().state_dict()
+    assert largest_difference(right, [whole_pretrained(root / "merged").state_dict()]) == 0
+
+
+def test_adapters_outside_the_layers_are_saved_by_the_rank_that_trained_them(runs, root):
+    from safetensors.torch import load_file
+
+    outcomes(runs, 2, "embedding_adapters")
+    whole, split = (
+        load_file(root / f"embedding {s}/adapter_model.safetensors") for s in (False, True)
+    )
+    assert largest_difference(whole, [split]) < 1e-6
+
+
 def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(runs):
     (early, late), draw, without = runs[2][0]["dropout"]
     (other_early, other_late), other_draw, _ = runs[2][1]["dropout"]
@@ -300,6 +344,7 @@ def test_mistakes_are_named(runs):
     found = runs[2][0]
     assert "2 ranks need 1 rising layer number from 1 to 3, such as [2]" in found["wrong cuts"]
     assert "the ranks differ in bits: 4 on rank 0, 8 on rank 1" in found["other bits"]
+    assert "has the state of another rank's layers" in found["other_state"]
     assert "ranks 0 and 1 have different batches" in found["other_batches"]
 
 

@@ -114,6 +114,7 @@ def sft(model, folder):
     return finished(trainer)
 
 
+PACKED = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
 BEST = {"load_best_model_at_end": True, "greater_is_better": True, "learning_rate": 0.3}
 
 
@@ -122,6 +123,11 @@ def cases(load, out):
     return {
         "lora": lambda root: train(with_lora(load(root / "llama")), root / out / "lora"),
         "best": lambda root: train(with_lora(load(root / "llama")), root / out / "best", **BEST),
+        "4 bits": lambda root: train(
+            with_lora(load(root / "llama", quantization_config=PACKED, device_map="auto")),
+            root / out / "4 bits",
+            max_steps=2,
+        ),
         "full": lambda root: train(load(root / "llama"), root / out / "full"),
         "sft": lambda root: sft(load(root / "mixtral"), root / out / "sft"),
     }
@@ -137,8 +143,8 @@ def resumed(root, name, model, out):
     return train(model, folder, resume=True)
 
 
-def exact(folder):
-    return split_pretrained(folder, bits="exact")
+def exact(folder, **options):
+    return split_pretrained(folder, bits="exact", **options)
 
 
 def program(rank, size, root):
@@ -197,7 +203,7 @@ def runs(tmp_path_factory):
     return outcomes
 
 
-@pytest.mark.parametrize("case", ["lora", "best", "full", "sft"])
+@pytest.mark.parametrize("case", ["lora", "best", "4 bits", "full", "sft"])
 def test_weights_logs_and_evaluations_are_those_of_one_process(runs, case):
     [whole], parts = runs(1, case), runs(2, case)
     assert largest_difference(whole["weights"], [part["weights"] for part in parts]) == 0

@@ -11,15 +11,17 @@ Shapes: R rows (tokens), W channels, K blocks of a row.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Sequence
 
 import torch
 from torch.nn import functional
 
+from thinwire._base.torch_internals import any_autocast
 from thinwire.seeds import generator_for
 
-__all__ = ["decode_hidden", "encode_hidden"]
+__all__ = ["decode_hidden", "encode_hidden", "without_autocast"]
 
 _BLOCK = 64
 _HUGE = 8.0
@@ -50,7 +52,7 @@ def encode_hidden(
     True
     """
     assert bits in (4, 8)
-    with torch.no_grad(), torch.autocast(hidden.device.type, enabled=False):
+    with torch.no_grad(), without_autocast(hidden.device):
         x_RW = hidden.reshape(-1, hidden.shape[-1]).float()
         kind_R = _kinds(x_RW, padding)
         parts = [kind_R, x_RW[kind_R == _APART].bfloat16()]
@@ -65,7 +67,7 @@ def decode_hidden(
 ) -> torch.Tensor:
     """The tensor of that shape and dtype which `encode_hidden` was given, nearly."""
     kind_R, apart, *rest = parts
-    with torch.no_grad(), torch.autocast(kind_R.device.type, enabled=False):
+    with torch.no_grad(), without_autocast(kind_R.device):
         x_RW = torch.zeros(len(kind_R), shape[-1], dtype=torch.float32, device=kind_R.device)
         x_RW[kind_R == _APART] = apart.float()
         for kind in (_TEXT, _PADDING):
@@ -73,6 +75,13 @@ def decode_hidden(
                 x_RW[chosen_R] = _restored(rest[:4], bits)
                 rest = rest[4:]
         return x_RW.to(dtype).view(*shape)
+
+
+def without_autocast(device: torch.device) -> contextlib.AbstractContextManager[object]:
+    """Turns autocast off where it is on; not every kind of device has it."""
+    return (
+        torch.autocast(device.type, enabled=False) if any_autocast() else contextlib.nullcontext()
+    )
 
 
 def _kinds(x_RW: torch.Tensor, padding: torch.Tensor | None) -> torch.Tensor:

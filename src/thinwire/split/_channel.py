@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -29,6 +29,7 @@ _DOING = {
     "outputs": "a forward pass without gradients",
     "evaluated": "evaluation",
     "norm": "the gradient's norm",
+    "trained": "the optimizer's step",
     "tied": "the optimizer's step",
     "step": "the optimizer's step",
     "overflow": "the optimizer's step",
@@ -117,6 +118,22 @@ class Channel:
         self.post_all(kind, facts, tensors)
         own = Message(kind, facts, [x.cpu() for x in tensors])
         return [own if rank == self.rank else self.wait(rank, kind) for rank in range(self.size)]
+
+    def compare(self, kind: str, settings: Mapping[str, Any]) -> None:
+        """Hold the ranks to equal values of the settings that they have in common. Blocks.
+
+        Raises:
+            InputError: on all ranks; names the first setting that differs.
+        """
+        own = {key: str(value) for key, value in settings.items()}
+        first, *others = (each.facts for each in self.share(kind, own))
+        for rank, theirs in enumerate(others, start=1):
+            for key, value in first.items():
+                if theirs.get(key, value) != value:
+                    raise InputError(
+                        f"the ranks differ in {key}: {value} on rank 0, {theirs[key]} on rank "
+                        f"{rank}. Start all ranks with the same model and arguments"
+                    )
 
     def of_rank_0(self, kind: str, facts: Any) -> Any:
         """Rank 0's value; all ranks call. Blocks the others."""

@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.fibers import inside_backward
 from thinwire._base.torch_internals import NORMS, UNSCALE, patch, require
+from thinwire.errors import InputError
 from thinwire.split._split import Split
 from thinwire.split._stage import in_own_backward
 
@@ -131,4 +132,18 @@ def _unscale(plain: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any)
 def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
     for split in _splits_of(optimizer):
         catch_up()
+        _check_state(optimizer, split)
         split.before_step()
+
+
+def _check_state(optimizer: torch.optim.Optimizer, split: Split) -> None:
+    """A state that another rank has saved would load, and leave this rank's to start from zero."""
+    known = [param for param, state in optimizer.state.items() if state]
+    if known and all(param.is_meta for param in known):
+        params = (param for group in optimizer.param_groups for param in group["params"])
+        if any(param.grad is not None for param in params):
+            raise InputError(
+                f"rank {split.channel.rank}'s optimizer has the state of another rank's layers. "
+                "On a split model, each rank saves and loads its own optimizer.state_dict(), and "
+                "resumes with the same cuts"
+            )

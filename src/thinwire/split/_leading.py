@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from thinwire._base.torch_internals import tree_map_only
+from thinwire.compress.hidden import without_autocast
 from thinwire.errors import InputError
 from thinwire.split._channel import Message, tensor_of
 from thinwire.split._gradients import catch_up
@@ -108,7 +109,9 @@ def _forward(split: Split, message: Message) -> None:
         if model.training != training:
             stack.callback(model.train, model.training)
             model.train(training)
-        stack.enter_context(torch.autocast(device.type, dtype, enabled=dtype is not None))
+        stack.enter_context(
+            torch.autocast(device.type, dtype) if dtype else without_autocast(device)
+        )
         with torch.no_grad(), split.stage.one_call(), contextlib.suppress(Sent):
             type(model).forward(model, *args, **kwargs)
 

@@ -28,6 +28,8 @@ from thinwire.wire.virtual.remote import RemoteComm
 _TIMED = 0.5
 """Seconds for which a device multiplies, and which a message must take to tell a link's rate."""
 _PROBES = (1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
+_PLENTY = 5e8
+"""Bytes per second beyond which a link is not timed more exactly."""
 _BESIDE_PRODUCTS = 1.25
 """A layer's time over that of its matrices: attention, norms and adapters come on top."""
 
@@ -158,14 +160,19 @@ def _time_link(channel: Channel, peer: int) -> tuple[float, float]:
         return channel.comm.now() - began
 
     empty = min(trip(0, 0) for _ in range(4))
-    rates = []
-    for forth in (1, 0):
+
+    def rate(forth: bool) -> float:
+        def timed(size: int) -> float:
+            return max(trip(size * forth, size * (not forth)) - empty, empty / 4, 1e-6)
+
         size, taken = 0, 0.0
         for size in _PROBES:  # the smaller ones also open TCP's window
-            taken = trip(size * forth, size * (1 - forth)) - empty
-            if taken > _TIMED / 2 + empty or size > 2e9 * taken:
+            taken = timed(size)
+            if taken > _TIMED / 2 + empty or size > _PLENTY * taken:
                 break
-        rates.append(size / max(taken, 1e-6))
+        return size / min(taken, timed(size))  # one pause must not cost a run its exactness
+
+    rates = rate(forth=True), rate(forth=False)
     channel.post(peer, "probed")
     return min(rates), empty / 2
 

@@ -104,13 +104,14 @@ def whole_adapters(split: Split, model: Any, **options: Any) -> dict[str, torch.
     from peft import get_peft_model_state_dict
 
     state = model.state_dict(keep_vars=True)
-    wanted = {
+    saved = {
         id(x)
         for name in model.peft_config
         for x in get_peft_model_state_dict(model, state, name, **options).values()
-        if x.is_meta
     }
-    names = {id(x): k for k, x in split.model.state_dict(keep_vars=True).items() if id(x) in wanted}
+    # Not only what has no data here: rank 0 holds a tied embedding, but doesn't train its adapter.
+    own = split.model.state_dict(keep_vars=True)
+    names = {id(x): k for k, x in own.items() if id(x) in saved and 0 not in split.ranks_of(k)}
     found = fetch_weights(split, list(names.values()))
     _check_complete(list(names.values()), found, None)
     return {k: found[names[id(x)]] if id(x) in names else x.detach() for k, x in state.items()}

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import tree_map_only
-from thinwire.compress.hidden import decode_hidden, encode_hidden
+from thinwire.compress.hidden import decode_hidden, encode_hidden, without_autocast
 from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.split._channel import Channel
@@ -302,7 +302,7 @@ class Stage:
     def _backward(self) -> None:
         _, (number, given, form), tensors = self.channel.wait(self.channel.rank - 1, "gradient")
         batch = self._due.pop(number)
-        with self.time.counting(), torch.autocast(self.device.type, enabled=False):
+        with self.time.counting(), without_autocast(self.device):
             outputs = [x for x, has in zip(batch.went, given, strict=True) if has]
             with own_backward():
                 torch.autograd.backward(outputs, self._unpacked(form, tensors))

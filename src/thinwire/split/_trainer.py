@@ -35,7 +35,7 @@ _LAUNCHERS = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "M
 _REFUSED = ("deepspeed", "fsdp", "torch_compile", "auto_find_batch_size")
 _EQUAL = re.compile(
     r"(?!per_|dataloader_|ddp_).*(_steps|_strategy|_epochs|seed|learning_rate|_decay|_norm)"
-    r"|adam_.*|lr_.*|warmup_.*|fp16|load_best_model_at_end|eval_on_start|save_only_model"
+    r"|optim|adam_.*|lr_.*|warmup_.*|fp16|load_best_model_at_end|eval_on_start|save_only_model"
 )
 """The arguments that must be equal on all ranks. Batches are compared by themselves."""
 _STATE = "trainer_state.json"
@@ -163,7 +163,8 @@ class _SplitTrainer:
             raise InputError(
                 "leave ThinwireCallback out: it joins replicas, and a split model has none"
             )
-        self._compare_arguments()
+        arguments = vars(self._trainer.args).items()
+        self._channel.compare("Trainer.train", {k: v for k, v in arguments if _EQUAL.fullmatch(k)})
         found = self._checkpoint(resume_from_checkpoint) if self._channel.rank == 0 else None
         found = self._channel.of_rank_0("the start of training", found)
         with self._brought(found) if found else contextlib.nullcontext() as folder:
@@ -171,17 +172,6 @@ class _SplitTrainer:
                 self._keep_bits(Path(folder) / FACTS)
             out = plain(folder, *args, **kwargs)
         return out._replace(training_loss=out.metrics["train_loss"])
-
-    def _compare_arguments(self) -> None:
-        own = {k: str(v) for k, v in vars(self._trainer.args).items() if _EQUAL.fullmatch(k)}
-        first, *others = (each.facts for each in self._channel.share("Trainer.train", own))
-        for rank, theirs in enumerate(others, start=1):
-            for key in first:
-                if theirs.get(key, first[key]) != first[key]:
-                    raise InputError(
-                        f"the ranks differ in {key}: {first[key]} on rank 0, {theirs[key]} on "
-                        f"rank {rank}. Start all ranks with the same arguments"
-                    )
 
     def training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         stage, step = self._split.stage, self._trainer.state.global_step

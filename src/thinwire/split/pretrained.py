@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
-import hashlib
 import itertools
-import json
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
@@ -16,7 +14,6 @@ import torch
 from thinwire.errors import InputError
 from thinwire.extras import needs
 from thinwire.planner.pipeline import Pipeline, best_pipeline
-from thinwire.split._channel import Channel
 from thinwire.split._gradients import catch_up, watch
 from thinwire.split._layout import layout_of
 from thinwire.split._machines import costs_of, measure, memory_in_use, own_device
@@ -94,7 +91,8 @@ def split_pretrained(
         options["device_map"] = {"": device}
     dtype = _dtype_of(options, config)
     settings = {"cuts": cuts and list(cuts), "bits": bits, "tokens": tokens, "full": full}
-    _compare(channel, settings | {"dtype": dtype, "the model's config": _digest(config)})
+    settings |= {"dtype": dtype, "bits of the weights": _bits_of(packed)}
+    channel.compare("split_pretrained", settings | _facts_of(config))
 
     with torch.random.fork_rng(devices=[]):  # the script's draws stay those of one process
         torch.default_generator.manual_seed(0)
@@ -163,25 +161,11 @@ def _check_memory(name: str, pipeline: Pipeline) -> None:
             )
 
 
-def _compare(channel: Channel, settings: Mapping[str, Any]) -> None:
-    own = {key: str(value) for key, value in settings.items()}
-    first, *others = (each.facts for each in channel.share("split_pretrained", own))
-    for rank, theirs in enumerate(others, start=1):
-        for key in first:
-            if theirs[key] != first[key]:
-                raise InputError(
-                    f"the ranks differ in {key}: {first[key]} on rank 0, {theirs[key]} on rank "
-                    f"{rank}. Give split_pretrained the same model and arguments on all ranks"
-                )
-
-
-def _digest(config: Any) -> str:
-    values = {k: v for k, v in config.to_dict().items() if k not in _NOT_COMPARED}
-    text = json.dumps(values, sort_keys=True, default=str)
-    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
-
-
-_NOT_COMPARED = ("_name_or_path", "transformers_version")
+def _facts_of(config: Any) -> dict[str, Any]:
+    """What says which model it is, and not where it lies or who wrote it."""
+    values = config.get_text_config().to_dict().items()
+    own = ("_name_or_path", "transformers_version", "quantization_config")
+    return {f"the model's {key}": value for key, value in values if key not in own}
 
 
 def _dtype_of(options: Mapping[str, Any], config: Any) -> torch.dtype:
