@@ -182,7 +182,7 @@ def distribute(
     return Distributed(model, optimizer)
 
 
-_DEFAULTS = dict(distribute.__kwdefaults__ or {}) | {"method": "ssgd"}
+_DEFAULTS: dict[str, Any] = dict(distribute.__kwdefaults__ or {}) | {"method": "ssgd"}
 
 
 def _check_samples(samples: int, method: Method) -> None:
