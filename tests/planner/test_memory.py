@@ -121,3 +121,13 @@ def test_outer_state_counts_where_it_is_kept():
 def test_16_bits_halve_the_frozen_weights():
     job = replace(make_workload("llama3.1-8b+lora16"), precision="bf16")
     assert peak_memory(job).weights == 2 * 8_030_261_248 + 4 * 41_943_040
+
+
+def test_the_buckets_of_a_trainer_are_counted_and_named_where_they_do_not_fit():
+    job = make_workload(params=10**8, step_time=20.0)  # 2 GB in a loop of one's own
+    assert (peak_memory(job).buckets, peak_memory(job, "localsgd").buckets) == (0, 4e8)
+    for memory, tight in ("2.2 GB", True), ("8 GB", False):
+        text = str(tw.plan(gpus(*[f'gpu = "t4", memory = "{memory}"'] * 2), params=10**8,
+                           step_time=20.0))  # fmt: skip
+        assert "buckets add 400 MB" in " ".join(text.split())
+        assert ("too much for n0, n1" in " ".join(text.split())) == tight

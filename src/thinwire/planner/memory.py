@@ -38,6 +38,8 @@ class Memory:
         activations: or the temporary tensors of the optimizer or the method, where these are more.
         method: its own state on the device.
         host: its own state in main memory.
+        buckets: what DistributedDataParallel adds on the device, and so every Trainer of several
+            ranks. A loop with `distribute` has none, so `device` leaves them out.
     """
 
     weights: float
@@ -46,6 +48,7 @@ class Memory:
     activations: float
     method: float
     host: float
+    buckets: float = 0.0
 
     @property
     def device(self) -> float:
@@ -61,9 +64,20 @@ class Memory:
         device, host = node.memory or math.inf, node.host_memory or math.inf
         return self.on(node) <= device and self.host <= host
 
+    def fits_ddp(self, node: Node) -> bool:
+        """Whether the node can hold it with the buckets."""
+        return replace(self, gradients=self.gradients + self.buckets).fits(node)
+
     def __str__(self) -> str:
         names = {"method": "method state", "host": "method state in main memory"}
-        return ", ".join(f"{names.get(k, k)} {format_size(v)}" for k, v in vars(self).items() if v)
+        parts = [(names.get(k, k), v) for k, v in vars(self).items() if v and k != "buckets"]
+        text = ", ".join(f"{name} {format_size(size)}" for name, size in parts)
+        if self.buckets:
+            text += (
+                f". Under a Trainer or DDP, buckets add {format_size(self.buckets)}, which makes "
+                f"{format_size(self.device + self.buckets)}"
+            )
+        return text
 
 
 def peak_memory(job: Workload, method: str = "alone", samples: int | None = None) -> Memory:
@@ -86,6 +100,7 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
         activations=max(passes, update, largest, job.num_params * _TEMPORARY.get(method, 0)),
         method=job.num_params * (0 if method in HOST_BYTES else _ON_DEVICE.get(method, 4)),
         host=job.num_params * HOST_BYTES.get(method, 0),
+        buckets=0 if method == "alone" else trained,
     )
 
 
