@@ -6,8 +6,8 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable
-from types import FunctionType, MethodType, ModuleType
+from collections.abc import Callable, Iterable, Sequence
+from types import ModuleType
 from typing import Any, TypeAlias
 
 import torch
@@ -20,6 +20,12 @@ _wrappers: dict[Any, Callable[..., Any]] = {}
 
 _arounds: dict[Any, list[Around]] = {}
 """By wrapper."""
+
+_Place: TypeAlias = tuple[dict[str, Any], str, Callable[..., Any]]
+"""A module's names, one of them, and the wrapper that belongs there."""
+
+_found: dict[Any, dict[str, list[_Place]]] = {}
+"""By the wrappers of one `intercept` and by module. Searching thousands of modules is slow."""
 
 
 def intercept(home: ModuleType, names: Iterable[str], around: Around) -> Callable[[], None]:
@@ -37,12 +43,16 @@ def intercept(home: ModuleType, names: Iterable[str], around: Around) -> Callabl
     wrappers = [_wrapper_of(name, getattr(home, name)) for name in names if hasattr(home, name)]
     for wrapper in wrappers:
         _arounds[wrapper].append(here)
-    _rebind(home, {vars(wrapper)["__wrapped__"]: wrapper for wrapper in wrappers})
+    for names_there, key, wrapper in _places(home, wrappers):
+        if names_there.get(key) is vars(wrapper)["__wrapped__"]:
+            names_there[key] = wrapper
 
     def stop() -> None:
         for wrapper in wrappers:
             _arounds[wrapper].remove(here)
-        _rebind(home, {each: vars(each)["__wrapped__"] for each in wrappers if not _arounds[each]})
+        for names_there, key, wrapper in _places(home, wrappers):
+            if names_there.get(key) is wrapper and not _arounds[wrapper]:
+                names_there[key] = vars(wrapper)["__wrapped__"]
 
     return stop
 
@@ -71,13 +81,20 @@ def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     return _wrappers[function]
 
 
-def _rebind(home: ModuleType, new: dict[Any, Any]) -> None:
-    """Replace functions wherever a module names them. torch's own modules keep theirs, so that a
-    function which calls another is seen once."""
-    for name, module in list(sys.modules.items()) if new else ():
-        if issubclass(type(module), ModuleType) and (module is home or name[:6] != "torch."):
+def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_Place]:
+    """Where modules name these functions, wrapped or not. torch's own modules are left out, so that
+    a function which calls another is seen once."""
+    found = _found.setdefault(tuple(wrappers), {})
+    meant = {id(x): each for each in wrappers for x in (each, vars(each)["__wrapped__"])}
+    for name, module in list(sys.modules.items()):
+        # A script may import anything at any time; a library has done so when it is loaded.
+        due = name not in found or name == "__main__" or module is home
+        if (
+            due
+            and issubclass(type(module), ModuleType)
+            and (module is home or name[:6] != "torch.")
+        ):
             names = ModuleType.__getattribute__(module, "__dict__")  # a lazy module stays unloaded
-            for key, value in list(names.items()):
-                kind = type(value)
-                if kind is FunctionType or (kind is MethodType and module is home):
-                    names[key] = new.get(value, value)
+            named = () if meant.keys().isdisjoint(map(id, names.values())) else list(names.items())
+            found[name] = [(names, key, meant[id(x)]) for key, x in named if id(x) in meant]
+    return [place for places in found.values() for place in places]
