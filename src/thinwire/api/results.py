@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console, RenderableType
 
 from thinwire._base.files import check_file, write_file
+from thinwire._base.tables import cell_text
 from thinwire.extras import needs
 from thinwire.report import render
 from thinwire.report.figures import curves_svg
@@ -144,7 +145,7 @@ def _recording() -> Console:
 
 def _rows(text: str) -> list[dict[str, Any]]:
     return [
-        {key: cell if key in _TEXT_COLUMNS else _value(cell) for key, cell in row.items()}
+        {key: (cell_text if key in _TEXT_COLUMNS else _value)(cell) for key, cell in row.items()}
         for row in csv.DictReader(io.StringIO(text))
     ]
 
