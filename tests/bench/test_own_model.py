@@ -71,6 +71,16 @@ def test_a_card_has_both_rows_and_is_compared_only_with_its_like(tmp_path):
         compare(found, card("plain", batch=2, only="inference"))
 
 
+@pytest.mark.slow
+def test_a_hugging_face_folder_is_timed_from_its_config(tmp_path):
+    pytest.importorskip("transformers")
+    config = '"vocab_size": 50, "n_positions": 8, "n_embd": 16, "n_layer": 1, "n_head": 2'
+    (tmp_path / "config.json").write_text(f'{{"model_type": "gpt2", {config}}}')
+    found = measure_device("cpu", model=str(tmp_path), batch=3, seconds=0.01, passes=1)
+    assert [(row.error, row.samples, row.flops > 0) for row in found.rows] == [("", 3, True)] * 2
+    assert found.about["model"].endswith("inputs of 3×8")
+
+
 def test_samples_are_those_of_the_inputs():
     assert own_model("mine:with_inputs").samples == 5
     assert own_model("mine:time_first", batch=3, sequence=7).samples == 3

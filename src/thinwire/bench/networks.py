@@ -332,7 +332,8 @@ def ctc_loss(scores: Tensor, labels: Tensor) -> Tensor:
     batch, frames, _ = scores.shape
     text = labels[:, : frames // 4].clamp(min=1)
     logs = scores.log_softmax(-1).transpose(0, 1)
-    return F.ctc_loss(logs, text, (frames,) * batch, (text.shape[1],) * batch)
+    heard, written = (torch.full((batch,), n, device="cpu") for n in (frames, text.shape[1]))
+    return F.ctc_loss(logs, text, heard, written)
 
 
 def training(
