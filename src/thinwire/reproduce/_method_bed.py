@@ -45,8 +45,8 @@ def train_digits(
 
 
 def _accuracy(run: Trained) -> float:
-    """Percent; 0 if the run diverged, or its workers ended with different models."""
-    return 100 * run.evals[-1].accuracy if run.end and run.end.agree else 0.0
+    """Percent; 0 if the run diverged, was never tested, or ended with different models."""
+    return 100 * run.evals[-1].accuracy if run.evals and run.end and run.end.agree else 0.0
 
 
 def _sent(run: Trained) -> int:
