@@ -1,0 +1,37 @@
+"""Results of long runs, kept in a file of JSON lines so that each run is made once."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+Row = dict[str, Any]
+
+
+class StoredRows:
+    """Finished runs. A row counts only for the very settings that it was made with.
+
+    Args:
+        file: has one row a line, and is only appended to. Files of several machines can be joined.
+    """
+
+    def __init__(self, file: Path):
+        self._file = file
+
+    def find(self, settings: Row) -> Row | None:
+        """The result of a run with these settings, or None if none has finished."""
+        lines = self._file.read_text().splitlines() if self._file.exists() else []
+        rows = (json.loads(line) for line in lines if line.strip())
+        return next((row["result"] for row in rows if row["settings"] == settings), None)
+
+    def get(self, settings: Row, run: Callable[[], Row]) -> Row:
+        """The stored result, or else that of `run`, which is stored."""
+        result = self.find(settings)
+        if result is None:
+            result = run()
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            with self._file.open("a") as file:
+                file.write(json.dumps({"settings": settings, "result": result}) + "\n")
+        return result
