@@ -218,3 +218,20 @@ def test_a_tree_larger_than_a_request_arrives_with_its_shapes_and_types():
         torch.testing.assert_close(sites.ask(tree), {"echo": tree}, rtol=0, atol=0)
         sites.stop()
         assert not link._store.store
+
+
+@pytest.mark.parametrize("with_keys", [False, True])
+def test_a_site_that_was_killed_replaces_its_own_session_at_once(tmp_path, with_keys):
+    new_keys(tmp_path, ["north"])
+    keys = read_keys(tmp_path / "server.key", ServerKeys) if with_keys else None
+    own = read_keys(tmp_path / "north.key", SiteKeys) if with_keys else None
+    file = tmp_path / "session"
+    with superlink(HERE, keys) as link, SuperNode(link.address, own, file).connected():
+        (old,) = link.sessions()
+        if with_keys:
+            stranger = SuperNode(link.address, own, tmp_path / "other")
+            with pytest.raises(ThinwireError, match="another client"), stranger.connected():
+                pass
+        with SuperNode(link.address, own, file).connected():
+            (new,) = link.sessions()
+    assert new != old

@@ -23,6 +23,7 @@ from thinwire.federated.privacy.terms import Limits
 from thinwire.federated.study import train_images
 from thinwire.serve.address import Address
 from thinwire.vision import read_images
+from thinwire.vision.task import ModelSettings, VisionTask
 
 pytestmark = pytest.mark.slow
 MODEL = {"model": "small", "size": 8}
@@ -238,6 +239,28 @@ def test_the_model_predicts_and_a_bad_file_is_named(deploy, data, tmp_path):
     assert set(last) == {"image", "error"}
     with pytest.raises(InputError, match="--masks is for segmentation"):
         list(fed.predict(run.folder / "south" / "model", [broken], "cpu", masks=tmp_path))
+
+
+def test_masks_and_boxes_are_predicted_in_the_images_own_pixels(tmp_path):
+    Image.new("RGB", (50, 30)).save(photo := tmp_path / "photo.png")
+    for task in ("segmentation", "detection"):
+        chosen = ModelSettings(task=task, classes=("a", "b"), model="small", size=32)
+        vision = VisionTask(chosen)
+        for name, x in vision.model.named_parameters():
+            if name.endswith(("classifier.bias", "cls_logits.bias")):
+                x.data[-1] = 50  # it finds the class b everywhere
+        vision.save(tmp_path / task)
+    (found,) = fed.predict(tmp_path / "segmentation", [photo], "cpu", masks=tmp_path / "masks")
+    assert found["areas"] == {"a": 0, "b": 1}
+    assert np.array_equal(Image.open(found["mask"]), np.ones((30, 50)))
+    with pytest.raises(InputError, match="is one of the images"):
+        list(fed.predict(tmp_path / "segmentation", [photo], "cpu", masks=tmp_path))
+    some, none = (
+        next(fed.predict(tmp_path / "detection", [photo], "cpu", confidence=least))["boxes"]
+        for least in (0.2, 1.0)
+    )
+    assert ({box["label"] for box in some}, none) == ({"b"}, [])
+    assert 32 < max(box["box"][2] for box in some) <= 50
 
 
 @pytest.mark.parametrize("name", ["/../x", "a\\b", "", "a\nb", "all sites"])

@@ -177,6 +177,7 @@ def join(
     from thinwire.federated.flower.transport import SuperNode, check_local
     from thinwire.federated.privacy.gate import Gate
     from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.patients import on_own_scales
     from thinwire.federated.privacy.terms import Limits, Terms
     from thinwire.run.devices import choose_device
     from thinwire.vision import read_images
@@ -188,7 +189,7 @@ def join(
     if keys is None:
         check_local(server)
     device = str(choose_device(device))
-    images = (read or read_images)(path)
+    images = on_own_scales((read or read_images)(path))
     name = secrets.name if secrets else name or (images.root.name if path.is_dir() else path.stem)
     folder = out or Path(f"runs/site-{name}")
     _check_name(name)

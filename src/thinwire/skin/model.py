@@ -46,7 +46,7 @@ class SkinModel:
             for source in images[start : start + _BATCH]:
                 results.append({"image": None if isinstance(source, bytes) else str(source)})
                 try:
-                    image, size = open_image(source), image_size(source)
+                    image, size = open_image(source, self.encoders.levels), image_size(source)
                 except ImageError as error:
                     results[-1]["error"] = error.problem
                     continue

@@ -28,7 +28,10 @@ def protection(terms: Terms, names: Sequence[str], num_rounds: int) -> dict[str,
     return {
         "sites": {name: vars(Attendance(rounds=rounds)) for name in names},
         "privacy": terms.summary(),
-        "protection": [*terms.sentences(), *(f"A clinic sent {text}." for text in listed(terms))],
+        "protection": [
+            *terms.sentences(),
+            *(f"Sent by a clinic: {text}." for text in listed(terms)),
+        ],
     }
 
 

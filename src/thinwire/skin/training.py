@@ -228,6 +228,7 @@ def _within_budget(
     about = private.scores_of(site, fits) | protection(terms, list(examples), total.count)
     about |= {"verdict": headline(about), "notes": [private.LEFT_OUT, private.NOT_COVERED]}
     about["notes"] += note_on_shared((c.record.group for c in own) for own in parts.values())
+    site.encoders.keep_levels(case.record for case in site.cases)
     results = write_private_folder(out, site.classes, site.encoders, fit, about)
     return results | {"notes": [*flaws, *results["notes"]]}
 
@@ -291,6 +292,8 @@ def write_figures(
         )
     full = results | {"notes": [*private_notes, *results["notes"]]}
     page = report_page(full | {"private": bool(examples or private_notes)}, examples or {})
+    if site.cases:  # a server has none, and its model scales images as the clinics did
+        site.encoders.keep_levels(case.record for case in site.cases)
     try:
         save_model(out, site.classes, site.encoders, site.weights, fit)
         write_whole(out / "results.json", json.dumps(results).encode())

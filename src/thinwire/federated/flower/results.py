@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -114,7 +114,7 @@ class Results:
             for name, x in scores[ALL].by_class.items():
                 count, interval = assessed.class_counts[name], assessed.class_intervals.get(name)
                 table.add_row(name, f"{count:,}", share(x), ends(interval))
-            found.append(("By class", "Intervals take all images for independent.", table))
+            found.append(("By class", "The intervals treat all images as independent.", table))
         rounds = Table("round", "time", "loss", "sites", "up", "down", "left out")
         for each in self.rounds:
             loss = "–" if math.isnan(each.loss) else f"{each.loss:.4f}"
@@ -131,11 +131,14 @@ class Results:
             return []
         curves = [Curve.through("loss", points)]
         x, y = Axis.along(curves, "round"), Axis.around([loss for _, loss in points])
+        x = replace(x, numbers=range(0, int(x.high) + 1, max(1, int(x.high) // 5)))
         return chart_pair(curves, {"loss": 4}, x, y, (320, 280), name="training loss by round")
 
     def _page(self) -> bytes:
         model = self.plan["model"]
-        sent = [f"A site sent {text}." for text in descriptions(self.terms, declared(self.terms))]
+        sent = [
+            f"Sent by a site: {text}." for text in descriptions(self.terms, declared(self.terms))
+        ]
         return sites_page(
             "thinwire · federated training between sites",
             self._verdict(),

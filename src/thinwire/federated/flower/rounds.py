@@ -27,7 +27,7 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
-from thinwire.vision.images import TASKS, in_order
+from thinwire.vision.images import OWN_EXTREMES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
 
@@ -126,6 +126,7 @@ class Coordinator:
         else:
             self._train_on_sums(sites, sums, server, plan)
         weights = Weights(server.model, settings.share)
+        task.levels = OWN_EXTREMES  # as the sites have scaled images of more than 8 bits
         task.save(self._out / "model", plan["category_ids"])
         request = {"step": "evaluate", "weights": weights.read(), "model": weights.digest}
         found, scored = self._tallies(sites, sums, request | {"plan": plan}, task)

@@ -15,11 +15,9 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
     """The data's own split, or else about a fifth of the patients as the test set.
 
     A budget bounds what one patient can change. Splits that balance classes or look for
-    near-duplicates don't fit it: there, one more patient can move many others. For the same
-    reason each image of more than 8 bits is scaled by its own extremes, not by those of the set.
+    near-duplicates don't fit it: there, one more patient can move many others.
     """
-    records = (replace(r, levels=OWN_EXTREMES) if r.levels else r for r in images)
-    images = replace(images, records=tuple(records))
+    images = on_own_scales(images)
     train, test = images.split("train", None), images.split("test") or images.split("val")
     if train and test:
         tested = {(r.client, r.group) for r in test if r.group}
@@ -30,6 +28,19 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
         images.subset(i for i, out in enumerate(held) if not out),
         images.subset(i for i, out in enumerate(held) if out),
     )
+
+
+def on_own_scales(images: ImageSet) -> ImageSet:
+    """Scale each image of more than 8 bits by its own extremes.
+
+    The set's common scale comes from its extreme images, and would have to be stored in the model.
+    """
+    if not any(record.levels for record in images):
+        return images
+    records = (replace(r, levels=OWN_EXTREMES) if r.levels else r for r in images)
+    notes = [note for note in images.notes if "more than 8 bits" not in note]
+    notes.append("Each image of more than 8 bits is scaled by its own extremes.")
+    return replace(images, records=tuple(records), notes=tuple(notes))
 
 
 def note_on_shared(parts: Iterable[Iterable[str | None]]) -> list[str]:

@@ -42,7 +42,8 @@ class Terms:
 
     def sentences(self) -> list[str]:
         """The protection, for reports and closing lines."""
-        found = ["Secure sums: the server saw only sums over the sites."] if self.secure else []
+        masked = "Secure sums: the server saw updates and scores only as sums over the sites."
+        found = [masked] if self.secure else []
         if budget := self.budget:
             whose = f"any {budget.shared_by} sites together" if self.secure else "each site"
             found.append(
