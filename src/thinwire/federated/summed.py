@@ -94,7 +94,9 @@ def weighted_update(
     if "loss" not in info:
         raise RefusalError(Kind.BEHIND if "resend" in info else Kind.MODEL)
     whole, share = job.tensors.get("params"), info["samples"] / request["samples"]
-    (change_P,) = group("change", reply.tensors) or [reply.tensors["params"] - whole]
+    (change_P,) = group("change", reply.tensors) or [
+        reply.tensors["params"] - job.tensors["params"]
+    ]
     first = torch.tensor([info["seen"], share * info["loss"]], dtype=torch.float64)
     rest = [share * x.double() for x in group("buffers", reply.tensors)]
     start = job.info["checksum"] if whole is None else checksum(whole)

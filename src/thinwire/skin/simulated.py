@@ -24,7 +24,7 @@ class SimulatedClinics:
     """
 
     def __init__(self, computes: Mapping[str, Compute]):
-        self.computes, self.sent = dict(computes), Counter[str]()
+        self.computes, self.sent = computes, Counter[str]()
         self._gates = {name: Gate(name) for name in computes}
 
     def gather(self, requests: Mapping[str, Any], deadline: float = math.inf) -> Iterator[Event]:
