@@ -109,9 +109,9 @@ def test_large_images_are_decoded_once_in_threads_and_to_the_same_pixels(make, m
     found = make("", {f"{'ab'[i % 2]}/{i}.png": pixels for i, pixels in enumerate(noise)})
     threads, load = [], ahead.load_image
 
-    def watched(*arguments):
+    def watched(*arguments, **options):
         threads.append(threading.current_thread())
-        return load(*arguments)
+        return load(*arguments, **options)
 
     monkeypatch.setattr(ahead, "load_image", watched)
     task = task_of("small")

@@ -182,7 +182,10 @@ def train_images(
         )
         log.begin("federated", settings.name, list(parts), table)
         result = simulate(workload, parts, settings, trace=True, **stage("federated"))
-        held = {name: [chosen.classes[i] for i in np.flatnonzero(n)] for name, n in counts.items()}
+        held = {
+            name: [chosen.classes[i] for i in np.flatnonzero(n).tolist()]
+            for name, n in counts.items()
+        }
         result.notes.extend(attendance.warnings(attendance.attendance(result.rounds, held)))
         federated = log.end(result)
         if not any(each.clients for each in federated.rounds):

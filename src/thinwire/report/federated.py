@@ -189,7 +189,7 @@ class FederatedReport:
         folder = self.record.folder / "predictions"
         files = {path.name: path for path in sorted(folder.glob("[0-9][0-9]*.jpg"))}
         try:
-            found = json.loads((folder / "examples.json").read_bytes())
+            found: dict[str, Any] = json.loads((folder / "examples.json").read_bytes())
         except (OSError, ValueError):  # early runs drew their captions into the pictures
             found = {"examples": [{"pictures": [name]} for name in files]}
         shown = [each for each in found["examples"] if set(each["pictures"]) <= files.keys()]

@@ -83,7 +83,7 @@ def examples_of(site: Clinic, fit: Fit, reply: dict[str, Any]) -> dict[str, list
         return [example(i) for i in order[np.argsort(turn, kind="stable")[:_EXAMPLES]]]
 
     right = scores.calls == scores.labels
-    inside = np.array([not site.cases[row].record.outside for row in rows], bool)
+    inside = np.array([not site.cases[row].record.outside for row in rows.tolist()], bool)
     return {"Right": best(right & inside), "Wrong": best(~right & inside)}
 
 

@@ -7,11 +7,12 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
 
+from PIL import Image
 from torch import Tensor
 
-from thinwire.vision.decode import load_image, worth_a_thread
-from thinwire.vision.images import Record
-from thinwire.vision.networks import to_pixels
+from thinwire.vision.decode import Source, image_size, load_image, worth_a_thread
+from thinwire.vision.images import Levels, Record
+from thinwire.vision.networks import Spec, input_size, to_pixels
 
 _MAX_WAITING = 1024
 
@@ -22,11 +23,18 @@ def _threads(process: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(min(8, os.cpu_count() or 1), "thinwire-decode")
 
 
-class DecodeAhead:
-    """Gives the same pixels, 3×size×size, whether or not an image was started."""
+def input_image(spec: Spec, source: Source, levels: Levels | None = None) -> Image.Image:
+    """An image at the size at which this network sees it."""
+    shaped = input_size(spec, 2, 1) != input_size(spec, 1, 1)  # only then is the header needed
+    size = input_size(spec, *image_size(source)) if shaped else spec["size"]
+    return load_image(source, size, levels=levels)
 
-    def __init__(self, size: int):
-        self._size = size
+
+class DecodeAhead:
+    """Gives the same pixels, whether or not an image was started. `spec` is the network's."""
+
+    def __init__(self, spec: Spec):
+        self._spec = spec
         self._started: dict[tuple[int, str], Future[Tensor]] = {}
 
     def start(self, records: Iterable[Record]) -> None:
@@ -44,4 +52,5 @@ class DecodeAhead:
         return started.result() if started else self._load(record)
 
     def _load(self, record: Record) -> Tensor:
-        return to_pixels(load_image(record, self._size), self._size).contiguous()
+        image = input_image(self._spec, record)
+        return to_pixels(image, image.size).contiguous()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import itertools
 import json
 import tempfile
 import warnings
@@ -25,6 +26,7 @@ from thinwire.vision.networks import Backbone, Network, Spec, library_model, sto
 
 _FORMAT = 1
 _IMAGENET = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
+_DEEPLAB = "deeplabv3plus"
 _TRANSFORMERS = ("convnext", "dinov2", "dinov2_with_registers", "resnet", "vit")
 
 
@@ -69,6 +71,10 @@ def load_network(
             )
         elif ":" in name and not saved and not name.startswith(("hf:", "hf-hub:")):
             spec, model = _custom(name, num_outputs, size)
+        elif name.startswith(_DEEPLAB) and not saved:
+            spec, model = _deeplab(name, task, size, pretrained)
+        elif (detr := _detr_config(name, saved)) is not None:
+            return _detr(name, detr, purpose, size, pretrained)
         else:
             spec, model = _find(name, size, pretrained, task != "classification")
             if legacy and not size and spec["library"] == "transformers" and "levels" not in spec:
@@ -161,10 +167,11 @@ def _saved(
     folder: Path, config: Spec, size: int | None, pretrained: bool, dense: bool | None
 ) -> tuple[Spec, Any]:
     """The backbone of a folder that thinwire wrote."""
-    if config["library"] in ("torchvision", "custom") or dense not in (None, config["dense"]):
+    whole = config["library"] in ("torchvision", "custom") or "head" in config
+    if whole or dense not in (None, config["dense"]):
         raise InputError(
             f"model {folder} was saved for another task, size or list of classes; "
-            f"start from {config['architecture']} instead"
+            f"start from {config.get('source', config['architecture'])} instead"
         )
     described = config["library"], config["architecture"], config["model_args"]
     spec = _spec(*described, size or config["size"], config["dense"], config)
@@ -224,7 +231,8 @@ def _transformers(
     kind = config["model_type"]
     if kind not in _TRANSFORMERS:
         raise InputError(
-            f"model {name!r} is a {kind}. Supported from transformers: {', '.join(_TRANSFORMERS)}. "
+            f"model {name!r} is a {kind}. Supported from transformers: {', '.join(_TRANSFORMERS)}, "
+            "and detr as the whole detector of `thinwire fed`. "
             "Use its timm version, or build it in a module:function"
         )
     with needs("transformers", f"model {name}"):
@@ -236,6 +244,70 @@ def _transformers(
     spec = _spec("transformers", kind, arguments, size or _own_size(processor), dense, stats)
     with networks.without_progress_bars():
         return spec, AutoModel.from_pretrained(name).float() if pretrained else library_model(spec)
+
+
+def _detr_config(name: str, saved: Spec) -> Spec | None:
+    """The config.json of a DETR in a folder or on the hub; None for any other model."""
+    on_hub = "/" in name and not name.startswith(("/", ".", "~")) and not Path(name).exists()
+    config = _model_json(name.rpartition(":")[2], "config.json") if on_hub else saved
+    return config if config.get("model_type") == "detr" else None
+
+
+def _detr(name: str, config: Spec, purpose: Spec, size: int | None, pretrained: bool) -> Network:
+    """DETR's CNN and transformer are the backbone. A class keeps the output that has its name."""
+    if purpose["task"] != "detection":
+        raise InputError(f"model {name!r} is a detector, and can't do {purpose['task']}")
+    with needs("transformers", f"model {name}"):
+        from transformers import DetrForObjectDetection
+        from transformers.utils import logging
+    folder = Path(name).expanduser()
+    source = str(folder) if folder.is_dir() else name.rpartition(":")[2]
+    processor = _model_json(source, "preprocessor_config.json")
+    stats = {"mean": processor["image_mean"], "std": processor["image_std"]}
+    unused = ("id2label", "label2id", "dtype", "torch_dtype", "use_pretrained_backbone")
+    arguments = {key: value for key, value in config.items() if key not in unused}
+    spec = _spec("transformers", "detr", arguments, size or _own_size(processor), True, stats)
+    theirs: Any = None
+    if pretrained:
+        before = logging.get_verbosity()
+        logging.set_verbosity_error()  # it reports the unused counters of batch norm in a table
+        try:
+            with networks.without_progress_bars():
+                loaded: Any = DetrForObjectDetection.from_pretrained(
+                    source, output_loading_info=True
+                )
+        finally:
+            logging.set_verbosity(before)
+        if missing := sorted(loaded[1]["missing_keys"]):
+            raise InputError(f"model {name!r} is no whole detector: it lacks {missing[0]}")
+        theirs = loaded[0].float()
+    labels = theirs.config.id2label if theirs else {}
+    known = {label.casefold(): int(number) for number, label in labels.items()}
+    fresh = itertools.count(len(labels) + 1)  # behind theirs, and their "no object"
+    names = [label.casefold().replace("_", " ") for label in purpose["label_names"]]
+    outputs = [known.pop(label) if label in known else next(fresh) for label in names]
+    spec |= {"head": "detr", "source": name, "outputs": outputs, "num_outputs": next(fresh)}
+    network = Network(spec | purpose, theirs and theirs.model)
+    if theirs:
+        head: Any = network.head
+        head.boxes.load_state_dict(theirs.bbox_predictor.layers.state_dict())
+        for key, value in theirs.class_labels_classifier.state_dict().items():
+            head.classes.state_dict()[key][: len(value)] = value
+    return network
+
+
+def _deeplab(name: str, task: str, size: int | None, pretrained: bool) -> tuple[Spec, Any]:
+    """A timm backbone, dilated to end at stride 16, for the decoder of DeepLabV3+."""
+    if task != "segmentation":
+        raise InputError(f"model {name!r} is a segmenter, and can't do {task}")
+    with needs("segmentation-models-pytorch", f"model {name}"):
+        import segmentation_models_pytorch  # noqa: F401
+    backbone = name.removeprefix(_DEEPLAB).removeprefix("_") or "resnet18"
+    config = _timm_config(backbone)
+    stages = _stages(config["architecture"], {})
+    arguments = {"features_only": True, "out_indices": [stages[0], stages[-1]], "output_stride": 16}
+    spec, body = _timm(backbone, config | {"model_args": arguments}, size, pretrained, False)
+    return spec | {"dense": True, "head": _DEEPLAB, "source": name}, body
 
 
 def _own_size(processor: Spec) -> int:
@@ -277,7 +349,7 @@ def _torchvision(
         spec["frozen_norm"] = True
         model = networks.with_frozen_norm(model)
     if "image_size" in arguments:
-        resize = models.vision_transformer.interpolate_embeddings
+        resize: Any = models.vision_transformer.interpolate_embeddings
         weights = resize(spec["size"], model.patch_size, weights)
     shapes = {key: value.shape for key, value in model.state_dict().items()}
     fitting = {key: value for key, value in weights.items() if value.shape == shapes.get(key)}

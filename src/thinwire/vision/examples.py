@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from thinwire.vision.ahead import input_image
 from thinwire.vision.decode import image_size, load_image
 from thinwire.vision.draw import class_colour
 from thinwire.vision.images import ImageSet, Record
@@ -67,8 +68,8 @@ def _drawn(task: VisionTask, records: list[Record], folder: Path) -> dict[str, A
     classes, examples = task.settings.classes, []
     places = np.linspace(0, len(records) - 1, min(len(records), _NUM_SHOWN // 2), dtype=int)
     for number, record in enumerate(records[i] for i in places):
-        (found,) = task.predict([load_image(record, task.size)])
-        panels = truth_and_prediction(record, found, classes, _size(record), (task.size,) * 2)
+        (found,) = task.predict([seen := input_image(task.network.spec, record)])
+        panels = truth_and_prediction(record, found, classes, _size(record), seen.size)
         names = [f"{number:02}-{side}.jpg" for side in ("truth", "model")]
         for name, panel in zip(names, panels, strict=True):
             panel.save(folder / name, quality=85)

@@ -37,6 +37,13 @@ def image_key(record: Record) -> str:
     return f"{record.path} {status.st_size} {status.st_mtime_ns}{scale}"
 
 
+def stacked(pixels: list[Tensor], device: str | torch.device) -> Tensor | list[Tensor]:
+    """A batch on the device. Images of several shapes, as DETR takes them, stay a list."""
+    if len({image.shape for image in pixels}) > 1:
+        return [image.to(device) for image in pixels]
+    return torch.stack(pixels).to(device)
+
+
 class MemoryCache(dict[Hashable, list[Tensor]]):
     """Keeps the first `limit` bytes. Epochs visit images equally often: eviction gains nothing."""
 
@@ -118,7 +125,7 @@ class FeatureCache:
             progress(len(keys) - len(missing))
         for start in range(0, len(missing), _CHUNK):
             chunk = missing[start : start + _CHUNK]
-            features = self._compute(torch.stack([load(i) for i in chunk]))
+            features = self._compute([load(i) for i in chunk])
             for place, i in enumerate(chunk):
                 rows[i] = self._memory.keep(keys[i], [x[place].clone() for x in features])
             self._write({keys[i]: rows[i] for i in chunk})
@@ -127,8 +134,10 @@ class FeatureCache:
         return [torch.stack(level).float() for level in zip(*rows, strict=True)]
 
     @torch.no_grad()
-    def _compute(self, pixels: Tensor) -> list[Tensor]:
-        features = [x.cpu().contiguous() for x in self.backbone.eval()(pixels.to(self.device))]
+    def _compute(self, pixels: list[Tensor]) -> list[Tensor]:
+        features = [
+            x.cpu().contiguous() for x in self.backbone.eval()(stacked(pixels, self.device))
+        ]
         if not all(x.isfinite().all() for x in features):
             raise InputError("the backbone returned NaN or infinity: its weights are damaged")
         self.computed += len(pixels)

@@ -7,11 +7,13 @@ This file imports nothing from thinwire. Every saved model holds a copy of it as
     network = load("FOLDER")
     print(predict(network, "photo.jpg"))
 
-It needs torch, Pillow, safetensors and the model's library; a detector also needs torchvision.
+It needs torch, Pillow, safetensors and the model's library; a detector also needs torchvision,
+and DeepLabV3+ segmentation-models-pytorch.
 """
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -120,6 +122,7 @@ class Backbone(nn.Module):
     """Maps RGB images (B×3×size×size, uint8 or floats in 0..1) to a list of features.
 
     The list holds one pooled vector, or with `spec["dense"]` feature maps from fine to coarse.
+    DETR returns its queries. It also takes a list of images, each at its `input_size`.
     """
 
     mean: Tensor
@@ -134,13 +137,16 @@ class Backbone(nn.Module):
         for name in ("mean", "std"):
             self.register_buffer(name, torch.tensor(spec[name]).view(3, 1, 1), persistent=False)
         with torch.no_grad():
-            features = self.eval()(torch.zeros(1, 3, self.size, self.size))
+            side = 64 if spec.get("head") == "detr" else self.size  # its output has one shape
+            features = self.eval()(torch.zeros(1, 3, side, side))
         self.channels: list[int] = [feature.shape[1] for feature in features]
 
     def extra_repr(self) -> str:
         return f"size={self.size}, dense={self.spec['dense']}"
 
-    def forward(self, images: Tensor) -> list[Tensor]:
+    def forward(self, images: Tensor | list[Tensor]) -> list[Tensor]:
+        if isinstance(images, list):
+            return [torch.cat(x) for x in zip(*(self(one[None]) for one in images), strict=True)]
         x = ((images / 255 if images.dtype == torch.uint8 else images) - self.mean) / self.std
         if self.spec["library"] == "transformers":
             return self._hidden_states(x)
@@ -154,6 +160,8 @@ class Backbone(nn.Module):
 
     def _hidden_states(self, x: Tensor) -> list[Tensor]:
         dense, config = self.spec["dense"], self.body.config
+        if config.model_type == "detr":
+            return [self.body(x).last_hidden_state]
         resize = {"interpolate_pos_encoding": True} if config.model_type == "vit" else {}
         out = self.body(x, output_hidden_states=dense, **resize)
         if out.last_hidden_state.ndim == 4:
@@ -292,6 +300,74 @@ class _Custom(nn.Module):
         return _resize(out, *images.shape[-2:]) if out.ndim == 4 else out
 
 
+class _DeepLabDecoder(nn.Module):
+    """The decoder of DeepLabV3+, on the maps at strides 4 and 16."""
+
+    def __init__(self, channels: list[int], num_classes: int, size: int):
+        from segmentation_models_pytorch.decoders.deeplabv3.decoder import DeepLabV3PlusDecoder
+
+        super().__init__()
+        self.size = size
+        self.decoder = DeepLabV3PlusDecoder(
+            encoder_channels=[0, 0, *channels],  # it counts from the image and stride 2
+            encoder_depth=5,
+            out_channels=256,
+            atrous_rates=(6, 12, 18),
+            output_stride=16,
+            aspp_separable=True,
+            aspp_dropout=0.1,
+        )
+        self.classifier = nn.Conv2d(256, num_classes, 1)
+
+    def forward(self, features: list[Tensor]) -> Tensor:
+        fine, coarse = features
+        fine = _resize(fine, 4 * coarse.shape[2], 4 * coarse.shape[3])
+        maps = self.decoder([None, None, fine, coarse])
+        return _resize(self.classifier(maps), self.size, self.size)
+
+
+class _QueryHead(nn.Module):
+    """DETR's class and box of each query, behind the interface of torchvision's detectors.
+
+    It keeps the outputs of all pretrained classes, and `spec["outputs"]` picks ours. The others
+    count as "no object", or every pretrained dog would become the nearest class that is left.
+    """
+
+    def __init__(self, spec: Spec, config: Any):
+        super().__init__()
+        width, self.size, self.ours = config.d_model, spec["size"], list(spec["outputs"])
+        self.others = [i for i in range(spec["num_outputs"]) if i not in self.ours]
+        self.classes = nn.Linear(width, spec["num_outputs"])
+        self.boxes = nn.ModuleList(nn.Linear(width, out) for out in (width, width, 4))
+        self.config = copy.deepcopy(config)
+        self.config.num_labels, self.config.auxiliary_loss = len(self.ours), False
+
+    def forward(self, features: list[Tensor], targets: Any = None) -> Any:
+        from torchvision.ops import box_convert
+        from transformers.loss.loss_for_object_detection import ForObjectDetectionLoss
+
+        every, (first, second, last) = self.classes(features[0]), self.boxes
+        nothing = every[..., self.others].logsumexp(-1, keepdim=True)
+        logits = torch.cat([every[..., self.ours], nothing], -1)
+        boxes = last(second(first(features[0]).relu()).relu()).sigmoid()
+        if targets is not None:
+            labels = [
+                {
+                    "class_labels": each["labels"] - 1,
+                    "boxes": box_convert(each["boxes"] / self.size, "xyxy", "cxcywh"),
+                }
+                for each in targets
+            ]
+            loss = ForObjectDetectionLoss(logits, labels, logits.device, boxes, self.config)[0]
+            return {"loss": loss}
+        scores, labels = logits.softmax(-1)[..., :-1].max(-1)
+        corners = box_convert(boxes, "cxcywh", "xyxy").clamp(0, 1) * self.size
+        return [
+            {"boxes": corners[i], "labels": labels[i] + 1, "scores": scores[i]}
+            for i in range(len(boxes))
+        ]
+
+
 def _backbone_and_head(spec: Spec, model: Any) -> tuple[Backbone, nn.Module]:
     task, size, num_classes = spec["task"], spec["size"], len(spec["label_names"])
     if spec["library"] == "custom":
@@ -309,6 +385,10 @@ def _backbone_and_head(spec: Spec, model: Any) -> tuple[Backbone, nn.Module]:
     backbone = Backbone(spec, model)
     if task == "classification":
         return backbone, _Linear(backbone.channels[0], num_classes)
+    if spec.get("head") == "detr":
+        return backbone, _QueryHead(spec, model.config)
+    if spec.get("head") == "deeplabv3plus":
+        return backbone, _DeepLabDecoder(backbone.channels, num_classes, size)
     make = _UNetDecoder if task == "segmentation" else _fcos
     return backbone, make(backbone.channels, num_classes, size)
 
@@ -374,23 +454,33 @@ def load(folder: str | Path, model: nn.Module | None = None) -> Network:
     return network.eval()
 
 
-def to_pixels(image: Image.Image, size: int) -> Tensor:
-    """The image stretched to 3×size×size, as uint8."""
-    image = image.convert("RGB").resize((size, size), Image.Resampling.BILINEAR)
+def input_size(spec: Spec, width: int, height: int) -> tuple[int, int]:
+    """The width and height at which the network sees an image. Only DETR keeps its shape."""
+    size = spec["size"]
+    if spec.get("head") != "detr":
+        return size, size
+    scale = min(size / min(width, height), size * 1333 / 800 / max(width, height))
+    return max(1, round(width * scale)), max(1, round(height * scale))
+
+
+def to_pixels(image: Image.Image, size: int | tuple[int, int]) -> Tensor:
+    """The image stretched to a square, or to a width and height, as 3×H×W of uint8."""
+    size = (size, size) if isinstance(size, int) else size
+    image = image.convert("RGB").resize(size, Image.Resampling.BILINEAR)
     return torch.from_numpy(np.array(image)).permute(2, 0, 1)
 
 
 @torch.no_grad()
 def predict(network: Network, file: str | Path) -> dict[str, Tensor]:
     """The prediction for an 8-bit image file, as `Network.decode` returns it."""
-    side = network.backbone.size
     with Image.open(file) as opened:
         if opened.mode.startswith(("I", "F")):
             raise ValueError(f"{file} has more than 8 bits a channel: convert it first")
         turned = opened.getexif().get(ExifTags.Base.Orientation) in (5, 6, 7, 8)
         width, height = opened.size[::-1] if turned else opened.size
-        opened.draft(None, (2 * side, 2 * side))  # as in training
+        size = input_size(network.spec, width, height)
+        opened.draft(None, (2 * max(size), 2 * max(size)))  # as in training
         image = ImageOps.exif_transpose(opened).convert("RGBA")
     image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-    pixels = to_pixels(image, side).to(network.backbone.mean.device)
+    pixels = to_pixels(image, size).to(network.backbone.mean.device)
     return network.decode(network(pixels[None])[0], width, height)

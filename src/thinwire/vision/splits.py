@@ -180,7 +180,7 @@ def _by_preference(
         held, client = turns[0]
         pick = next(wish for wish in wishes[client] if owner[wish] < 0)
         owner[pick] = client
-        heapq.heapreplace(turns, (held + sizes[pick], client))
+        heapq.heapreplace(turns, (held + int(sizes[pick]), client))
     return [np.flatnonzero(owner[group] == client) for client in range(clients)]
 
 

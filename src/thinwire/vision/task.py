@@ -18,13 +18,13 @@ from thinwire._base.torch_internals import BatchNorm
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.seeds import seed_for
-from thinwire.vision.ahead import DecodeAhead
+from thinwire.vision.ahead import DecodeAhead, input_image
 from thinwire.vision.backbones import load_network, read_config, save_network, stored_levels
-from thinwire.vision.decode import IGNORE, ImageError, image_size, load_image, load_mask
-from thinwire.vision.features import FeatureCache, MemoryCache, image_key
+from thinwire.vision.decode import IGNORE, ImageError, image_size, load_mask
+from thinwire.vision.features import FeatureCache, MemoryCache, image_key, stacked
 from thinwire.vision.images import Levels, Record
 from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_labels
-from thinwire.vision.networks import to_pixels
+from thinwire.vision.networks import input_size, to_pixels
 from thinwire.vision.predictions import Prediction, draw_prediction
 
 __all__ = ["Batch", "ModelSettings", "Recipe", "VisionTask"]
@@ -42,8 +42,9 @@ class ModelSettings:
         task: classification, segmentation or detection.
         classes: one list for all clients. Only segmentation lists the background, first.
         model: a timm name, a Hugging Face repository, a folder, "torchvision:NAME",
-            "module:function" or "small".
-        size: images are stretched to size × size; by default the model's own.
+            "deeplabv3plus_NAME", "module:function" or "small".
+        size: images are stretched to size × size, or DETR's scaled to this shorter side; by default
+            the model's own.
         pretrained: False starts from random weights.
         frozen: whether only the head trains, on cached features; by default if pretrained.
         augment: "none", "flip", or "strong": flips, RandAugment, erasing and label smoothing.
@@ -86,10 +87,12 @@ class Recipe:
     decay: str = "cosine"
 
 
-def _recipe(settings: ModelSettings, library: str) -> Recipe:
+def _recipe(settings: ModelSettings, library: str, head: str | None) -> Recipe:
     batch = 32 if settings.task == "classification" else 4
     if library == "custom":
         return Recipe(lr=1e-3, batch=batch)
+    if head == "detr":
+        return Recipe(lr=1e-3, batch=4) if settings.frozen else Recipe(lr=1e-5, batch=2, clip=0.1)
     pretrained_head = library == "torchvision" and settings.task != "classification"
     if settings.pretrained and (pretrained_head or not settings.frozen):
         return Recipe(lr=2e-4, batch=max(batch, 8))
@@ -190,7 +193,7 @@ class VisionTask:
         if s.augment == "strong" and (frozen or s.task != "classification"):
             raise InputError("augment = 'strong' needs a classifier that isn't frozen; use 'flip'")
         self.settings = replace(s, size=self.size, pretrained=pretrained, frozen=frozen)
-        self.recipe = _recipe(self.settings, library)
+        self.recipe = _recipe(self.settings, library, self.network.spec.get("head"))
         self.device = torch.device(device)
         self.model: nn.Module = self.network
         self.features = None
@@ -202,7 +205,7 @@ class VisionTask:
         self.levels: Levels | None = stored_levels(self.network.spec)
         self._indices = {name: index for index, name in enumerate(s.classes)}
         self._decoded = MemoryCache(_DECODED_BYTES)
-        self._ahead = DecodeAhead(self.size)
+        self._ahead = DecodeAhead(self.network.spec)
 
     def prepare(
         self, records: Iterable[Record], progress: Callable[[int], object] | None = None
@@ -288,14 +291,14 @@ class VisionTask:
             if isinstance(image, Image.Image):
                 size = image.size
             else:
-                size, image = image_size(image), load_image(image, self.size, levels=self.levels)
+                size, image = image_size(image), input_image(self.network.spec, image, self.levels)
             yield self._predict(image, size)
 
     def draw(self, record: Record, side: int = 256) -> Image.Image:
         """The ground truth beside the prediction, each `side` pixels on its longer side."""
         full = image_size(record)
         width, height = (max(1, round(length * side / max(full))) for length in full)
-        prediction = self._predict(load_image(record, self.size), (width, height))
+        prediction = self._predict(input_image(self.network.spec, record), (width, height))
         return draw_prediction(record, prediction, self.settings.classes, (width, height))
 
     def flops(self) -> float:
@@ -329,7 +332,8 @@ class VisionTask:
         return VisionTask(ModelSettings(task=task, classes=classes, model=str(folder)), 0, device)
 
     def _predict(self, image: Image.Image, size: tuple[int, int]) -> Prediction:
-        output = self._infer(self.network, to_pixels(image, self.size)[None].to(self.device))[0]
+        pixels = to_pixels(image, input_size(self.network.spec, *image.size))
+        output = self._infer(self.network, pixels[None].to(self.device))[0]
         return Prediction(**self.network.decode(output, *size))
 
     @staticmethod
@@ -363,7 +367,7 @@ class VisionTask:
             with needs("torchvision", "augment = 'strong'"):
                 from torchvision.transforms import v2
             images = map(v2.Compose([v2.RandAugment(), v2.RandomErasing(0.2)]), images)
-        return torch.stack(list(images)).to(self.device)
+        return stacked(list(images), self.device)
 
     def _pixels(self, record: Record) -> Tensor:
         if kept := self._decoded.get(record.path):

@@ -69,7 +69,8 @@ def _entry(
             if not label:
                 raise InputError("a shape has no label")
             if label not in (_IGNORED, _BACKGROUND):
-                boxes.append(Box(*points.min(0).tolist(), *points.max(0).tolist(), label))
+                (x0, y0), (x1, y1) = points.min(0).tolist(), points.max(0).tolist()
+                boxes.append(Box(x0, y0, x1, y1, label))
             if _kind(shape) != "mask":
                 outlines.append((label, points.ravel()))
     folder.unused_keys["LabelMe's shapes"].difference_update(_SHAPE_KEYS)
