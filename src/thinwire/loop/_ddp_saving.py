@@ -23,16 +23,21 @@ _stop_last: Callable[[], None] | None = None
 """Ends the watch that has outlasted its training."""
 
 
+def end_last_watch() -> None:
+    """Another training begins, so its files say nothing about the last one's model."""
+    global _stop_last
+    if _stop_last is not None:
+        _stop_last()
+        _stop_last = None
+
+
 def watch_saving(model: nn.Module, sharing: Sharing, rank: int) -> Callable[[], None]:
     """Look at each file that the script writes; returns what to call at the training's end.
 
     A script that has taken this rank's own weights may write them later. Its files are then
     looked at until another training begins.
     """
-    global _stop_last
-    if _stop_last is not None:
-        _stop_last()
-        _stop_last = None
+    end_last_watch()
     stop = watch_writes(lambda content, file: _shared_content(model, sharing, rank, content, file))
 
     def end() -> None:

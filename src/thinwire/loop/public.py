@@ -19,6 +19,7 @@ from thinwire.errors import InputError
 from thinwire.loop._auto import Chooser
 from thinwire.loop._control import connect_ranks
 from thinwire.loop._ddp_base import close_hooks, open_hooks
+from thinwire.loop._ddp_saving import end_last_watch
 from thinwire.loop._journal import Asked, Journal, VirtualSink, asked
 from thinwire.loop._local_files import watch_local_files
 from thinwire.loop._loop import Loop
@@ -173,6 +174,7 @@ def distribute(
     if launch.role is not None:
         launch.role.distribute(model, optimizer, arguments)
     else:
+        end_last_watch()
         for loop in begin_loops(model, _listed(optimizer), samples=samples, **arguments):
             if loop.comm.size > 1:
                 keep_one_model(loop)
