@@ -250,6 +250,17 @@ def resumes_on_every_host():
     assert tw.rank() or [text for text in told() if "lacks the per-rank state" in text]
 
 
+def evaluated_before_the_training():
+    for settings in ({}, {"method": "ssgd"}):
+        trainer = trainer_for(max_steps=5, **settings)
+        trainer.evaluate()
+        trainer.predict(ROWS[:4])
+        if settings:  # a second Trainer gets the model
+            trainer = trainer_for(model=trainer.model, max_steps=5, **settings)
+        trainer.train()
+        assert one_model(trainer.model) == trained(max_steps=5, **settings)
+
+
 def another_size_of_step():
     trained(max_steps=3, save_strategy="steps", save_steps=3)
     with said() as told:
@@ -336,7 +347,7 @@ def test_a_trainer_resumes_and_ends_with_one_model_and_one_scale(tmp_path):
     on_hosts(
         2, tmp_path, resumes_on_every_host, another_size_of_step, best_model_of_one_host,
         evaluating_changes_no_schedule_free_training, losses_have_one_scale,
-        gradients_lie_in_the_flat_vector, old_transformers,
+        gradients_lie_in_the_flat_vector, old_transformers, evaluated_before_the_training,
     )  # fmt: skip
 
 

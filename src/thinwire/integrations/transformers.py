@@ -240,6 +240,11 @@ def _ours(trainer: Any) -> bool:
 
 def resuming(trainer: Any, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call a Trainer's `train` so that all ranks resume from one checkpoint that each host has."""
+    if trainer.args.world_size > 1 and not ddp_in(trainer.model_wrapped):
+        # After an `evaluate` or `predict`, Accelerate takes the model for prepared and would never
+        # wrap it in DDP.
+        vars(trainer.model).pop("_is_accelerate_prepared", None)
+        trainer.model_wrapped = trainer.model
     asked = args[0] if args else kwargs.get("resume_from_checkpoint")
     agreed = agreed_checkpoint(trainer.args.output_dir, asked)
     if agreed is asked:
