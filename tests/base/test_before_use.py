@@ -77,6 +77,7 @@ def test_what_is_written_before_the_use_is_what_is_used():
     assert torch.equal(flat.params_P.data, wanted)
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 def test_a_scripted_part_has_all_called_for_beforehand():
     scripted = torch.jit.script(nn.Linear(2, 2))
     model = nn.Sequential(nn.Linear(2, 2), scripted)

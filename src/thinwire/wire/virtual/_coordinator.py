@@ -22,8 +22,8 @@ class Shared(NamedTuple):
     frames: Sequence[memoryview]
 
 
-class _Word(NamedTuple):
-    """How far a rank is, see `loop/_talk.py`."""
+class _Progress(NamedTuple):
+    """How far a rank is, see `loop/_unequal_lengths.py`."""
 
     ended: bool
     step: int
@@ -53,7 +53,7 @@ class Coordinator:
         self._rounds: dict[tuple[str, int], _Round] = {}
         self._left: dict[str, list[int]] = {}
         self._facts: dict[str, tuple[int, Mapping[str, Any]]] = {}
-        self._words: dict[int, _Word] = {}
+        self._words: dict[int, _Progress] = {}
         self._settings_at: dict[int, Any] = {}
         self._asking: dict[int, tuple[int, Wake]] = {}
 
@@ -131,7 +131,7 @@ class Coordinator:
 
     def begin(self, rank: int, step: int, settings: Any) -> None:
         """A rank is about to complete a step, counted from 1."""
-        self._words[rank] = _Word(False, step, step, settings)
+        self._words[rank] = _Progress(False, step, step, settings)
         self._settings_at.setdefault(step, settings)
         slowest = min(w.step for w in self._words.values())
         if len(self._words) == self._size:
@@ -141,7 +141,7 @@ class Coordinator:
 
     def leave(self, rank: int, step: int, begun: int, settings: Any) -> None:
         """A rank's loop has ended after so many steps."""
-        self._words[rank] = _Word(True, step, begun, settings)
+        self._words[rank] = _Progress(True, step, begun, settings)
         self._answer()
 
     def beyond(self, rank: int, step: int, wake: Wake) -> None:
