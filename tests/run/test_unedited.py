@@ -73,7 +73,10 @@ class Model(nn.Sequential):
     def forward(self, labels): return {"loss": loss_of(self[0], labels)}
 args = TrainingArguments("trained", num_train_epochs=1, per_device_train_batch_size=4)
 data = [{"labels": x} for x in rows]
-Trainer(Model(net), args, train_dataset=data, optimizers=(optimizer, None)).train()
+trainer = Trainer(Model(net), args, train_dataset=data, optimizers=(optimizer, None))
+before = trainer.evaluate(data[:16])["eval_loss"]
+assert abs(before - loss_of(net, rows[:16])) < 1e-5
+trainer.train()
 if rank == 0:
     torch.save(net.state_dict(), "saved.pt")
 """

@@ -164,6 +164,11 @@ queue_callback: Callable[[Callable[[], None]], None] = _function(
 any_autocast: Callable[[], bool] = find("_C._is_any_autocast_enabled") or (lambda: True)
 set_grad_enabled: Callable[[bool], Any] = find("_C._set_grad_enabled") or torch.set_grad_enabled
 
+norms_of: Callable[[list[torch.Tensor]], list[torch.Tensor]] = find("_foreach_norm") or (
+    lambda tensors: [torch.linalg.vector_norm(x) for x in tensors]
+)
+"""Each tensor's Euclidean norm, in one call of a kernel."""
+
 OWN_CLIPPING = "clipping sees only this rank's gradient unless tw.exchange() is called before it"
 
 version: Callable[[torch.Tensor], int] = (

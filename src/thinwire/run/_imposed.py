@@ -58,9 +58,11 @@ def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
 
 # Trainers.
 
+_added: weakref.WeakSet[Any] = weakref.WeakSet()
+
 
 def add_trainer_callback() -> None:
-    """Give every Trainer of transformers the callback when it begins to train, unless it has it."""
+    """Give every Trainer of transformers the callback when it is first used, unless it has it."""
     when_imported("transformers.trainer", _add_to_transformers)
 
 
@@ -72,7 +74,19 @@ def _add_to_transformers(module: Any) -> None:
         integration = _give_callback("transformers", trainer.callback_handler.callbacks)
         return integration.resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
 
+    def scoring(plain: Callable[..., Any]) -> Callable[..., Any]:
+        """A score before the training must have the scale of those after it."""
+
+        @functools.wraps(plain)
+        def method(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            _give_callback("transformers", trainer.callback_handler.callbacks)
+            return plain(trainer, *args, **kwargs)
+
+        return method
+
     module.Trainer.train = with_callback
+    for name in ("evaluate", "predict"):
+        setattr(module.Trainer, name, scoring(getattr(module.Trainer, name)))
 
 
 def _add_to_lightning(module: Any) -> None:
@@ -89,8 +103,12 @@ def _add_to_lightning(module: Any) -> None:
 def _give_callback(framework: str, callbacks: list[Any]) -> Any:
     """Append the framework's `ThinwireCallback` if it is missing; returns its module."""
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
-    if not any(isinstance(each, integration.ThinwireCallback) for each in callbacks):
-        callbacks.append(integration.ThinwireCallback())
+    found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]
+    if not found:
+        callbacks.append(added := integration.ThinwireCallback())
+        _added.add(added)
+    elif len(found) > 1 and found[0] in _added:  # the script has added its own since
+        callbacks.remove(found[0])
     return integration
 
 

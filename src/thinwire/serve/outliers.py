@@ -20,6 +20,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 
 from thinwire._base.flat import is_finite
+from thinwire._base.torch_internals import norms_of
 
 FAR = 100.0
 """How many times the largest recent size an update may have."""
@@ -201,6 +202,6 @@ def gradient_norm(params: Sequence[torch.Tensor]) -> float:
     grads = [x.coalesce().values() if x.is_sparse else x for x in grads]
     if not grads:
         return 0.0
-    norms = torch._foreach_norm(grads)  # pyright: ignore[reportPrivateImportUsage]
+    norms = norms_of(grads)
     total = float(torch.stack([x.to(grads[0].device, torch.float32) for x in norms]).norm())
     return total if math.isfinite(total) else math.hypot(*(norm(x.reshape(-1)) for x in grads))
