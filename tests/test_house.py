@@ -47,6 +47,7 @@ OPTIONAL = (
     "segmentation-models-pytorch",
     "scipy",
     "transformers",
+    "peft",
     "lightning",
     "pytorch_lightning",
     "accelerate",
