@@ -13,6 +13,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 import thinwire as tw
+from thinwire._base.flat import for_mean
 from thinwire.loop._local_files import LocalModelWarning
 from thinwire.loop._running import running_loop
 from thinwire.testing.processes import run_processes
@@ -173,3 +174,9 @@ def test_each_file_with_a_ranks_own_weights_is_named(found):
 
 def test_the_mean_of_equal_bfloat16_models_is_that_model(found):
     assert found[0]["halves"] == dict.fromkeys(found[0]["halves"], True)
+
+
+def test_only_the_plain_mean_of_two_ranks_travels_in_half_precision():
+    x = torch.ones(1, dtype=torch.bfloat16)
+    found = [for_mean(x, size, share).itemsize for size, share in ((2, 0.5), (2, 0.75), (3, 0.5))]
+    assert found == [2, 4, 4]

@@ -75,6 +75,12 @@ def widened(x: torch.Tensor) -> torch.Tensor:
     return x.to(torch.promote_types(x.dtype, torch.float32))
 
 
+def for_mean(x: torch.Tensor, size: int, share: float) -> torch.Tensor:
+    """A rank's tensor in the dtype in which `size` ranks average it. The plain mean of two is
+    rounded only once in any dtype, so there half precision keeps its half of the bytes."""
+    return x if size == 2 and share == 0.5 else widened(x)
+
+
 def is_finite(x: torch.Tensor) -> bool:
     """Whether no element is NaN or infinite; looks at each once unless the sum is not finite."""
     return math.isfinite(float(x.sum())) or bool(torch.isfinite(x).all())

@@ -11,7 +11,7 @@ from typing import TypeAlias
 import numpy as np
 import torch
 
-from thinwire._base.flat import widened
+from thinwire._base.flat import for_mean, widened
 from thinwire.collectives import all_reduce
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
@@ -36,7 +36,8 @@ def average_all(w: Worker, rates_NN: np.ndarray | None = None) -> None:
             if hub is not None:
                 w.params.copy_(_through_hub(w, w.params, _mean, hub, "last average"))
             else:
-                w.params.copy_(all_reduce(w.comm, widened(w.params), "ring").div_(w.size))
+                own_P = for_mean(w.params, w.size, 1 / w.size)
+                w.params.copy_(all_reduce(w.comm, own_P, "ring").div_(w.size))
     w.evaluate(w.plan.steps)
 
 

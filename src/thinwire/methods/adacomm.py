@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import torch
 
-from thinwire._base.flat import widened
+from thinwire._base.flat import for_mean
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.ranges import check_at_least
@@ -76,7 +76,7 @@ class AdaComm(Method):
 
         def average(step: int) -> None:
             with w.phase("apply"):
-                w.params.copy_(w.all_reduce_(widened(w.params) * share))
+                w.params.copy_(w.all_reduce_(for_mean(w.params, w.size, share) * share))
             w.evaluate(step)
 
         def mean_loss() -> torch.Tensor:

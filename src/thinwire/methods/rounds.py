@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-from thinwire._base.flat import widened
+from thinwire._base.flat import for_mean
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Wishes, local_model_traits
 from thinwire.wire.staging import to_host
@@ -77,8 +77,8 @@ def average_models(w: Worker, ended: Round) -> None:
     x_P, share = w.params, ended.shares[w.rank]
     if w.size > 1:
         w.all_reduce_in_pieces(
-            widened(x_P[:1]).expand(len(x_P)),
-            lambda part: widened(to_host(x_P[part])[0]) * share,
+            for_mean(x_P[:1], w.size, share).expand(len(x_P)),
+            lambda part: for_mean(to_host(x_P[part])[0], w.size, share) * share,
             lambda part, mean: x_P[part].copy_(mean),
         )
 
