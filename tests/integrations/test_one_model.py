@@ -91,6 +91,26 @@ def evaluated_by_all():
     assert one_model(script.model) == close_to(mean_after(9))
 
 
+def batch_norm_and_a_collective_in_each_step():
+    def state(weights):
+        return {name: x.tolist() for name, x in weights.items()}
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 1))
+    script = Script("diloco", model)
+    for by_all in (False, True, False, True):
+        script.train(3, lambda: dist.all_reduce(torch.ones(1)))
+        if by_all or tw.rank() == 0:
+            with torch.inference_mode():
+                scores = model.eval()(X[0, 0]).tolist()
+            assert not by_all or gathered(scores) == [scores] * tw.size()
+        if tw.rank() == 0:
+            torch.save([script.optimizer.state_dict(), model.state_dict()], "last")
+    tw.finish()
+    assert gathered(final := state(model.state_dict())) == [final] * tw.size()
+    assert tw.rank() or state(torch.load("last")[1]) == final
+
+
 def moving_average():
     """A state dict after every step costs no exchange, and each file gets a word of its own."""
     script = Script()
@@ -206,6 +226,7 @@ def ends_with_the_group():
 def test_a_script_sees_the_shared_model_or_is_told_at_each_file(size, tmp_path):
     on_hosts(
         size, tmp_path, saved_by_rank_0_alone, last_file_is_the_final_model, evaluated_by_all,
+        batch_norm_and_a_collective_in_each_step,
         moving_average, too_late, changed_while_shared, schedule_free, ends_with_the_group,
     )  # fmt: skip
 
