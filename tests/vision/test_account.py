@@ -81,6 +81,7 @@ UNREAD = {
     "an empty column": {"t.csv": "image,label\n" + each("PATH,")},
     "a header alone": {"t.csv": "image,label\n"},
     "an empty file": {"metadata.jsonl": ""},
+    "no licence": {"license_plates.txt": each("PATH CLASS")},
     "UTF-16": {"x.json": each('"PATH"').encode("utf-16")},
 }
 

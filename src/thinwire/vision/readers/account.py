@@ -19,7 +19,8 @@ from thinwire.vision.readers.folder import Folder, is_picture, stem
 EXPORTS = "COCO, Pascal VOC, YOLO, or a CSV table with the columns image and label"
 
 _PROSE = re.compile(
-    r"(^|/)[^/]*(readme|licen[cs]e|attribution|copyright|citation|checksum|(md5|sha\d+)sum)[^/]*$"
+    r"/(readme[^/]*|(licen[cs]e|attribution|copyright|citation|checksum|(md5|sha\d+)sum)s?)"
+    r"(\.txt)?$"
     r"|\.(md|rst|html?|pdf|docx?|py|ipynb|sh|log|ini|md5|sha\d+|xmp|aae)$|/thumbs\.db$",
     re.I,
 )
