@@ -1,6 +1,6 @@
 """The figures of docs/results/privacy.md, on the features that `skin train` uses.
 
-python benchmarks/privacy.py ISIC_2017 [--ensemble default]
+python benchmarks/privacy.py ISIC_2017 [--ensemble default] [--epsilon 3]
 
 Clinics are simulated, with the gates, masks and noise of a deployed run. The noise can't be seeded,
 so the last digits differ between runs.
@@ -94,7 +94,7 @@ def on_secure_sums(site, clinics):
     return fit, picked, total, network
 
 
-def accuracy(site, training):
+def accuracy(site, training, epsilons):
     def auc(fit):
         return brief(fit, *private.logits_on_test(site, fit.heads))["auc"]
 
@@ -104,7 +104,7 @@ def accuracy(site, training):
     print(f"without noise: {auc(without_noise(site, examples)[0]):.3f}")
     alone = [auc(without_noise(site, [own])[0]) for own in examples]
     print("each clinic alone, without noise:", *(f"{x:.3f}" for x in alone))
-    for epsilon in (8, 3, 1):
+    for epsilon in epsilons:
         for secure in (True, False):
             runs = [within_budget(site, examples, epsilon, secure) for _ in range(REPEATS)]
             areas, (terms, stated, _) = [auc(fit) for fit, *_ in runs], runs[0][2]
@@ -236,13 +236,14 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("data", type=Path)
     parser.add_argument("--ensemble", default="small")
+    parser.add_argument("--epsilon", type=float, action="append")
     args = parser.parse_args()
     images, members = read_images(args.data), members_of(args.ensemble, [])
     cases = split_cases(images)[0]
     site = Clinic(cases, images.classes, frozen_encoders(members, False, "cpu"))
     training = [case for case in cases if case.fold != TEST]
     training = [training[i] for i in np.random.default_rng(0).permutation(len(training))]
-    accuracy(site, training)
+    accuracy(site, training, args.epsilon or (8, 3, 1))
     if args.ensemble == "small":  # the tests of membership are written for one member
         equality(site, training)
         membership(site, training)

@@ -11,7 +11,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+import numpy as np
 import torch
+from scipy.optimize import minimize
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -95,3 +97,20 @@ def calibrate(logits_NC: Tensor, labels: Tensor, counts_C: Tensor) -> tuple[floa
 
     scale, offsets, loss = solve(sums_at, spread_sum(logits_NC)[None], len(labels), len(counts_C))
     return float(scale), offsets[0], float(loss)
+
+
+def calibrate_by_lbfgs(
+    logits_NC: Tensor, labels: Tensor, counts_C: Tensor
+) -> tuple[float, Tensor, float]:
+    """`calibrate`, to about four digits. Stored fine-tunings must resume to its result."""
+    size, width = len(labels), 1 + len(counts_C)
+    spread = float(spread_sum(logits_NC)) / size + 1e-6
+
+    def loss(values: np.ndarray) -> tuple[float, np.ndarray]:
+        point = torch.from_numpy(np.r_[np.exp(values[0]), values[1:]])
+        sums = loss_sums(logits_NC, labels, counts_C, size, spread, point)
+        slope = torch.cat([point[:1] * sums[1], sums[2 : 1 + width] + point[1:]])
+        return float(sums[0] + point[1:].square().sum() / 2) / size, slope.numpy() / size
+
+    best = minimize(loss, np.zeros(width), jac=True, bounds=[(-7, 7)] * width, tol=1e-5)
+    return float(np.exp(best.x[0])) / spread, torch.from_numpy(best.x[1:]).float(), float(best.fun)

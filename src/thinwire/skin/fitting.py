@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire.errors import InputError
 from thinwire.skin import detector, heads
-from thinwire.skin.calibration import calibrate
+from thinwire.skin.calibration import calibrate, calibrate_by_lbfgs
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.folds import NUM_FOLDS
 from thinwire.skin.progress import Progress, silent
@@ -130,9 +130,10 @@ def fit_heads(
     labels, counts = labels[rows], moments[0].counts_FC.sum(0)
     check_validation(len(labels.unique()))
     final, chosen, blends = [], [], {}
+    calibrated = calibrate_by_lbfgs if fine_tuned else calibrate
     for i, member in enumerate(members):
         options = torch.cat([reply["logits"][i] for reply in replies], 1)[:, rows]
-        calibrations = [calibrate(option, labels, counts) for option in options]
+        calibrations = [calibrated(option, labels, counts) for option in options]
         best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
         scale, offsets, _ = calibrations[best]
         blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
@@ -141,7 +142,7 @@ def fit_heads(
         progress("Calibrating", i + 1, len(members))
     logits = torch.stack(chosen)
     for name, weights in teams_of(members, blends).items():
-        scale, offsets, _ = calibrate(torch.tensordot(weights, logits, 1), labels, counts)
+        scale, offsets, _ = calibrated(torch.tensordot(weights, logits, 1), labels, counts)
         blends[name] = Blend(scale * weights, offsets)
     limit = float(distances.quantile(FAMILIAR, interpolation="higher"))
     return Fit(final, blends, counts, moments[0].gaussian(last), limit, logits, labels)
