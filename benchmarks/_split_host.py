@@ -79,6 +79,8 @@ def train(name: str, length: int, accumulate: int, steps: int, **options: Any) -
 
 def main() -> None:
     name, asked = sys.argv[1], json.loads(sys.argv[2])
+    if tw.size() == 1:  # or the Trainer would burden the one host with DDP
+        os.environ.pop("LOCAL_RANK", None)
     transformers.logging.disable_progress_bar()
     if cores := asked.get("cores"):
         for thread in os.listdir("/proc/self/task"):

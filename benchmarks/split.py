@@ -114,6 +114,10 @@ def halved(core: int) -> Iterator[None]:
             loop.kill()
 
 
+def print_row(*cells: Any) -> None:
+    print(f"| {' | '.join(map(str, cells))} |", flush=True)
+
+
 def beside(predicted: float, measured: float, unit: float = 1.0) -> str:
     return f"{predicted / unit:.3g} ({predicted / measured - 1:+.0%})"
 
@@ -148,7 +152,7 @@ def speed(model: str, length: int, steps: int) -> None:
             plan = beside(advice.step_time, seconds) if as_planned else ""
             cells = [name, link, each["accumulate"], measured["cuts"], measured["bits"]]
             cells += [spread(measured["seconds"]), spread(gains), plan]
-            print("", *cells, beside(other["seconds"][0], seconds), "", sep=" | ", flush=True)
+            print_row(*cells, beside(other["seconds"][0], seconds))
         print(f"plan: {advice.line}; simulate: cuts={virtual[-1]['cuts']}", file=sys.stderr)
     exact, few = (median(each["seconds"]) for each in found)
     print(f"\nOn {THIN}, {found[1]['bits']} bits are {exact / few:.2f} times as fast as exact.")
@@ -191,7 +195,7 @@ def memory(cap: int = 1_700_000_000) -> None:
         peak = host["memory"]
         cells = [f"rank {host['rank']} of two", f"{host['loss']:.6f}", f"{peak / 1e9:.3g}"]
         cells += [f"{peak / whole['memory']:.0%}", beside(rank.memory, peak, 1e9)]
-        print("", *cells, beside(other["memory"], peak, 1e9), "", sep=" | ")
+        print_row(*cells, beside(other["memory"], peak, 1e9))
     print(f"\nAlone under the cap: {alone.strip().splitlines()[-1][:200]}")
 
 

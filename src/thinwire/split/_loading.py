@@ -23,19 +23,18 @@ def class_and_config(name: str, options: Mapping[str, Any]) -> tuple[Any, Any, d
     Raises:
         InputError: not a causal language model that transformers has the code of.
     """
-    rest = dict(options)
+    rest: Any = dict(options)
     hub = {key: rest.pop(key) for key in _HUB if key in rest}
     kept = {k: rest.pop(k) for k in ("dtype", "torch_dtype", "quantization_config") if k in rest}
-    config = rest.pop("config", None)
+    config: Any = rest.pop("config", None)
     if not isinstance(config, transformers.PreTrainedConfig):
         if (Path(name) / "adapter_config.json").exists():
             raise InputError(
                 f"{name} holds an adapter. Split its base model, and then load the adapter: "
                 "PeftModel.from_pretrained(tw.split_pretrained(BASE), ADAPTER)"
             )
-        config, rest = transformers.AutoConfig.from_pretrained(
-            config or name, return_unused_kwargs=True, **hub, **rest
-        )
+        read: Any = transformers.AutoConfig.from_pretrained
+        config, rest = read(config or name, return_unused_kwargs=True, **hub, **rest)
         rest.pop("name_or_path", None)
     classes: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     if type(config) not in classes or config.is_encoder_decoder:
@@ -79,7 +78,7 @@ def load_stage(
         info.unexpected_keys = {key for key in info.unexpected_keys if not is_absent(key)}
         return info, *rest
 
-    plain_files = transformers.modeling_utils.get_checkpoint_shard_files
+    plain_files = vars(transformers.modeling_utils)["get_checkpoint_shard_files"]
 
     def files(source: str, index_file: str, **kwargs: Any) -> Any:
         index = json.loads(Path(index_file).read_text("utf-8"))

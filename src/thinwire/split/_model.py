@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import operator
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ def add_anchor(model: nn.Module, like: torch.Tensor) -> None:
 
 def _is_absent(model: nn.Module, key: str) -> bool:
     try:
-        return functools.reduce(getattr, key.split("."), model).is_meta
+        return bool(operator.attrgetter(key)(model).is_meta)
     except AttributeError:
         return False
 

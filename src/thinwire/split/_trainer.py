@@ -297,7 +297,7 @@ class _SplitTrainer:
             return
         keep = split.chosen_bits and stored != "exact"
         if keep:
-            split.use_bits(stored)
+            split.use_bits(int(stored))
         if self._channel.rank == 0:
             goes_on = "so this run does, too" if keep else f"and this run goes on with {now!r}"
             say(f"the checkpoint was trained with bits={stored!r}, {goes_on}.")
