@@ -39,7 +39,10 @@ def explained(plan: Plan, cluster: Cluster, advice: Advice | None) -> Plan:
         verdict = f"Training {job.name} does not fit in memory: {shortage(job, cluster.nodes)}"
         why = (_memory(plan, plan["alone"], cluster),)
         if split := advise_split(job, cluster, plan.settings.accumulate):
-            verdict = f"{verdict.replace('What fits', 'What fits unsplit')} {split.verdict}"
+            need, _, lighter = verdict.partition(" Not even")[0].partition(" What fits")
+            verdict = f"{need} {split.verdict}" + (
+                f" What fits unsplit{lighter}" if lighter else ""
+            )
             return replace(plan, verdict=verdict, why=(*split.why, *why), split=split)
         return replace(plan, verdict=verdict, why=why)
     verdict = _with_deadline(_verdict(plan, row, cluster), plan, row)
