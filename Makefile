@@ -56,9 +56,13 @@ format: $(READY) ## put the code into shape
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-docs: $(READY) ## write the generated pages again
+docs: $(READY) ## write the generated pages again, and build the manual as a site in build/site
+	$(PIP) install --quiet -r requirements.txt -r requirements-dev.txt -r requirements-docs.txt
 	$(BIN)/python docs/generate.py
+	$(BIN)/python docs/references.py
+	$(BIN)/python docs/concepts.py
 	$(BIN)/python docs/worth_it.py
+	$(BIN)/python docs/website.py
 
 figures: $(READY) ## train the default comparison and put its figures and picture into README
 	$(BIN)/python docs/figures.py

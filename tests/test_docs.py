@@ -1,7 +1,8 @@
 """README and docs keep their word: code and commands run, output is as shown, links lead somewhere.
 
 In a page, a comment above a code block says what else it is: `<!-- file: NAME -->` saves it for the
-commands that follow, `<!-- skip: REASON -->` leaves it out.
+commands that follow, `<!-- skip: REASON -->` leaves it out. `<!-- hub: NAME -->` names a model that
+the page's commands load from Hugging Face.
 
 `DOCS_OF="COMMIT ..." pytest tests/test_docs.py -k of_a_page` runs the blocks of earlier commits
 against today's code instead. They must still work; other output than they show is a warning.
@@ -36,6 +37,7 @@ BLOCK = re.compile(
     r"^```(?P<kind>\w+)\n(?P<text>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
+REFERENCES = ("api", "packages", "commands", "settings")
 IMAGE_LIMIT = 300_000
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 BIN = Path(sys.executable).parent
@@ -156,8 +158,10 @@ def test_the_code_of_a_page_runs(page: Path, own: list[Block], desk: Path, monke
 @pytest.mark.slow
 @pytest.mark.warm
 @pytest.mark.parametrize(("page", "own"), with_kind("console"))
-def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path):
+def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path, request):
     checker = Checker()
+    for name in re.findall(r"<!-- hub: (\S+) -->", page.read_text() if page.exists() else ""):
+        fetch_model(name, request)
     for block in own:
         if block.file:
             (desk / block.file).write_text(block.text)
@@ -175,6 +179,18 @@ def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path):
         shown = DOCS / "images" / drawn.name
         if shown.exists():
             assert drawn.read_text() == shown.read_text(), f"docs/images/{drawn.name} is another"
+
+
+def fetch_model(name: str, request: pytest.FixtureRequest) -> None:
+    """Put a model into the cache, where the commands find it although `make test` has no DNS."""
+    request.getfixturevalue("hub")
+    from huggingface_hub import snapshot_download
+
+    try:
+        snapshot_download(name, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    except OSError as error:
+        pytest.skip(f"the hub doesn't serve {name}: {error}")
+    request.getfixturevalue("monkeypatch").setenv("HF_HUB_OFFLINE", "1")
 
 
 def run(command: str, folder: Path, by_shell: bool) -> subprocess.CompletedProcess[str]:
@@ -269,7 +285,9 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
     ("script", "function", "page"),
     [
         ("generate", "methods_page", "reference/methods.md"),
+        *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("support", "support_page", "reference/support.md"),
+        ("concepts", "picture", "images/concepts.svg"),
         ("worth_it", "chart", "images/worth_it.svg"),
     ],
 )
@@ -280,6 +298,41 @@ def test_the_generated_pages_are_up_to_date(script: str, function: str, page: st
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     assert getattr(module, function)() == (DOCS / page).read_text(), "run `make docs`"
+
+
+def test_every_public_name_and_flag_is_in_the_reference():
+    import thinwire
+    from thinwire.cli.main import app
+
+    api, packages, commands, _ = ((DOCS / f"reference/{x}.md").read_text() for x in REFERENCES)
+    assert [name for name in thinwire.__all__ if f"### tw.{name}\n" not in api] == []
+    for file in (HOUSE / "src/thinwire").glob("[!_]*/__init__.py"):
+        module = importlib.import_module(f"thinwire.{file.parent.name}")
+        section = packages.partition(f"## {module.__name__}\n")[2].partition("\n## ")[0]
+        names = getattr(module, "__all__", ())
+        assert [name for name in names if not re.search(rf"\* `{name}\b", section)] == [], file
+    todo = [("thinwire", typer.main.get_command(app))]
+    for name, group in todo:
+        todo += [(f"{name} {verb}", x) for verb, x in getattr(group, "commands", {}).items()]
+    for name, command in todo[1:]:
+        section = commands.partition(f"## {name}\n")[2].partition("\n## ")[0]
+        shown = [p for p in command.params if not getattr(p, "hidden", False)]
+        flags = [flag for param in shown for flag in param.opts if flag.startswith("-")]
+        assert [flag for flag in flags if flag not in section] == [], name
+
+
+def test_the_messages_of_the_troubleshooting_page_exist():
+    code = "".join(file.read_text() for file in (HOUSE / "src").rglob("*.py"))
+    joined = re.sub(r'"\n\s*f?"', "", code)  # strings that go on in the next line
+    cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
+    quoted = [words for cell in cells for words in re.findall("`(.*?)`", cell)]
+    assert len(quoted) > 20
+    assert [words for words in quoted if words not in joined] == []
+
+
+def test_the_tutorial_has_the_script_of_the_readme():
+    script = next(block for block in blocks(DOCS / "tutorials/two_machines.md") if block.file)
+    assert script.text == (HOUSE / "examples" / script.file).read_text()
 
 
 def test_every_skipped_block_says_why():

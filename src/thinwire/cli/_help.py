@@ -1,5 +1,5 @@
-"""The root command: refuses verbs on Windows, and keeps the help of positional arguments, which
-typer 0.20 loses with click 8.5."""
+"""The root command: orders the verbs of `--help`, refuses verbs on Windows, and keeps the help of
+positional arguments, which typer 0.20 loses with click 8.5."""
 
 from __future__ import annotations
 
@@ -16,9 +16,25 @@ _NEED_POSIX = {
     "fed train", "fed server", "fed client", "energy sweep", "energy restore",
 }  # fmt: skip
 
+_PANELS = {
+    "Decide": ("compare", "plan", "simulate"),
+    "Train": ("run", "launch", "serve", "join", "report"),
+    "Check your machines": ("doctor", "probe"),
+    "Images that stay at their sites": ("fed", "skin"),
+    "Look up": ("methods", "model", "cite"),
+    "Side subjects": ("energy", "bench", "place", "reproduce", "check", "topology"),
+}
+"""The verbs as `--help` shows them, the core first."""
+
+_PANEL_OF = {verb: title for title, verbs in _PANELS.items() for verb in verbs}
+
 
 class Verbs(TyperGroup):
     """The root command."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """See click."""
+        return sorted(self.commands, key=list(_PANEL_OF).index)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -32,6 +48,7 @@ class Verbs(TyperGroup):
         """See click."""
         command = super().get_command(ctx, cmd_name)
         if command is not None:
+            vars(command)["rich_help_panel"] = _PANEL_OF[cmd_name]
             _restore(command)
         return command
 

@@ -1,0 +1,249 @@
+"""Writes the references of the Python API, the commands and the `--set` keys from the code.
+
+python docs/references.py
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import inspect
+import pkgutil
+import re
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import click
+import typer
+
+import thinwire
+from thinwire.cli.main import app
+from thinwire.methods import METHODS
+from thinwire.run.settings import TrainSettings, WireSettings
+
+FOLDER = Path(__file__).with_name("reference")
+NOTICE = "<!-- Written by docs/references.py. Change the code, then run `make docs`. -->"
+
+FOR_SCRIPTS = (
+    "thinwire",
+    "thinwire.integrations.transformers",
+    "thinwire.integrations.lightning",
+    "thinwire.integrations.flower",
+)
+"""The modules that a training script imports."""
+
+_SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):$")
+_ENTRY = re.compile(r"^(\*{0,2}[\w.]+(?:, \w+)*): ", re.MULTILINE)
+
+
+def api_page() -> str:
+    """What scripts use, with whole docstrings."""
+    parts = [
+        "# Python API",
+        "This page lists what a training script uses after `import thinwire as tw`. "
+        "[The packages](packages.md) have further names, for methods and tools of your own.",
+    ]
+    for module in map(importlib.import_module, FOR_SCRIPTS):
+        prefix = "tw." if module is thinwire else ""
+        parts.append(f"## {module.__name__}")
+        for name in sorted(module.__all__, key=lambda name: (not name.islower(), name)):
+            parts += _described(prefix + name, getattr(module, name))
+    return _page(parts)
+
+
+def packages_page() -> str:
+    """Every name that a package exports, with its arguments and its first paragraph."""
+    parts = [
+        "# Packages",
+        "This page lists every name that a package exports. `help(NAME)` shows the whole "
+        "docstring. Most scripts need only the [Python API](api.md).",
+    ]
+    for module in packages():
+        parts += [f"## {module.__name__}", _summary(module)]
+        rows = []
+        for name in module.__all__:
+            value = getattr(module, name)
+            text = _summary(value) if _has_docstring(value) else _constant(value)
+            rows.append(f"* `{name}{_signature(value)}`: {text}")
+        parts.append("\n".join(rows))
+    return _page(parts)
+
+
+def packages() -> list[ModuleType]:
+    """The public packages and modules directly below `thinwire` that export names."""
+    names = [each.name for each in pkgutil.iter_modules(thinwire.__path__)]
+    found = [importlib.import_module(f"thinwire.{n}") for n in names if not n.startswith("_")]
+    current = [module for module in found if not _summary(module).startswith("Forwards to")]
+    return [module for module in current if getattr(module, "__all__", ())]
+
+
+def commands_page() -> str:
+    """Every command with its help, arguments and options."""
+    parts = [
+        "# Commands",
+        "`thinwire COMMAND --help` prints the same texts. The exit code is 0 for success, 1 for a "
+        "run that failed, 2 for wrong input, 3 for a published claim that doesn't hold, and 130 "
+        "after Ctrl-C.",
+    ]
+    for name, command in commands():
+        parts += [f"## {name}", *_markdown(command.help or "", "text")]
+        if rows := [_option(p) for p in command.params if not getattr(p, "hidden", False)]:
+            parts.append("\n".join(["| argument | default | meaning |", "|---|---|---|", *rows]))
+    return _page(parts)
+
+
+def commands(group: Any = None, name: str = "thinwire") -> Iterator[tuple[str, click.Command]]:
+    """The commands and their groups, in the order of `--help`."""
+    group = group or typer.main.get_command(app)
+    context = click.Context(group)
+    for verb in group.list_commands(context):
+        command = group.get_command(context, verb)
+        if not command.hidden:
+            yield f"{name} {verb}", command
+            if isinstance(command, click.Group):
+                yield from commands(command, f"{name} {verb}")
+
+
+def settings_page() -> str:
+    """Every key of `--set`."""
+    parts = [
+        "# Settings",
+        "`--set KEY=VALUE` changes how `compare`, `run` and `serve` train a task. `--config FILE` "
+        "reads the same keys from a TOML file, with a table for each prefix.",
+        "```text\nthinwire compare --task digits --set train.lr=0.1 --set gtopk.density=0.001\n```",
+        "A key that begins with `train.` or `wire.` holds for all methods. `method.KEY` holds for "
+        "every method that has that setting. `NAME.KEY` and `NAME.train.KEY` hold for one method. "
+        "A task's tuned recipe takes the place of the defaults below. A key without effect is an "
+        "error.",
+    ]
+    for prefix, cls in (("train", TrainSettings), ("wire", WireSettings)):
+        meanings = dict(_entries(inspect.getdoc(cls).partition("Args:\n")[2]))
+        rows = [
+            f"| `{prefix}.{field.name}` | `{field.default!r}` | {_cell(meanings[field.name])} |"
+            for field in dataclasses.fields(cls)
+        ]
+        table = "\n".join(["| key | default | meaning |", "|---|---|---|", *rows])
+        parts += [f"## {prefix}", _summary(cls), table]
+    rows = [
+        f"| `{name}` | {', '.join(f'`{f.name}`' for f in dataclasses.fields(cls)) or 'none'} |"
+        for name, cls in METHODS.items()
+    ]
+    parts += [
+        "## method",
+        "[The methods' page](methods.md) has the meaning and the default of each key. In a script "
+        "they are keyword arguments, and after `--method` they follow colons, as in "
+        "`localsgd:every=20`.",
+        "\n".join(["| method | keys |", "|---|---|", *rows]),
+    ]
+    return _page(parts)
+
+
+def _page(parts: list[str]) -> str:
+    return "\n\n".join([parts[0], NOTICE, *filter(None, parts[1:])]) + "\n"
+
+
+def _described(name: str, value: Any) -> list[str]:
+    if not _has_docstring(value):
+        return [f"### {name}", _constant(value)]
+    call = textwrap.fill(f"{name}{_signature(value)}", 100, subsequent_indent="    ")
+    parts = [f"### {name}", f"```py\n{call}\n```", *_markdown(inspect.getdoc(value) or "", "py")]
+    members = vars(value).items() if inspect.isclass(value) else ()
+    public = [(key, x) for key, x in members if key[0] != "_" and _is_documented_member(x)]
+    rows = [f"* `{key}{_signature(x)}`: {_summary(x)}" for key, x in public]
+    return [*parts, *(["Members:", "\n".join(rows)] if rows else [])]
+
+
+def _is_documented_member(value: Any) -> bool:
+    return (inspect.isfunction(value) or isinstance(value, property)) and bool(value.__doc__)
+
+
+def _has_docstring(value: Any) -> bool:
+    ours = getattr(value, "__module__", None) or getattr(value, "__name__", "")
+    kind = inspect.isclass(value) or inspect.isroutine(value) or inspect.ismodule(value)
+    return kind and ours.startswith("thinwire")
+
+
+def _constant(value: Any) -> str:
+    if type(value).__module__ in ("typing", "types", "collections.abc") or inspect.isclass(value):
+        return "A type alias."
+    return f"A constant of type `{type(value).__name__}`."
+
+
+def _summary(value: Any) -> str:
+    return " ".join((inspect.getdoc(value) or "").partition("\n\n")[0].split())
+
+
+def _signature(value: Any) -> str:
+    """The arguments without their types, and with those defaults that are plain values."""
+    if not (_has_docstring(value) and callable(value)):
+        return ""
+    try:
+        params = inspect.signature(value).parameters.values()
+    except ValueError:  # an exception
+        return ""
+    shown = []
+    for param in params:
+        plain = param.default is param.empty or isinstance(param.default, _PLAIN)
+        default = param.default if plain else ...
+        if param.name != "self":
+            shown.append(param.replace(annotation=param.empty, default=default))
+    return str(inspect.Signature(shown)).replace("=Ellipsis", "=...")
+
+
+_PLAIN = (str, int, float, type(None))
+
+
+def _markdown(text: str, language: str) -> list[str]:
+    """A docstring's paragraphs: indented ones become code, and Google's sections become lists."""
+    found: list[str] = []
+    for paragraph in re.split(r"\n\s*\n", inspect.cleandoc(text)):
+        head, _, rest = paragraph.partition("\n")
+        if _SECTION.match(head) and not head.startswith("Example"):
+            items = [f"* `{key}`: {meaning}" for key, meaning in _entries(rest)]
+            found.append(f"{head}\n\n" + ("\n".join(items) or " ".join(rest.split())))
+        elif paragraph.startswith(("    ", ">>>", "thinwire ")) or _SECTION.match(head):
+            code = textwrap.dedent(rest if _SECTION.match(head) else paragraph)
+            if found and found[-1].endswith("\n```"):
+                found[-1] = f"{found[-1].removesuffix('```')}{code}\n```"
+            else:
+                found.append(f"```{language}\n{code}\n```")
+        else:
+            found.append(paragraph)
+    return found
+
+
+def _entries(section: str) -> list[tuple[str, str]]:
+    """The `name: meaning` entries of a section."""
+    _, *pieces = _ENTRY.split(textwrap.dedent(section))
+    return [(key, " ".join(text.split())) for key, text in zip(*[iter(pieces)] * 2, strict=True)]
+
+
+def _option(param: Any) -> str:
+    if isinstance(param, click.Argument):
+        name, default = param.metavar or param.name.upper(), ""
+    else:
+        name = ", ".join([*param.opts, *param.secondary_opts])
+        name += f" {param.metavar}" if param.metavar else ""
+        default = param.show_default if isinstance(param.show_default, str) else param.default
+        default = "" if param.is_flag or default in (None, [], ()) else str(default)
+    default = "required" if param.required else default and f"`{default}`"
+    return f"| `{_cell(name)}` | {_cell(default)} | {_cell(param.help or '')} |"
+
+
+def _cell(text: str) -> str:
+    return " ".join(text.split()).replace("|", "\\|")
+
+
+PAGES = {
+    "api.md": api_page,
+    "packages.md": packages_page,
+    "commands.md": commands_page,
+    "settings.md": settings_page,
+}
+
+if __name__ == "__main__":
+    for file, page in PAGES.items():
+        (FOLDER / file).write_text(page())

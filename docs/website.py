@@ -1,0 +1,73 @@
+"""Builds the manual as a site with search, in build/site. A broken link is an error.
+
+python docs/website.py && python -m http.server --bind 127.0.0.1 --directory build/site
+
+The pages link to examples and tests outside docs/, so MkDocs gets a copy of the pages and of all
+that they link to, in the layout of the repository. The menu follows docs/index.md.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+HOUSE = Path(__file__).parents[1]
+BUILD = HOUSE / "build"
+SOURCE = BUILD / "site-source"
+
+_LINK = re.compile(r'\]\(([^)\s#:]+)(?:#[^)]*)?\)|src="([^":]+)"')
+
+
+def copy_pages() -> None:
+    """Copy the pages, and the files that they link to."""
+    shutil.rmtree(SOURCE, ignore_errors=True)
+    for page in [*HOUSE.glob("*.md"), *(HOUSE / "docs").rglob("*.md")]:
+        linked = [(page.parent / "".join(x)).resolve() for x in _LINK.findall(page.read_text())]
+        for file in filter(Path.is_file, [page, *linked]):
+            copy = SOURCE / file.relative_to(HOUSE)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, copy)
+
+
+def menu() -> list[Any]:
+    """A section for each heading of the index, with the pages that it links to first."""
+    found: list[Any] = [{"Home": "README.md"}, {"Contents": "docs/index.md"}]
+    seen = {"README.md"}
+    for section in (HOUSE / "docs/index.md").read_text().split("\n## ")[1:]:
+        title, _, text = section.partition("\n")
+        pages = []
+        for label, target in re.findall(r"\[([^\]]+)\]\(([^)#]+\.md)\)", text):
+            path = (HOUSE / "docs" / target).resolve().relative_to(HOUSE).as_posix()
+            if path not in seen:
+                seen.add(path)
+                pages.append({label.replace("`", ""): path})
+        found.append({title: pages})
+    return found
+
+
+def build() -> int:
+    """Run MkDocs; returns its exit code."""
+    config = {
+        "site_name": "thinwire",
+        "docs_dir": SOURCE.name,
+        "site_dir": "site",
+        "use_directory_urls": False,  # so that <img src> and the files themselves work
+        # Without web fonts, a reader's browser calls no other server.
+        "theme": {"name": "material", "font": False, "features": ["content.code.copy"]},
+        "markdown_extensions": ["tables", "pymdownx.superfences", "pymdownx.highlight"],
+        "validation": {"omitted_files": "warn", "anchors": "warn", "unrecognized_links": "warn"},
+        "nav": menu(),
+    }
+    file = BUILD / "mkdocs.yml"
+    file.write_text(json.dumps(config, indent=1))  # JSON is YAML
+    return subprocess.call([sys.executable, "-m", "mkdocs", "build", "--strict", "-f", file])
+
+
+if __name__ == "__main__":
+    copy_pages()
+    sys.exit(build())
