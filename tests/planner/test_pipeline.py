@@ -73,3 +73,9 @@ def test_a_plan_advises_a_split_only_where_no_machine_holds_the_model(tmp_path):
     assert "Rank 0 on card-0: layers 4 to 7 and the head" in text
     assert "The rival is to offload the weights to one machine's main memory. On card-0" in text
     assert f'tw.split_pretrained("{tmp_path}", cuts=[4], bits=4, dtype="bfloat16")' in text
+
+
+def test_a_plan_advises_a_split_for_a_model_of_a_known_shape():
+    found = tw.plan(model="llama3.1-8b+lora16", gpu="rtx3090", nodes=3, link="100mbit", batch=1)
+    assert "Split its layers over node-0, node-1 and node-2: " in found.verdict
+    assert "tw.split_pretrained(NAME, cuts=[" in str(found)

@@ -348,10 +348,22 @@ def test_mistakes_are_named(runs):
     assert "ranks 0 and 1 have different batches" in found["other_batches"]
 
 
+def test_too_few_batches_for_equal_machines_are_named():
+    """By given speeds, since a real run's depend on the load of its machine."""
+    from thinwire.planner.pipeline import Costs, Hop, Machine, Part, best_pipeline
+    from thinwire.split._telling import accumulation_advice
+
+    layers = (Part(forward=1e9, backward=2e9),) * 3
+    costs = Costs(embedding=Part(), layers=layers, head=Part(), width=8, value_bytes=4)
+    machines, hops = [Machine(name="a", flops=1e9)] * 3, [Hop(rate=1e9, latency=0.0)] * 2
+    pipeline = best_pipeline(costs, machines, hops, tokens=1)
+    assert "with 4 batches a step, the ranks wait" in accumulation_advice(pipeline, 4)
+    assert accumulation_advice(pipeline, 64) == ""
+
+
 def test_the_run_prints_its_cuts_and_how_busy_the_ranks_are(runs):
     printed = runs[3][0]["clipping printed"]
     assert "is split over 3 ranks, cuts=[" in printed
-    assert "with 4 batches a step, the ranks wait for each other" in printed
     assert "rank 2 computed" in printed
     assert "thinwire" not in runs[3][1]["clipping printed"]
 

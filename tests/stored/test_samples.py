@@ -87,6 +87,10 @@ def test_every_verb_has_the_flags_that_it_had(old):
 @pytest.mark.distributed
 def test_checkpoints_of_loops_and_tasks_lead_where_they_did(old, runs, ends):
     resumed = samples.on_two_ranks(runs, True, same_base=old.name == "2bff574")
+    first, second = ends["trainings"]
+    for name in [name for name in first if name.startswith("loop")]:
+        # Each rank used to end with statistics of its own. Now all end with rank 0's.
+        second[name][RUNNING_STATISTICS] = first[name][RUNNING_STATISTICS]
     for now, then in zip(resumed, ends["trainings"], strict=True):
         assert isinstance(now, dict), now
         for name in then:

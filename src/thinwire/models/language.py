@@ -133,5 +133,8 @@ def language_table(name: str, tokens: int = SEQUENCE) -> ModelTable:
             frozen_bytes=4 * frozen,
             loss_bytes=LOSS_COPIES * 4 * tokens * s["vocabulary"],
             attention_bytes=4 * tokens * s["depth"] * (2 * (query - key) + heads * tokens),
+            width=width,
+            vocabulary=s["vocabulary"],
+            tied=s["tied"],
         ),
     )

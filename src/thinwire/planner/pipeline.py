@@ -149,9 +149,10 @@ class Pipeline:
         )
         part = self.parts[stage]
         room = (self.machines[stage].memory - part.held) / max(1.0, self.tokens * part.kept) - 1
-        return max(
-            len(later), int(min(math.ceil(away / pace - 0.02), len(later) + _MAX_EXTRA, room))
-        )
+        most = min(math.ceil(away / pace - 0.02), len(later) + _MAX_EXTRA, room)
+        if stage:  # or it would wait for batches while the stage before it waits for a gradient
+            most = min(most, self.ahead(stage - 1) - 1)
+        return max(len(later), int(most))
 
     def memory(self, stage: int, accumulate: int = ACCUMULATE) -> float:
         """Bytes at a stage's peak."""

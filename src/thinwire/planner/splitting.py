@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from thinwire.cluster import Cluster
 from thinwire.models import LayerRow
+from thinwire.models.language import SHAPES
 from thinwire.planner.machines import listed
 from thinwire.planner.memory import able_nodes, peak_memory
 from thinwire.planner.pipeline import Costs, Hop, Machine, Part, Pipeline, best_pipeline
@@ -203,7 +204,10 @@ def _advice(job: Workload, best: Pipeline, length: int, accumulate: int, rival: 
         f"Hidden states cross {crossing}, {format_size(best.message_bytes)} a batch each way."
     )
     name = re.sub(r"\+lora\d*$", "", job.name)
-    words = ["NAME" if ":" in name else json.dumps(name), f"cuts={list(best.cuts)}"]
+    words = [
+        "NAME" if ":" in name or name in SHAPES else json.dumps(name),
+        f"cuts={list(best.cuts)}",
+    ]
     words += [f"bits={best.bits or json.dumps('exact')}"]
     words += [f'dtype="{"bfloat16" if best.costs.value_bytes == 2 else "float32"}"']
     nodes = listed(list(dict.fromkeys(rank.node for rank in ranks)))
