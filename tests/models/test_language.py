@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from thinwire.errors import InputError
@@ -40,7 +42,9 @@ def test_the_formulas_give_what_is_counted(name, monkeypatch):
     assert {t.name: t.shape for t in found.tensors} == {t.name: t.shape for t in counted.tensors}
     assert found.forward_flops == counted.forward_flops
     assert found.backward_flops == counted.backward_flops
-    assert found.storage == counted.storage
+    shape = SHAPES[name.partition("+")[0]]  # counting finds these only in models of transformers
+    for_split = {key: shape[key] for key in ("width", "vocabulary", "tied")}
+    assert found.storage == replace(counted.storage, **for_split)
     assert found.activation_bytes == pytest.approx(counted.activation_bytes, rel=0.02)
 
 
