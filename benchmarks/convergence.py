@@ -5,7 +5,9 @@
     python benchmarks/convergence.py --plot FILE.svg        shows the finished rows, trains nothing
 
 Four workers with batches of 16 train for 30 epochs on 10,000 images, with random crops and flips.
-The gradients are real, and the cluster is virtual. All methods use one recipe, which was fixed
+The gradients are real. The cluster is virtual: four CPUs of 100 GFLOP/s on 100 Mbit/s, where adaptive
+LAGS can hide more than the least density. The network runs under `torch.compile`, which takes a third
+off the time and needs a C++ compiler; TORCH_COMPILE_DISABLE=1 trains without it. All methods use one recipe, which was fixed
 before any run. OD-SGD's local rate is chosen by short runs with another seed, which are scored on
 training images that no run learns from.
 
@@ -19,7 +21,7 @@ import argparse
 import statistics
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
@@ -33,7 +35,7 @@ from torch import nn
 
 from _stored_rows import Row, StoredRows
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.cluster import load_cluster
+from thinwire.cluster import Cluster, Node
 from thinwire.errors import NonFiniteError
 from thinwire.report.charts import Axis, line_chart
 from thinwire.report.curves import Curve
@@ -41,6 +43,7 @@ from thinwire.report.record import Eval, Line, Step
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import MethodSpec, assign
 from thinwire.tasks.base import Split
+from thinwire.tasks.classification import accuracy_and_loss
 from thinwire.tasks.images import AbstractImages, Cifar10ResNet20
 from thinwire.tasks.models import ResNet20
 
@@ -49,6 +52,8 @@ WORKERS, BATCH = 4, 16
 RECIPE = {"lr": 0.05, "momentum": 0.9, "weight_decay": 5e-4, "decay": "cosine", "batch": BATCH}
 LOCAL_RATES = (0.25, 0.5, 1.0)
 TUNING_SEED, TUNING_SHARE = 100, 0.1
+WATCHED = 1000
+"""Test images of the curves. A run's result is scored on all."""
 LEAST_DENSE = 75.0
 """Percent that dense S-SGD must reach for the comparison to mean something."""
 
@@ -69,18 +74,26 @@ ROWS = {
 """By name: the method, the seed, and the points by which it may fall short of dense S-SGD."""
 
 
+@torch.compile(dynamic=False)
+def compiled(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
+    """The model's scores. One compiled function serves all workers' models."""
+    return model(x)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Augmented(AbstractImages):
     """ResNet-20 on CIFAR-10 with the crops and flips of He et al.
 
     Args:
         held_out: score on the training images that follow those in use, not on the test images.
+        latest: takes the model of each evaluation.
     """
 
     name = Cifar10ResNet20.name
     source = Cifar10ResNet20.source
     uses_rngs: ClassVar[tuple[str, ...]] = ("torch",)
     held_out: bool = False
+    latest: nn.Module = field(default_factory=ResNet20, compare=False, repr=False)
 
     def model(self) -> nn.Module:
         """As `Task.model`."""
@@ -96,7 +109,13 @@ class Augmented(AbstractImages):
         ]
         # With channels last, the CPU's convolutions need not reorder each activation.
         x = torch.stack(crops).contiguous(memory_format=torch.channels_last)
-        return F.cross_entropy(model(x), y)
+        return F.cross_entropy(compiled(model, x) if len(x) == BATCH else model(x), y)
+
+    def evaluate(self, model: nn.Module) -> tuple[float, float]:
+        """As `Task.evaluate`, on the first test images."""
+        self.latest.load_state_dict(model.state_dict())
+        x, y = self.test_data()
+        return accuracy_and_loss(model, (x[:WATCHED], y[:WATCHED]), 25)
 
     def test_data(self) -> Split:
         """As `Task.test_data`."""
@@ -124,7 +143,9 @@ def train(settings: Row, data: str) -> Row:
     )
     spec = MethodSpec.parse(settings["method"])
     given = {f"train.{key}": value for key, value in settings["train"].items()}
-    cluster = load_cluster("gigabit").select(range(WORKERS))
+    machine = {"flops": 100e9, "memory_rate": 10e9, "egress": 12.5e6, "ingress": 12.5e6}
+    nodes = tuple(Node(name=f"w{rank}", **machine) for rank in range(WORKERS))
+    cluster = Cluster(name="cpus", nodes=nodes, default_latency=1e-4)
     job = Job.of(spec, assign([spec], given, {})[0], cluster, settings["seed"])
     steps: list[Step] = []
     curve: list[tuple[float, float]] = []
@@ -147,7 +168,7 @@ def train(settings: Row, data: str) -> Row:
     sent = statistics.median(rates or [0])
     deltas = [v for s in steps for key, v in s.values.items() if key.startswith("delta ")]
     return {
-        "accuracy": curve[-1][1],
+        "accuracy": round(100 * accuracy_and_loss(task.latest, task.test_data(), 25)[0], 2),
         "curve": curve,
         "bytes_per_step": round(sent),
         "delta": [round(f(deltas), 4) for f in (statistics.median, max)] if deltas else None,
@@ -168,7 +189,7 @@ def settings_of(method: str, seed: int, options: argparse.Namespace, local_lr: f
             **RECIPE,
             "epochs": options.epochs * TUNING_SHARE if tuning else options.epochs,
             "warmup": round(epoch),
-            "evals": 1 if tuning else 6,
+            "evals": 1 if tuning else 10,
         },
     }
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, NamedTuple
 
 import torch
 from torch import nn
 
-from thinwire.cluster import Cluster, Node
+from thinwire.cluster import Cluster, Node, Trace
 from thinwire.errors import NonFiniteError, WorkerFailedError
 from thinwire.methods import Method
 from thinwire.report.record import End, Eval, Line, Step, Values
@@ -109,6 +110,45 @@ def cluster_of(
     return replace(cluster, nodes=(*nodes, node(_SERVER, 1.0, server)), servers=(_SERVER,))
 
 
+class Mix(NamedTuple):
+    """A cluster, and how it trains.
+
+    Args:
+        steps: seconds of a step, by worker.
+        transfers: seconds of the model over each worker's link.
+        momentum: of SGD.
+        drift: seconds after which each worker draws a new speed, from half to double; 0: never.
+        stretch: lengthens the cycles of all methods, for slow links.
+    """
+
+    steps: tuple[float, ...]
+    transfers: tuple[float, ...]
+    momentum: float = 0.0
+    drift: float = 0.0
+    stretch: int = 1
+
+    @property
+    def check(self) -> float:
+        """ADSP's check period: ten steps and a commit of the slowest worker, but at most 45 s, so
+        that a run has 20 checks; times `stretch`."""
+        workers = zip(self.steps, self.transfers, strict=True)
+        return self.stretch * min(45, max(10 * step + 2 * link for step, link in workers))
+
+    def cluster(self, task: Task, seed: int) -> Cluster:
+        """The workers and a server. All methods meet the same drift for a seed."""
+        cluster = cluster_of(task, self.steps, self.transfers, server=0.3)
+        if not self.drift:
+            return cluster
+        rng, (*workers, server) = random.Random(seed), cluster.nodes
+        times = tuple(self.drift * index for index in range(64))
+        speeds = [tuple(2 ** rng.uniform(-1, 1) for _ in times) for _ in workers]
+        drifting = (
+            replace(node, speed=Trace(times=times, values=values))
+            for node, values in zip(workers, speeds, strict=True)
+        )
+        return replace(cluster, nodes=(*drifting, server))
+
+
 @dataclass
 class Trained:
     """A training's evaluations and logged numbers; `end` is None if it stopped early."""
@@ -121,6 +161,12 @@ class Trained:
     def time_to(self, loss: float) -> float:
         """Seconds until the first evaluation at or below a loss; infinite if there is none."""
         return next((each.time for each in self.evals if each.loss <= loss), math.inf)
+
+
+def fine_share(run: Trained) -> float:
+    """The part of a run of ASHL, up to its last evaluation, that was fine stage."""
+    began = min((each.time for each in run.values if each.values.get("fine_stage")), default=None)
+    return 0.0 if began is None else max(0.0, 1 - began / run.evals[-1].time)
 
 
 class _Job(Job):

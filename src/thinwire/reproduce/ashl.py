@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import math
-import random
 import statistics
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, NamedTuple, cast
+from typing import ClassVar, cast
 
-from thinwire.cluster import Cluster, Trace
 from thinwire.methods import (
     ADSP,
     ASHL,
     Paper,
 )
-from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
+from thinwire.reproduce._uneven_bed import BATCH, Mix, Trained, fashion, fine_share, train
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
@@ -26,46 +24,6 @@ from thinwire.tasks import Task
 __all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "fine_share", "trial"]
 
 SAMPLES, LOSS = 2048, 0.3
-
-
-class Mix(NamedTuple):
-    """A cluster, and how it trains.
-
-    Args:
-        steps: seconds of a step, by worker.
-        transfers: seconds of the model over each worker's link.
-        momentum: of SGD.
-        drift: seconds after which each worker draws a new speed, from half to double; 0: never.
-        stretch: lengthens the cycles of all methods, for slow links.
-    """
-
-    steps: tuple[float, ...]
-    transfers: tuple[float, ...]
-    momentum: float = 0.0
-    drift: float = 0.0
-    stretch: int = 1
-
-    @property
-    def check(self) -> float:
-        """ADSP's check period: ten steps and a commit of the slowest worker, but at most 45 s, so
-        that a run has 20 checks; times `stretch`."""
-        workers = zip(self.steps, self.transfers, strict=True)
-        return self.stretch * min(45, max(10 * step + 2 * link for step, link in workers))
-
-    def cluster(self, task: Task, seed: int) -> Cluster:
-        """The workers and a server. All methods meet the same drift for a seed."""
-        cluster = cluster_of(task, self.steps, self.transfers, server=0.3)
-        if not self.drift:
-            return cluster
-        rng, (*workers, server) = random.Random(seed), cluster.nodes
-        times = tuple(self.drift * index for index in range(64))
-        speeds = [tuple(2 ** rng.uniform(-1, 1) for _ in times) for _ in workers]
-        drifting = (
-            replace(node, speed=Trace(times=times, values=values))
-            for node, values in zip(workers, speeds, strict=True)
-        )
-        return replace(cluster, nodes=(*drifting, server))
-
 
 MIXES = {
     "3 workers as published": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
@@ -139,12 +97,6 @@ def trial(
         batch=BATCH, epochs=48 * len(mix.steps), evals=380, lr=lr, momentum=mix.momentum
     )
     return train(method, task, mix.cluster(task, seed), settings, seed, LOSS, seconds)
-
-
-def fine_share(run: Trained) -> float:
-    """The part of a run of ASHL, up to its last evaluation, that was fine stage."""
-    began = min((each.time for each in run.values if each.values.get("fine_stage")), default=None)
-    return 0.0 if began is None else max(0.0, 1 - began / run.evals[-1].time)
 
 
 def compare(
