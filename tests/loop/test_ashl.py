@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import warnings
+from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from torch import nn
 import thinwire as tw
 from thinwire.loop import pacing
 from thinwire.loop._running import running_loop
+from thinwire.methods.ashl import _Rule
 from thinwire.methods.meetings import Meetings, Place, numbers_of
 from thinwire.report import read_record, render
 from thinwire.report.profiles import profile_tables
@@ -38,12 +41,27 @@ def step(model, optimizer):
     optimizer.step()
 
 
-def by_speed(rank, folder):
-    """Rank 1 says that it is three times as slow. No loss is logged."""
+def fix_the_speeds(rank):
+    """Rank 1 is three times as slow, whatever the clocks say: for the rounds and for the server."""
+    commit = _Rule.commit
+
+    def with_fixed_times(rule, worker, message):
+        times = {"step": 1 + 2 * worker, "transfer": 0.5, "select": 0}
+        return commit(rule, worker, replace(message, numbers=message.numbers | times))
+
+    pacing.Pacer._step_time = lambda pacer: 1 + 2 * rank
+    _Rule.commit = with_fixed_times
+
+
+def by_speed(folder):
+    """No loss is logged. A fine commit has two of the five entries.
+
+    With one entry, the model would still swing at the end in some orders of the commits.
+    """
     model, optimizer = pair()
     scheduler, own = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.5, STEPS), 0
-    pacing.Pacer._step_time = lambda pacer: 1 + 2 * rank
-    with tw.distribute(model, optimizer, method="ashl", coarse=2, threshold=0.5, record=folder):
+    settings = {"coarse": 2, "threshold": 0.5, "density": 0.4}
+    with tw.distribute(model, optimizer, method="ashl", record=folder, **settings):
         for steps in tw.rounds(STEPS):
             for _ in steps:
                 step(model, optimizer)
@@ -52,26 +70,33 @@ def by_speed(rank, folder):
     return own, scheduler.last_epoch, model.weight[0].tolist()
 
 
-def with_barriers(rank):
-    """No rank may be a cycle ahead, and all meet after each step."""
+def with_barriers():
+    """No rank may be a cycle ahead, and all meet after each step, though their cycles differ.
+
+    Commits are dense, so that the model converges in whichever order they reach the server.
+    """
     model, optimizer = pair()
-    with tw.distribute(model, optimizer, method="ashl", threshold=99.0, bound=0, deadline=20):
-        for _ in range(60):
+    with (
+        mock.patch.object(_Rule, "release", autospec=True, side_effect=_Rule.release) as release,
+        tw.distribute(model, optimizer, method="ashl", threshold=99.0, bound=0, density=1.0),
+    ):
+        for _ in range(150):
             step(model, optimizer)
             tw.total(steps=1)
-    return model.weight[0].tolist()
+    return model.weight[0].tolist(), release.call_count
 
 
 def everything(rank, size, folder):
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
-    return {"by speed": by_speed(rank, folder), "barriers": with_barriers(rank)}
+    fix_the_speeds(rank)
+    return {"by speed": by_speed(folder), "barriers": with_barriers()}
 
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
     folder = tmp_path_factory.mktemp("record")
-    results = run_processes(everything, 2, folder, deadline=120)
+    results = run_processes(everything, 2, folder)
     assert all(isinstance(each, dict) for each in results), results
     return *results, folder
 
@@ -88,7 +113,9 @@ def test_a_faster_rank_takes_more_steps_and_all_end_with_one_trained_model(found
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_the_staleness_bound_gives_way_to_barriers(found):
-    assert found[0]["barriers"] == found[1]["barriers"] == pytest.approx([1] * 4, abs=0.2)
+    (weights, releases), (others, _) = (each["barriers"] for each in found[:2])
+    assert releases > 0  # by the server, which is in rank 0
+    assert weights == others == pytest.approx([1] * 4, abs=0.01)
 
 
 @pytest.mark.slow
@@ -97,7 +124,7 @@ def test_the_report_shows_each_workers_profile_and_the_switch(found):
     ((_, table),) = profile_tables(read_record(found[2]))
     workers, stages, _, _, steps, _ = (list(column.cells) for column in table.columns)
     assert (workers[-2:], stages[-2:]) == (["0", "1"], ["fine", "fine"])
-    assert min(map(int, steps[-2:])) == 2  # the slowest worker takes `fine` steps
+    assert steps[-2:] == ["6", "2"]  # the slowest worker takes `fine` steps
     files = render(found[2], console=Console(file=(shown := io.StringIO()), width=120)).files
     for text in (shown.getvalue(), files[0].read_text()):
         assert "the fine stage began after" in text
