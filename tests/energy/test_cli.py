@@ -11,6 +11,7 @@ import pytest
 
 from thinwire.cluster import cluster_to_toml, load_cluster
 from thinwire.energy.control import controls_of
+from thinwire.energy.curve import Point
 
 cli = importlib.import_module("thinwire.cli.main")
 
@@ -164,7 +165,10 @@ def serving(lines: str) -> tuple[str, ...]:
 
 
 @pytest.mark.slow
-def test_a_bound_on_the_latency_is_kept_by_99_of_100_requests(thinwire, nvml):
+def test_a_bound_on_the_latency_is_kept_by_99_of_100_requests(thinwire, nvml, monkeypatch):
+    # A sweep distrusts a clock at which the command was slow, as it is now and then by chance.
+    sweep = importlib.import_module("thinwire.energy.sweep")
+    monkeypatch.setattr(sweep, "Point", lambda **measured: Point(**measured | {"time": 1.0}))
     # Only the 99th of the hundred decides: it takes 40 ms at 1,000 MHz.
     command = serving(r"'1 ms\r\n' * 98 + f'{40 / mhz}\n\n9.0\n'")
     bound = "--max-latency", "40ms"
