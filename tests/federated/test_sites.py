@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from local_sites import Killed, LocalLink, once, use_local_messages
+from local_sites import Killed, LocalLink, once, use_fixed_noise, use_local_messages
 from PIL import Image
 from safetensors.torch import load_file
 
@@ -209,6 +209,7 @@ def test_within_a_budget_only_noised_sums_leave_and_kills_cost_nothing(deploy, t
 
 
 def test_a_simulated_budget_learns_and_resumes(data, tmp_path, monkeypatch):
+    use_fixed_noise(monkeypatch)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     options = {"model": HEAD, "baselines": (), "epsilon": 100, "secure": True}
     first, again = (train_images(data, out=tmp_path / "run", **options).federated for _ in range(2))

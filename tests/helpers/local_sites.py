@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from thinwire.federated.flower import sites as real
 from thinwire.federated.flower import trees
 from thinwire.federated.flower.transport import Session
+from thinwire.federated.privacy import gate, noise
 
 
 class Killed(BaseException):
@@ -76,6 +77,12 @@ def use_local_messages(monkeypatch):
     monkeypatch.setattr(real, "message_of", lambda data, to: SimpleNamespace(data=data, node=to))
     monkeypatch.setattr(real, "content_of", lambda message: message.data)
     return clock
+
+
+def use_fixed_noise(monkeypatch):
+    """Let gates draw the same noise in every run, for a test of what is learnt through it."""
+    seeds = (str(number).encode() for number in itertools.count())
+    monkeypatch.setattr(gate, "gaussian", lambda _, count: noise.gaussian(next(seeds), count))
 
 
 def once(name, step, fate, count=1):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from local_sites import Killed, LocalLink, once, use_local_messages
+from local_sites import Killed, LocalLink, once, use_fixed_noise, use_local_messages
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import Settings
@@ -181,7 +181,8 @@ def test_simulated_secure_clinics_give_the_plain_model(images, members, trained,
     assert results["privacy"]["secure"]
 
 
-def test_a_simulated_budget_saves_the_model_that_it_scored(images, members, tmp_path):
+def test_a_simulated_budget_saves_the_model_that_it_scored(images, members, tmp_path, monkeypatch):
+    use_fixed_noise(monkeypatch)
     results = train(images, tmp_path, members, secure=True, epsilon=30)
     assert results["models"]["without noise"]["test"]["auc"] > 0.99
     test = images.split("test")
