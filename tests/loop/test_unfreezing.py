@@ -6,6 +6,7 @@ import warnings
 
 import pytest
 import torch
+from fixed_measurements import auto_measures
 from torch import nn
 
 import thinwire as tw
@@ -17,7 +18,9 @@ from thinwire.testing.processes import run_processes
 STEPS, AT = 8, 4
 WAYS = ("requires_grad", "add_param_group", "a longer group", "a new layer")
 EXACT = ("ssgd", "ddp", "wfbp", "bytescheduler")
-LOSSY = ("localsgd", "diloco", "streaming", "gtopk", "lags", "saps", "auto")
+LOSSY = ("localsgd", "diloco", "streaming", "gtopk", "lags", "saps")
+AUTO = {"auto, fast link": (0.0,), "auto, slow link": (99.0,), "auto, uneven": (2.0, (1.0, 9.0))}
+"""What `auto` measures."""
 
 
 def begin(way):
@@ -72,6 +75,9 @@ def everything(rank, size):
     for method in LOSSY:
         small = {"every": 4} if method in ("localsgd", "diloco", "streaming") else {}
         found[method] = train("add_param_group", method, **small)
+    for name, measured in AUTO.items():
+        with auto_measures(*measured):
+            found[name] = train("add_param_group", "auto")
     found["by speed"] = train("add_param_group", "localsgd", every=4, pace="speed")
     return found
 
@@ -102,7 +108,7 @@ def test_exact_methods_train_further_parameters_as_one_process_does(found, way):
 @pytest.mark.distributed
 def test_other_methods_train_an_added_group_and_end_with_one_model(found):
     frozen = weights(begin("")[0][0])
-    for method in (*LOSSY, "by speed"):
+    for method in (*LOSSY, *AUTO, "by speed"):
         assert found[0][method] == found[1][method]
         if method not in ("gtopk", "lags", "streaming"):  # these drop or round small entries
             assert all(a != b for a, b in zip(found[0][method], frozen, strict=False)), method

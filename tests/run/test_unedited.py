@@ -4,6 +4,7 @@ import os
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -81,6 +82,12 @@ if rank == 0:
     torch.save(net.state_dict(), "saved.pt")
 """
 
+SLOW_LINK = f"""
+sys.path.append({str(Path(__file__).parents[1] / "helpers")!r})
+from fixed_measurements import auto_measures
+auto_measures(exchange=1.0).start()
+"""
+
 LOCAL = "localsgd:every=8"
 
 
@@ -142,10 +149,10 @@ def test_a_ddp_script_takes_the_methods_steps_and_saves_the_shared_model(tmp_pat
 @pytest.mark.parametrize(
     ("script", "method"),
     [
-        pytest.param(DDP, "auto", id="ddp-auto"),
+        pytest.param(SLOW_LINK + DDP, "auto", id="ddp-auto"),
         pytest.param(ACCELERATE, LOCAL, id="accelerate"),
         pytest.param(LIGHTNING, LOCAL, id="lightning"),
-        pytest.param(TRAINER, "auto", id="trainer-auto"),
+        pytest.param(SLOW_LINK + TRAINER, "auto", id="trainer-auto"),
     ],
 )
 def test_all_ranks_end_with_the_model_that_the_script_saves(tmp_path, script, method):
