@@ -73,7 +73,7 @@ def trl_trainers():
     )  # fmt: skip
     for name, data in ("SFT", {"text": texts}), ("DPO", pairs):
         t.set_seed(0)
-        t.LlamaForCausalLM(t.LlamaConfig(**TINY)).save_pretrained(shared := "../host0/base")
+        t.LlamaForCausalLM(t.LlamaConfig(**TINY)).save_pretrained(shared := "../base")
         dist.barrier()
         trainer = getattr(trl, f"{name}Trainer")(
             shared, args=getattr(trl, f"{name}Config")(**settings), processing_class=tokenizer,

@@ -6,9 +6,11 @@ from thinwire.run._supervisor import _watch_master
 
 
 def test_a_first_host_that_does_not_answer_is_named_with_its_port(capsys):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    with socket.socket() as first:  # bound throughout, so that nobody else answers at its port
+        first.bind(("127.0.0.1", 0))
+        port = first.getsockname()[1]
         _watch_master("127.0.0.1", port, 0.0)
-    assert capsys.readouterr().err == ""
-    _watch_master("127.0.0.1", port, 0.0)
-    assert f"cannot reach the first one at 127.0.0.1:{port}" in capsys.readouterr().err
+        assert f"cannot reach the first one at 127.0.0.1:{port}" in capsys.readouterr().err
+        first.listen()
+        _watch_master("127.0.0.1", port, 0.0)
+        assert capsys.readouterr().err == ""

@@ -215,17 +215,22 @@ def started(words: str, **env: str):
             process.kill()
 
 
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+@contextlib.contextmanager
+def reserved_address():
+    """A server can listen there, but no other process gets the port by chance."""
+    with socket.socket() as held:
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{held.getsockname()[1]}"
 
 
 def served(script: str, resume: bool) -> list[float]:
     Path("train.py").write_text(script)
-    address, token = free_address(), {"THINWIRE_TOKEN": "0" * 32}
-    serve = f"serve train.py --listen {address} --out run --page off --timeout 300"
+    token = {"THINWIRE_TOKEN": "0" * 32}
+    serve = "serve train.py --out run --page off --timeout 300"
     with (
-        started(serve, DIES="", **token) as server,
+        reserved_address() as address,
+        started(f"{serve} --listen {address}", DIES="", **token) as server,
         started(f"join {address} train.py --name w", DIES="" if resume else "1", **token) as worker,
     ):
         assert worker.wait(400) == (0 if resume else 9)
@@ -325,13 +330,13 @@ def fed_deployed(resume: bool):
         with patch.object(keys, "new_key", map(known_key, itertools.count(1)).__next__):
             keys.new_keys(Path("keys"), ["north", "south"])
     set_private_keys(True)
-    address = free_address()
     options = f"--model small --size 8 --frozen --rounds {2 + resume} --server adam --up topk:0.1"
-    client = f"fed client {address} data/{{0}} --keys keys/{{0}}.key --wait 300 --device cpu"
+    client = "fed client {0} data/{1} --keys keys/{1}.key --wait 300 --device cpu"
     with (
+        reserved_address() as address,
         started(f"fed server --listen {address} --keys keys/server.key {options}") as server,
-        started(client.format("north")) as north,
-        started(client.format("south")) as south,
+        started(client.format(address, "north")) as north,
+        started(client.format(address, "south")) as south,
     ):
         assert [each.wait(400) for each in (server, north, south)] == [0, 0, 0]
     set_private_keys(False)

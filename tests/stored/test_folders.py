@@ -22,6 +22,8 @@ def resumed(tmp_path, monkeypatch):
 
     def resume(train):
         monkeypatch.chdir(tmp_path)
+        # Not the features that another test, or an earlier run, has computed.
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
         folders.unpack(OLD / f"{train.__name__}.tar.xz", tmp_path)
         return train(True), json.loads((OLD / f"{train.__name__}.json").read_text())
 

@@ -146,8 +146,9 @@ def test_torchrun_needs_no_variable(form, tmp_path):
 @in_namespaces
 def test_both_hosts_name_what_is_in_the_way_and_keep_the_users_choice():
     script = f"""{SUM}
-from thinwire.wire import process_group
+from thinwire.wire import process_group, rendezvous
 process_group._ANSWER = 2.0
+rendezvous._FAREWELL = 60.0  # rank 0 keeps the store until a stalled rank 1 has read the error
 os.environ["NCCL_SOCKET_IFNAME"] = "^docker"
 for name in ("eth7" * int(os.environ["RANK"]), ""):
     os.environ["GLOO_SOCKET_IFNAME"] = name
