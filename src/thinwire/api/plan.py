@@ -56,10 +56,10 @@ def plan(
     Args:
         cluster: a preset, a TOML file or a `Cluster`; or give `nodes` and `link`.
         model: a known model, a Hugging Face name or folder, or "module:function".
-        batch: samples per worker and step; by default 32, or a task's own.
+        batch: the batch size of each worker; by default 32, or the task's.
         nodes: number of equal machines on one switch.
         link: each machine's link: "1gbit", "100 Mbit/s".
-        methods: choose among these and the exact ones.
+        methods: choose only among these methods and the exact ones.
         simulate: simulate the methods' messages (up to a minute) instead of using formulas. By
             default only where another argument needs it.
         options: as in `thinwire plan -h`: params, step_time, latency, gpu, device_flops, sequence,

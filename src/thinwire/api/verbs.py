@@ -50,17 +50,19 @@ def compare(
 
     Args:
         cluster: a preset, a TOML file or a `Cluster`. It may be left out before a script.
-        script: a .py file that calls `tw.distribute`, instead of a task.
+        script: a .py file to run instead of a task. It uses `tw.distribute`, DDP or a framework
+            built on DDP.
         args: the script's command line.
-        task: a name, "module:Class" or a class.
+        task: what to train, as a name, "module:Class" or a class.
         data: where the task's data are.
         methods: names with settings after colons, classes, or their instances.
-        seeds: how many, or which.
-        target: what the methods are timed to: 0.95, "95% of alone" or "loss 2.1".
-        settings: as `--set` takes them: {"train.lr": 0.1}.
-        prompt: text that the winner of a text task continues; "" skips that.
-        workers: run the script on the first machines only.
-        processes: runs at a time; 0 is one per core.
+        seeds: the number of seeds, or a list of seeds.
+        target: the methods are compared by their time to reach this target, such as 0.95, "95% of
+            alone" or "loss 2.1".
+        settings: the keys of `--set` with their values, such as {"train.lr": 0.1}.
+        prompt: with a text task, the best method's model continues this text; "" skips that.
+        workers: run the script on only this many machines, the first of the cluster.
+        processes: how many simulations run at a time; 0 is one for each core.
         out: the run folder; by default a new one in `runs`.
 
     Raises:
@@ -125,10 +127,10 @@ def simulate(
     Args:
         cluster: a preset, a TOML file or a `Cluster`; "three-pcs" if left out.
         script: a .py file that uses `tw.distribute` or DistributedDataParallel.
-        args: its command line.
-        workers: use the first machines only.
-        link_model: "fair": streams share a link; "queue": they take turns.
-        seed: of the cluster's jitter.
+        args: the script's command line.
+        workers: use only this many machines, the first of the cluster.
+        link_model: with "fair", messages share a link; with "queue", they take turns.
+        seed: the random seed of the cluster's jitter.
         out: the run folder; by default a new one in `runs`.
 
     Raises:

@@ -10,7 +10,6 @@ import typer
 from thinwire._base.files import check_file
 from thinwire._base.printing import page
 from thinwire.cli._streams import say
-from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 
 
@@ -19,74 +18,93 @@ def add_to(app: typer.Typer) -> None:
     group = typer.Typer(invoke_without_command=True, rich_markup_mode="markdown")
     group.callback()(bench)
     group.command()(compare)
-    app.add_typer(group, name="bench", rich_help_panel=PANEL)
+    app.add_typer(group, name="bench")
 
 
 def bench(
     context: typer.Context,
-    device: Annotated[str, typer.Option(help="Any of torch's: cpu, cuda, cuda:1, ...")] = "",
+    device: Annotated[
+        str, typer.Option(help="The torch device to measure, such as cpu, cuda or cuda:1.")
+    ] = "",
     model: Annotated[
         str,
         typer.Option(
-            help="Time training and inference of this model instead of the list: a Hugging Face "
-            "owner/name or folder, a torchvision name, or module:function."
+            help="Time this model's training and inference instead of the built-in benchmarks. "
+            "Give a Hugging Face owner/name or folder, a torchvision name, or "
+            "module:function."
         ),
     ] = "",
     batch: Annotated[
-        int | None, typer.Option(min=1, help="Samples of a step of --model. Default: 8.")
+        int | None, typer.Option(min=1, help="The batch size for --model. Default: 8.")
     ] = None,
     sequence: Annotated[
         int | None,
-        typer.Option(min=1, help="Length of its sequences. Default: as published, at most 1,024."),
+        typer.Option(
+            min=1, help="The sequence length for --model. Default: as published, at most 1,024."
+        ),
     ] = None,
     image: Annotated[
         int | None,
-        typer.Option(min=1, help="Height and width of its images. Default: as published, or 224."),
+        typer.Option(
+            min=1,
+            help="The height and width of the images for --model. Default: as published, or 224.",
+        ),
     ] = None,
     only: Annotated[
         str,
         typer.Option(
-            help="Parts of names or kinds, comma-separated: matmul,LSTM,model. With --model: "
-            "training or inference."
+            help="Run only the benchmarks whose name or kind contains one of these words, such as "
+            "matmul,LSTM,model. With --model, give training or inference."
         ),
     ] = "",
     precisions: Annotated[
         str,
         typer.Option(
-            help="Comma-separated: fp32, tf32, bf16, fp16. Default: all that a CUDA or ROCm GPU "
-            "has hardware for, else fp32."
+            help="The precisions to measure, separated by commas: fp32, tf32, bf16, fp16. Default: "
+            "all that a CUDA or ROCm GPU has hardware for, otherwise fp32."
         ),
     ] = "",
     modes: Annotated[
-        str, typer.Option(help="Comma-separated: eager, compiled (by torch.compile).")
+        str,
+        typer.Option(
+            help="The modes to measure, separated by commas: eager, and compiled for torch.compile."
+        ),
     ] = "eager",
     seconds: Annotated[
-        float | None, typer.Option(min=0.01, max=3600, help="Seconds per row. Default: 6.")
+        float | None,
+        typer.Option(
+            min=0.01, max=3600, help="Time each benchmark for this many seconds. Default: 6."
+        ),
     ] = None,
     passes: Annotated[
         int | None,
         typer.Option(
             min=1,
             max=100,
-            help="Passes through the list, sharing a row's seconds; the fastest counts. Default: "
-            "3 on a CPU, else 1.",
+            help="Divide each benchmark's seconds among this many passes, and keep the fastest. "
+            "Default: 3 on a CPU, otherwise 1.",
         ),
     ] = None,
     quick: Annotated[
         bool,
-        typer.Option("--quick", help="Defaults of fp32 and 0.4 s a row: two minutes on a CPU."),
+        typer.Option(
+            "--quick",
+            help="Default to fp32 and 0.4 s for each benchmark, which takes two minutes on a CPU.",
+        ),
     ] = False,
     html: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write a page with plots there.")
+        Path | None, typer.Option(metavar="FILE", help="Write a page with plots to this file.")
     ] = None,
     json_: Annotated[
         Path | None,
         typer.Option(
-            "--json", metavar="FILE", help="Write the card, for `bench compare` and `probe --card`."
+            "--json",
+            metavar="FILE",
+            help="Write the results to this file, for `bench compare` and `probe --card`.",
         ),
     ] = None,
 ) -> None:
-    """Measure what a device does per second and per joule: operations, or your own model.
+    """Measure a device's speed and energy, on standard benchmarks or on your own model.
 
         thinwire bench --quick --json mine.json --html mine.html
 
@@ -96,11 +114,11 @@ def bench(
 
         thinwire bench compare mine.json other.json
 
-    Each result is held to the right one first. Shares are of the roofline measured in the same
-    run: the best rate of a precision, and the best rate of the memory. A processor has smaller
-    sizes than an accelerator.
+    Each operation's output is checked before it is timed. Speeds are also shown as a share of the
+    roofline, which is the best compute rate and the best memory rate of the same run. A CPU gets
+    smaller inputs than an accelerator.
 
-    Exit codes: 0 done, 1 every row failed, 2 bad input.
+    The exit code is 0 for success, 1 if every benchmark failed, and 2 for wrong input.
     """
     if context.invoked_subcommand is not None:
         given = device, model, batch, sequence, image, only, precisions, seconds, passes, quick
@@ -140,8 +158,8 @@ def _names(text: str) -> list[str]:
 
 
 def compare(
-    first: Annotated[Path, typer.Argument(help="A card that `bench --json` wrote.")],
-    second: Annotated[Path, typer.Argument(help="The card to compare it with.")],
+    first: Annotated[Path, typer.Argument(help="A file that `bench --json` wrote.")],
+    second: Annotated[Path, typer.Argument(help="The file to compare it with.")],
 ) -> int:
     """Say by how much the second device is faster, and where that is more than noise.
 

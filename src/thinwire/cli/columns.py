@@ -14,12 +14,13 @@ def _column(text: str) -> Any:
 
 
 LabelColumn = Annotated[
-    str | None, _column("The column with the classes; `folder` insists on class folders.")
+    str | None,
+    _column("The column with the classes. `folder` takes the classes from the folders' names."),
 ]
 ImageColumn = Annotated[str | None, _column("The column with the images' names.")]
 GroupColumn = Annotated[
     str | None,
-    _column("The column, such as a patient's, whose images stay on one side of a split."),
+    _column("The column, such as a patient's id, whose images must stay together in a split."),
 ]
 
 

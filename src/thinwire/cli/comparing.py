@@ -71,8 +71,8 @@ def compare(
         list[str] | None,
         typer.Argument(
             metavar="[CLUSTER] [SCRIPT.py [-- ARGS]]",
-            help=f"A TOML file or a preset ({', '.join(PRESETS)}); a script with "
-            "tw.distribute(), DDP, Transformers' Trainer, Lightning, Accelerate or Fabric.",
+            help=f"CLUSTER is a TOML file or a preset ({', '.join(PRESETS)}). SCRIPT.py trains "
+            "with tw.distribute(), DDP, Transformers' Trainer, Lightning, Accelerate or Fabric.",
         ),
     ] = None,
     cluster: ClusterOption = "",
@@ -81,41 +81,50 @@ def compare(
     methods: Annotated[
         str,
         typer.Option(
-            help="Comma-separated, with settings after colons: "
-            "alone, ddp, gtopk:density=0.001, my_module:MyMethod."
+            help="The methods to compare, separated by commas. Settings follow colons, as in "
+            "alone,ddp,gtopk:density=0.001,my_module:MyMethod."
         ),
     ] = "",
     seeds: Annotated[
         str,
         typer.Option(
-            help=f"How many seeds (3), or which (7,8,9). Default: 1 for {example.TASK}, else 3."
+            help="The number of seeds, such as 3, or a list of seeds, such as 7,8,9. "
+            f"Default: 1 for {example.TASK}, otherwise 3."
         ),
     ] = "",
     target: TargetOption = "",
     prompt: Annotated[
         str | None,
         typer.Option(
-            help="Text tasks: the winner trains on for the rest of a minute and continues this "
-            "text. An empty prompt skips that."
+            help="With a text task, the best method trains on for the rest of a minute and then "
+            "continues this text. An empty prompt skips that."
         ),
     ] = None,
     set_: SetOption = [],  # noqa: B006 - typer reads the default
     config: ConfigOption = None,
     workers: WorkersOption = 0,
     out: Annotated[
-        Path | None, typer.Option(help="Run folder. Default: runs/compare-DATE-TIME.")
+        Path | None,
+        typer.Option(
+            help="The folder for the record and the report. Default: runs/compare-DATE-TIME."
+        ),
     ] = None,
     resume: Annotated[
         Path | None, typer.Option(help="Finish the stopped comparison in this run folder.")
     ] = None,
     processes: Annotated[
-        int, typer.Option(min=0, show_default=False, help="Runs at a time. Default: one per core.")
+        int,
+        typer.Option(
+            min=0,
+            show_default=False,
+            help="How many simulations run at a time. Default: one for each core.",
+        ),
     ] = 0,
 ) -> int:
     """Compare training methods on a simulated cluster and recommend one.
 
-    Gradients are real; time comes from the cluster's description. Prints a verdict and a table, and
-    writes a report that opens offline.
+    The gradients are real, and the times are computed from the cluster's description. The command
+    prints a verdict and a table, and writes a report that opens offline.
 
         thinwire compare
 
@@ -125,9 +134,9 @@ def compare(
 
         thinwire compare mine.toml train.py --methods alone,ddp,diloco
 
-    Without arguments, and on the three-pcs presets, a small language model is trained (the task
-    shakespeare). With another cluster, or with methods, settings or a target but no cluster, the
-    defaults are the task digits and the cluster office.
+    Without arguments, or with a three-pcs preset, the default task is shakespeare, a small language
+    model. With any other cluster it is digits. If you give methods, settings or a target but no
+    cluster, the defaults are the task digits and the cluster office.
     """
     cluster, command = cluster_and_script(what, cluster)
     if command or resume is not None:

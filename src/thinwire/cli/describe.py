@@ -9,42 +9,44 @@ from typing import Annotated
 import typer
 
 from thinwire._base.printing import NARROW, page
-from thinwire.cli.everyday import PANEL
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verb to the command line."""
-    app.command(rich_help_panel=PANEL)(model)
+    app.command()(model)
 
 
 def model(
     name: Annotated[
         str,
         typer.Argument(
-            help="A known model (resnet50, bert-base, ...), one of torchvision's, a Hugging "
-            "Face owner/name or folder, or "
-            "module:function that returns a torch module, or a module and its inputs."
+            help="The model: a known name (resnet50, bert-base, ...), a torchvision name, a "
+            "Hugging Face owner/name or folder, or module:function. The function returns a "
+            "torch module, or a module and its inputs."
         ),
     ],
-    batch: Annotated[int, typer.Option(help="Samples of a step.")] = 32,
+    batch: Annotated[int, typer.Option(help="The batch size.")] = 32,
     sequence: Annotated[
-        int, typer.Option(help="Length of sequences. Default: as published, or 64.")
+        int, typer.Option(help="The sequence length. Default: as published, or 64.")
     ] = 0,
     image: Annotated[
-        int, typer.Option(help="Height and width of images. Default: as published, or 224.")
+        int, typer.Option(help="The height and width of the images. Default: as published, or 224.")
     ] = 0,
     depth: Annotated[
         int,
-        typer.Option(min=0, help="Group layers by this many name parts; 0 shows every layer."),
+        typer.Option(
+            min=0, help="Group the layers by this many parts of their names. 0 shows every layer."
+        ),
     ] = 1,
     toml: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write every layer and tensor there too.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Also write every layer and tensor to this TOML file."),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> int:
     """List a model's layers with their parameters, operations and activation memory.
 
-    No weights are downloaded: torch counts on tensors without data.
+    No weights are downloaded. The model runs on torch's meta device, whose tensors hold no data.
 
     thinwire model resnet50 --batch 32
 

@@ -15,7 +15,6 @@ from thinwire._base.files import check_file
 from thinwire._base.numbers import read_number
 from thinwire._base.printing import page
 from thinwire.cli._streams import say
-from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.units import parse_power, parse_time
 
@@ -26,25 +25,29 @@ if TYPE_CHECKING:
 _COMMAND_LAST = {"allow_interspersed_args": False}  # what follows the command is the command's
 
 JsonOption = Annotated[
-    Path | None, typer.Option("--json", metavar="FILE", help="Write everything there too.")
+    Path | None,
+    typer.Option("--json", metavar="FILE", help="Also write the results to this JSON file."),
 ]
 ObjectiveOption = Annotated[
     str,
     typer.Option(
-        help="What to minimize: energy, energy-delay (its product with time), time, or "
-        "energy's share against time: 70%."
+        help="The quantity to minimise: energy, time, or energy-delay, which is their product. "
+        "A percentage such as 70% is the weight of energy against time."
     ),
 ]
 SlowdownOption = Annotated[
     str,
     typer.Option(
-        metavar="PERCENT", help="Largest slowdown allowed, against the highest clock: 10%."
+        metavar="PERCENT",
+        help="Allow at most this slowdown, such as 10%, compared with the highest clock.",
     ),
 ]
 LatencyOption = Annotated[
     str,
     typer.Option(
-        metavar="TIME", help="For inference: 99 % of the requests must be answered within: 50ms."
+        metavar="TIME",
+        help="For inference, require that 99 % of the requests are answered within this time, "
+        "such as 50ms.",
     ),
 ]
 
@@ -54,34 +57,37 @@ def add_to(app: typer.Typer) -> None:
     group = typer.Typer(
         no_args_is_help=True,
         rich_markup_mode="markdown",
-        help="Measure what work costs in joules, and find the clock that saves most.",
+        help="Measure the energy of a job, and find the clock that saves most.",
     )
     group.command(context_settings=_COMMAND_LAST)(measure)
     group.command(context_settings=_COMMAND_LAST)(sweep)
     group.command()(choose)
     group.command()(slack)
     group.command()(restore)
-    app.add_typer(group, name="energy", rich_help_panel=PANEL)
+    app.add_typer(group, name="energy")
 
 
 def measure(
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[COMMAND]...", help="Without one: the machine as it is now."),
+        typer.Argument(
+            metavar="[COMMAND]...",
+            help="The command to measure. Without one, the machine is measured as it is now.",
+        ),
     ] = None,
     seconds: Annotated[
-        float, typer.Option(min=0.1, help="How long to measure without a command.")
+        float, typer.Option(min=0.1, help="Without a command, measure for this many seconds.")
     ] = 5.0,
     json_: JsonOption = None,
 ) -> int:
-    """Say how many joules a command took, of all GPUs, processors and memory with a sensor.
+    """Measure a command's energy on all GPUs, CPUs and memory that have a sensor.
 
         thinwire energy measure python train.py --epochs 1
 
-    Without a command it measures what the machine draws now, for example when idle. What has no
-    sensor is named, never counted as 0 J.
+    Without a command, the machine is measured as it is now, for example when idle. The output names
+    devices without a sensor, and never counts them as 0 J.
 
-    Exit codes: the command's; without one 0, or 1 when nothing could be measured.
+    The exit code is the command's. Without a command it is 0, or 1 if nothing could be measured.
     """
     check_file("--json", json_)
     from thinwire.api import energy
@@ -97,20 +103,33 @@ def measure(
 def sweep(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND...", help="Always the same work, of a minute or more."),
+        typer.Argument(
+            metavar="COMMAND...",
+            help="The command to measure. It must do the same work each time, for a minute or "
+            "more.",
+        ),
     ],
     apply: Annotated[
-        bool, typer.Option("--apply", help="Really set them. Without it, only say what would be.")
+        bool,
+        typer.Option(
+            "--apply",
+            help="Really change the clocks. Without this option, the sweep only says what it would "
+            "do.",
+        ),
     ] = False,
     what: Annotated[
         str,
         typer.Option(
-            help="What is set: the GPUs' clock or power limit, or the processor's frequency.",
+            help="What the sweep changes: the GPUs' clock, their power limit, or the CPU's "
+            "frequency.",
             metavar="clock|power|cpu",
         ),
     ] = "clock",
     settings: Annotated[
-        int, typer.Option(min=2, max=50, help="Settings to measure; the command runs for each.")
+        int,
+        typer.Option(
+            min=2, max=50, help="How many clocks or limits to try. The command runs once for each."
+        ),
     ] = 5,
     objective: ObjectiveOption = "energy",
     max_slowdown: SlowdownOption = "",
@@ -118,15 +137,18 @@ def sweep(
     host_power: Annotated[
         str,
         typer.Option(
-            metavar="WATTS", help="What the machine draws beside all that has a sensor: 100 W."
+            metavar="WATTS",
+            help="The power that the machine's parts without a sensor draw, such as '100 W'.",
         ),
     ] = "0 W",
     shared: Annotated[
-        bool, typer.Option("--shared", help="Also where other processes use the GPU.")
+        bool, typer.Option("--shared", help="Sweep even if other processes use the GPU.")
     ] = False,
     csv: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Write the measurements there, for `energy choose`."),
+        typer.Option(
+            metavar="FILE", help="Write the measurements to this file, for `energy choose`."
+        ),
     ] = None,
 ) -> int:
     """Run a command at several clocks and say which one saves most energy.
@@ -135,14 +157,15 @@ def sweep(
 
         sudo env PATH="$PATH" thinwire energy sweep --apply python train.py --steps 500
 
-    Without --apply nothing is set. Afterwards the clocks are as before, also after an error,
-    Ctrl-C or a kill. Setting them takes root, or SYS_ADMIN in a container. It sets the GPUs in
-    CUDA_VISIBLE_DEVICES, all by default.
+    Without --apply nothing is changed. The clocks are restored afterwards, also after an error,
+    Ctrl-C or a kill. Setting clocks needs root, or SYS_ADMIN in a container. The sweep sets the
+    GPUs in CUDA_VISIBLE_DEVICES, or else all GPUs.
 
     With --max-latency, the command writes the seconds of each request, one a line, to the file
     that the environment variable THINWIRE_LATENCY_FILE names.
 
-    Exit codes: 0 done, 1 the command failed, 2 bad input, 3 a device can't be set or measured.
+    The exit code is 0 for success, 1 if the command failed, 2 for wrong input, and 3 if a device
+    can't be set or measured.
     """
     check_file("--csv", csv)
     from thinwire.api import energy
@@ -180,8 +203,8 @@ def choose(
         Path,
         typer.Argument(
             metavar="FILE",
-            help="Columns mhz (or watts_limit), seconds, joules; latency_seconds for "
-            "--max-latency.",
+            help="A CSV file with the columns mhz (or watts_limit), seconds and joules. "
+            "--max-latency also needs latency_seconds.",
         ),
     ],
     objective: ObjectiveOption = "energy",
@@ -200,35 +223,50 @@ def choose(
 
 def slack(
     cluster: Annotated[
-        str, typer.Argument(help="A preset or a TOML file; unevenness is what there is to use.")
+        str,
+        typer.Argument(
+            help="The cluster: a preset or a TOML file. Only machines that wait for slower ones "
+            "can save energy."
+        ),
     ] = "gpu-straggler",
     work: Annotated[
         str,
-        typer.Option(help="Part of the names of the measurements to use: resnet50. Default: V100."),
+        typer.Option(
+            help="Use the measurements whose names contain this text, such as resnet50. Default: "
+            "V100."
+        ),
     ] = "",
     curves: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Measurements of your own, see `energy choose`."),
+        typer.Option(
+            metavar="FILE", help="Use your own measurements, in the format of `energy choose`."
+        ),
     ] = None,
     idle: Annotated[
-        str, typer.Option(metavar="WATTS", help="What a GPU draws while it waits.")
+        str, typer.Option(metavar="WATTS", help="The power that a GPU draws while it waits.")
     ] = "50 W",
     max_slowdown: SlowdownOption = "1%",
-    model: Annotated[str, typer.Option(help="The model, as in `plan`.")] = "resnet50",
-    batch: Annotated[int, typer.Option(min=1, help="Samples of each machine and step.")] = 256,
-    method: Annotated[str, typer.Option(help="A synchronous method.")] = "gtopk",
+    model: Annotated[
+        str, typer.Option(help="The model, named as for `thinwire plan`.")
+    ] = "resnet50",
+    batch: Annotated[int, typer.Option(min=1, help="The batch size of each machine.")] = 256,
+    method: Annotated[
+        str, typer.Option(help="The training method, which must be synchronous.")
+    ] = "gtopk",
     out: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Write the slowed cluster there, for `compare`, `plan`."),
+        typer.Option(
+            metavar="FILE", help="Write the slowed cluster to this file, for `compare` and `plan`."
+        ),
     ] = None,
 ) -> int:
     """Estimate the energy saved by slowing down machines that wait for others.
 
         thinwire energy slack gpu-straggler --work resnet50
 
-    Each row takes one measured curve for the GPUs of all machines, chooses a power limit or clock
-    for each machine, and simulates the step before and after. Joules are the GPUs'; what the rest
-    of a machine draws is not in them.
+    Each row assumes one measured curve of time and energy for all GPUs. It chooses a power limit or
+    clock for each machine, and simulates a step with and without them. Only the GPUs' energy is
+    counted.
     """
     check_file("--out", out)
     from thinwire.api import energy
@@ -246,9 +284,9 @@ def slack(
 
 
 def restore() -> int:
-    """Put back clocks and power limits that a killed sweep has left.
+    """Restore the clocks and power limits after a sweep was killed.
 
-    The next sweep does so by itself.
+    The next sweep also restores them.
     """
     from thinwire.energy.restore import restore_leftovers, state_file
 

@@ -13,7 +13,9 @@ from thinwire._base.printing import NARROW, page, progress
 
 PANEL = "Everyday"
 
-ClusterOption = Annotated[str, typer.Option("--cluster", "-c", help="The same as CLUSTER.")]
+ClusterOption = Annotated[
+    str, typer.Option("--cluster", "-c", help="Name the cluster with an option instead of CLUSTER.")
+]
 WorkersOption = Annotated[
     int,
     typer.Option(
@@ -23,9 +25,9 @@ WorkersOption = Annotated[
 TargetOption = Annotated[
     str,
     typer.Option(
-        help="What the methods are timed to: an accuracy (0.95 or '95% accuracy'), a share of a "
-        "method's final accuracy ('95% of alone', which is what a bare 95% means), or a loss "
-        "('loss 2.1')."
+        help="Compare the methods by their time to reach this target. It is an accuracy (0.95 "
+        "or '95% accuracy'), a loss ('loss 2.1'), or a share of a method's final accuracy "
+        "('95% of alone'). A bare 95% means '95% of alone'."
     ),
 ]
 SetOption = Annotated[
@@ -34,23 +36,28 @@ SetOption = Annotated[
         "--set",
         "-s",
         metavar="KEY=VALUE",
-        help="Change a setting: train.lr=0.1, gtopk.density=0.001, method.density=0.01 (all that "
-        "have it), ssgd.train.lr=0.2, wire.link_model=queue. May be repeated.",
+        help="Change a setting, such as train.lr=0.1, gtopk.density=0.001, ssgd.train.lr=0.2 "
+        "or wire.link_model=queue. method.density=0.01 changes all methods that have a "
+        "density. The option may be repeated.",
     ),
 ]
 ConfigOption = Annotated[
     Path | None,
-    typer.Option("--config", help="A TOML file with the same keys as --set; --set wins."),
+    typer.Option(
+        "--config",
+        help="Read settings from this TOML file, which has the keys of --set. --set overrides it.",
+    ),
 ]
 TaskOption = Annotated[
     str,
     typer.Option(
-        help="What to train: digits, shakespeare, text, text-bytes, fashion-mnist, cifar10, "
-        "cifar10-resnet20, or module:Class."
+        help="The task to train: digits, shakespeare, text, text-bytes, fashion-mnist, "
+        "cifar10, cifar10-resnet20, or your own as module:Class."
     ),
 ]
 DataOption = Annotated[
-    str | None, typer.Option(help="Where the task's data are (or THINWIRE_DATA).")
+    str | None,
+    typer.Option(help="The file or folder with the task's data. Default: THINWIRE_DATA."),
 ]
 
 
@@ -68,7 +75,7 @@ def report(
     target: TargetOption = "",
     phases: Annotated[
         bool | None,
-        typer.Option(help="Print where a step's time went, too. Default: of real runs only."),
+        typer.Option(help="Also print where a step's time went. Default: only for real runs."),
     ] = None,
 ) -> int:
     """Print the table of an earlier run and write its HTML report.
@@ -88,7 +95,9 @@ def report(
 def methods(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NAME]...", help="Explain these; module:Class for your own."),
+        typer.Argument(
+            metavar="[NAME]...", help="The methods to explain. Give your own as module:Class."
+        ),
     ] = None,
 ) -> int:
     """List the training methods with their traffic, staleness and papers.

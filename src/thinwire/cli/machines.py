@@ -10,24 +10,25 @@ from typing import Annotated
 import typer
 
 from thinwire._base.files import check_file
-from thinwire.cli.everyday import PANEL, DataOption, TaskOption
+from thinwire.cli.everyday import DataOption, TaskOption
 from thinwire.errors import InputError
 
 ProcessesOption = Annotated[
     int, typer.Option(min=0, max=64, help="Start this many processes on this machine.")
 ]
 InterfaceOption = Annotated[
-    str, typer.Option(help="Network interface or address to use (or THINWIRE_INTERFACE).")
+    str,
+    typer.Option(help="The network interface or address to use. THINWIRE_INTERFACE also sets it."),
 ]
 DeadlineOption = Annotated[
-    float, typer.Option(min=1.0, help="Seconds to wait for the other ranks.")
+    float, typer.Option(min=1.0, help="Wait this many seconds for the other ranks.")
 ]
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
-    app.command(rich_help_panel=PANEL)(doctor)
-    app.command(rich_help_panel=PANEL)(probe)
+    app.command()(doctor)
+    app.command()(probe)
 
 
 def doctor(
@@ -36,17 +37,18 @@ def doctor(
         str,
         typer.Option(
             metavar="MODULE:FUNCTION",
-            help="Time a model of your own instead of a task: the function returns the model and a "
-            "function without arguments that does one training step.",
+            help="Time your own model instead of a task. The function returns the model, and a "
+            "function without arguments that takes one training step.",
         ),
     ] = "",
     data: DataOption = None,
-    batch: Annotated[int, typer.Option(min=1, help="Samples of a timed step.")] = 32,
+    batch: Annotated[int, typer.Option(min=1, help="The batch size of the timed step.")] = 32,
     processes: ProcessesOption = 0,
     interface: InterfaceOption = "",
     deadline: DeadlineOption = 60.0,
     json_: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write everything there too.")
+        Path | None,
+        typer.Option("--json", metavar="FILE", help="Also write the results to this JSON file."),
     ] = None,
 ) -> int:
     """Check machines and network before a run, and say what to fix.
@@ -55,11 +57,11 @@ def doctor(
 
         thinwire doctor --processes 4
 
-    On several hosts start it on each, as the run will be started:
+    To check several hosts, start the command on each, as you will start the run:
 
         torchrun --nnodes 2 --node-rank 0 --master-addr 192.168.1.10 -m thinwire doctor
 
-    Exit codes: 0 nothing must be fixed, 1 something must, 2 bad input.
+    The exit code is 0 if all is well, 1 if something must be fixed, and 2 for wrong input.
     """
     if model and task != "digits":
         raise InputError("--task has no effect with --model, which is timed instead")
@@ -90,61 +92,70 @@ def doctor(
 def probe(
     out: Annotated[
         Path,
-        typer.Option("--out", "-o", metavar="FILE", help="Where the cluster is written."),
+        typer.Option("--out", "-o", metavar="FILE", help="The cluster file to write."),
     ] = Path("cluster.toml"),
     task: TaskOption = "",
     data: DataOption = None,
     model: Annotated[
         str,
         typer.Option(
-            help="Time this model instead of the task's: a name that `thinwire model` "
-            "knows (resnet50, bert-base, ...), or module:function that returns a torch module, or "
-            "a module and its inputs."
+            help="Time this model instead of the task's. Give a name that `thinwire model` knows, "
+            "such as resnet50, or module:function. The function returns a torch module, or a "
+            "module and its inputs."
         ),
     ] = "",
     batch: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="Samples of a step, on each machine. Default: as `run` trains the task; 32 with "
-            "--model.",
+            help="The batch size of each machine. Default: the task's, or 32 with --model.",
         ),
     ] = None,
     card: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Take speed and power from this card of `thinwire bench --json`, as of a GPU, and "
-            "time nothing. Each host reads its own. --model names the row; default: ResNet.",
+            help="Take the device's speed and power from this file of `thinwire bench --json`, "
+            "instead of timing a step. Each host reads its own file. --model names the row, "
+            "by default ResNet.",
         ),
     ] = None,
     threads: Annotated[
         int,
-        typer.Option(min=0, help="Threads per process; 0 divides the cores, as `run` does."),
+        typer.Option(
+            min=0,
+            help="The threads of each process. 0 divides the cores among the processes, as `run` "
+            "does.",
+        ),
     ] = 0,
     processes: ProcessesOption = 0,
     seconds: Annotated[
         float,
-        typer.Option(min=0.1, max=60.0, help="Seconds to measure each link, in each direction."),
+        typer.Option(
+            min=0.1, max=60.0, help="Measure each link for this many seconds in each direction."
+        ),
     ] = 1.0,
     interface: InterfaceOption = "",
     deadline: DeadlineOption = 60.0,
-    name: Annotated[str, typer.Option(help="Name of the cluster.")] = "measured",
+    name: Annotated[str, typer.Option(help="The cluster's name in the file.")] = "measured",
     layers: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Where layer times are written; default: FILE.layers.toml."
+            metavar="FILE",
+            help="The file for the layer times. Default: the name of --out, ending in "
+            ".layers.toml.",
         ),
     ] = None,
     json_: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write all figures there too.")
+        Path | None,
+        typer.Option("--json", metavar="FILE", help="Also write the results to this JSON file."),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Write over files that exist.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
 ) -> int:
     """Measure your machines and links, and write a cluster file.
 
-    The machines should do nothing else meanwhile. What is timed is the step that `thinwire run`
-    takes (of digits, or --task), or that of a --model. One machine alone has no wire to measure:
+    The machines should do nothing else meanwhile. The command times a training step of --model or
+    of --task, by default digits. On a single machine there is no network link to measure:
 
         thinwire probe -o mine.toml --model resnet50 --batch 16
 
@@ -152,24 +163,24 @@ def probe(
 
         thinwire run two.toml --processes 2 --method gtopk --predict
 
-    On several hosts start it on each, as a run is started; rank 0 writes the files:
+    To measure several hosts, start the command on each. Rank 0 writes the files:
 
         torchrun --nnodes 2 --node-rank 0 --master-addr 192.168.1.10 -m thinwire probe -o lab.toml
 
         thinwire launch --ssh hosts.toml -m thinwire probe -o lab.toml
 
-    Then ask what would pay on them:
+    Then ask which method is fastest on those machines:
 
         thinwire plan lab.toml --task digits
 
         thinwire compare lab.toml
 
-    It takes about 25 seconds, and 5 more for each pair. Each value in the file says how it was
-    measured, how it spread, and what could not be seen. What was measured stays in the file if a
-    host dies or at Ctrl-C.
+    Measuring takes about 25 seconds, and 5 more for each pair of machines. Comments in the file say
+    how each value was measured, how much it varied, and what could not be measured. If a host dies,
+    or at Ctrl-C, the file keeps what has been measured.
 
-    Exit codes: 0 all was measured, 1 something could not be (the rest is written), 2 bad input,
-    130 interrupted.
+    The exit code is 0 if everything was measured, 1 if only a part was measured and written, 2 for
+    wrong input, and 130 after Ctrl-C.
     """
     if model and (task or data):
         raise InputError(f"--{'task' if task else 'data'} has no effect with --model")

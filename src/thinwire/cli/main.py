@@ -64,21 +64,19 @@ def _options(
 ) -> None: ...
 
 
-app.command(cls=CompareCommand, rich_help_panel=everyday.PANEL)(compare)
-app.command(rich_help_panel=everyday.PANEL)(plan)
-app.command(cls=SimulateCommand, rich_help_panel=everyday.PANEL)(simulate)
-app.command(cls=RunCommand, rich_help_panel=everyday.PANEL)(run)
-app.command(rich_help_panel=everyday.PANEL)(everyday.report)
-app.command(rich_help_panel=everyday.PANEL)(everyday.methods)
+app.command(cls=CompareCommand)(compare)
+app.command()(plan)
+app.command(cls=SimulateCommand)(simulate)
+app.command(cls=RunCommand)(run)
+app.command()(everyday.report)
+app.command()(everyday.methods)
 serving.add_to(app)
 fed.add_to(app)
 skin.add_to(app)
 describe.add_to(app)
 machines.add_to(app)
 # What follows the hosts file belongs to the script.
-app.command(context_settings={"allow_interspersed_args": False}, rich_help_panel=everyday.PANEL)(
-    launch
-)
+app.command(context_settings={"allow_interspersed_args": False})(launch)
 energy.add_to(app)
 bench.add_to(app)
 placing.add_to(app)

@@ -11,33 +11,45 @@ from rich.text import Text
 
 from thinwire._base.files import check_file
 from thinwire._base.printing import page
-from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.units import format_energy
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verb to the command line."""
-    app.command(rich_help_panel=PANEL)(place)
+    app.command()(place)
 
 
 def place(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A cluster file with tasks (docs/guides/placement.md), or cameras (shipped)."
+            help="A cluster file with tasks (see docs/guides/placement.md), or the shipped "
+            "scenario cameras."
         ),
     ] = "cameras",
     decisions: Annotated[
         int,
-        typer.Option(help="Decisions over which solvers are compared; 0 skips the comparison."),
+        typer.Option(
+            help="Compare the solvers on this many placements under changing loads. 0 skips the "
+            "comparison."
+        ),
     ] = 1500,
     solvers: Annotated[
-        str, typer.Option(metavar="NAMES", help="Comma-separated. Default: the fast solvers.")
+        str,
+        typer.Option(
+            metavar="NAMES",
+            help="The solvers to compare, separated by commas. Default: the fast solvers.",
+        ),
     ] = "",
-    seed: Annotated[int, typer.Option(help="Seed of the changes and the solvers.")] = 0,
+    seed: Annotated[
+        int, typer.Option(help="The random seed of the changing loads and of the solvers.")
+    ] = 0,
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Draw cost over decisions: FILE.svg.")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Draw each solver's cost over the decisions in this SVG file."
+        ),
     ] = None,
 ) -> None:
     """Place work on devices, edge servers or a cloud, for the least energy and delay.
@@ -48,8 +60,8 @@ def place(
 
         thinwire place cameras --solvers greedy,ddto-refined,mixed-integer --plot cost.svg
 
-    The cost is energy in joules, and as many for each second that a device waits as the scenario
-    says. The radio is shared as is best for each placement.
+    The cost is the energy in joules, plus the scenario's delay_price for each second that a device
+    waits. For each placement, the radio's bandwidth is divided among the devices at the least cost.
     """
     check_file("--plot", plot, ".svg")
     if decisions == 0 and (plot is not None or solvers):

@@ -36,69 +36,153 @@ _job, _where, _how, _out, _pilot, _other = map(
 def plan(
     where: Annotated[
         str,
-        typer.Argument(metavar="[CLUSTER]", help="A preset or a TOML file; the same as --cluster."),
+        typer.Argument(metavar="[CLUSTER]", help="The cluster: a preset or a TOML file."),
     ] = "",
     model: Annotated[
         str,
         _job(
-            "A known model (resnet50, gpt2, qwen3-8b), a Hugging Face owner/name or folder, or "
-            "module:function. +lora16 after a name or folder adds adapters."
+            "The model: a known name (resnet50, gpt2, qwen3-8b), a Hugging Face owner/name or "
+            "folder, or module:function. +lora16 after a name or folder adds LoRA adapters."
         ),
     ] = "",
-    params: Annotated[str, _job("Parameters, instead of --model: 25.6M.")] = "",
-    batch: Annotated[int | None, _job("Samples per worker and step: 32, or the task's.")] = None,
-    sequence: Annotated[int, _job("Tokens of a language model's sample.")] = 0,
-    step_time: Annotated[str, _job("Measured compute time on the fastest machine: 0.2s.")] = "",
-    optimizer: Annotated[str, _job("adamw (default), sgd, adam, adamw8bit, adafactor, muon.")] = "",
-    precision: Annotated[str, _job("Of activations and frozen weights: fp32 or bf16.")] = "fp32",
-    steps: Annotated[str, _job("Length of the training, in steps of each machine: 20k.")] = "",
-    samples: Annotated[str, _job("Or in samples of all epochs: 115M. Adds the price.")] = "",
-    task: Annotated[str, _job("A task whose model is planned for, or that the pilot learns.")] = "",
-    data: Annotated[str | None, _job("Where the task's data are (or THINWIRE_DATA).")] = None,
-    cluster: Annotated[str, _where("A preset or a TOML file; or --nodes.", "--cluster", "-c")] = "",
-    nodes: Annotated[int, _where("Number of equal machines on one switch.")] = 0,
-    link: Annotated[str, _where("Each machine's link: 1gbit, 100 Mbit/s, 10gbe-tcp.")] = "",
-    latency: Annotated[str, _where("One-way latency: 0.1 ms.")] = "",
-    gpu: Annotated[str, _where("Each machine's GPU: rtx3090, a100, m4max ...")] = "",
-    device_flops: Annotated[str, _where("Effective rate of a device: 5 TFLOP/s.")] = "",
-    layer_times: Annotated[str, _where("The model's layer times, from thinwire probe.")] = "",
-    methods: Annotated[str, _how("Choose among these and exact ones: topk,my:Class:every=8.")] = "",
-    target: Annotated[str, _how("What to minimise: time, energy, bytes or price.")] = "time",
-    deadline: Annotated[str, _how("Time allowed for --steps or --samples: 3 h.")] = "",
-    simulate: Annotated[bool | None, _how("Simulate all methods' messages, in a minute.")] = None,
-    density: Annotated[float, _how("Share that the rows topk and gtopk send.")] = 0.001,
-    accumulate: Annotated[int, _how("Batches that the row ssgd accumulates.")] = 8,
-    every: Annotated[int, _how("Steps between averages in the row localsgd.")] = 8,
-    write: Annotated[Path | None, _out("Write the advice for --config of run and compare.")] = None,
+    params: Annotated[
+        str, _job("The number of parameters, such as 25.6M, instead of --model.")
+    ] = "",
+    batch: Annotated[
+        int | None, _job("The batch size of each worker. Default: 32, or the task's.")
+    ] = None,
+    sequence: Annotated[int, _job("The sequence length of a language model, in tokens.")] = 0,
+    step_time: Annotated[
+        str, _job("The measured compute time of a step on the fastest machine, such as 0.2s.")
+    ] = "",
+    optimizer: Annotated[
+        str, _job("The optimizer: adamw (default), sgd, adam, adamw8bit, adafactor or muon.")
+    ] = "",
+    precision: Annotated[
+        str, _job("The precision of activations and frozen weights: fp32 or bf16.")
+    ] = "fp32",
+    steps: Annotated[
+        str, _job("The length of the training in steps of each machine, such as 20k.")
+    ] = "",
+    samples: Annotated[
+        str,
+        _job(
+            "The length of the training in samples of all epochs, such as 115M. If the machines "
+            "have prices, the plan shows the total."
+        ),
+    ] = "",
+    task: Annotated[
+        str, _job("Plan for this task's model. With --pilot, it is the task that is trained.")
+    ] = "",
+    data: Annotated[
+        str | None, _job("The file or folder with the task's data. Default: THINWIRE_DATA.")
+    ] = None,
+    cluster: Annotated[
+        str, _where("Name the cluster with an option instead of CLUSTER.", "--cluster", "-c")
+    ] = "",
+    nodes: Annotated[
+        int, _where("Plan for this many equal machines on one switch, instead of a cluster file.")
+    ] = 0,
+    link: Annotated[
+        str, _where("Each machine's link, such as 1gbit, '100 Mbit/s' or 10gbe-tcp.")
+    ] = "",
+    latency: Annotated[
+        str, _where("The one-way latency between two machines, such as 0.1ms.")
+    ] = "",
+    gpu: Annotated[str, _where("Each machine's GPU, such as rtx3090, a100 or m4max.")] = "",
+    device_flops: Annotated[
+        str, _where("The speed that a device reaches in training, such as '5 TFLOP/s'.")
+    ] = "",
+    layer_times: Annotated[
+        str, _where("Read the model's layer times from this file of `thinwire probe`.")
+    ] = "",
+    methods: Annotated[
+        str,
+        _how("Choose only among these methods and the exact ones, such as topk,my:Class:every=8."),
+    ] = "",
+    target: Annotated[
+        str, _how("The quantity to minimise: time, energy, bytes or price.")
+    ] = "time",
+    deadline: Annotated[
+        str,
+        _how("The longest time that the training of --steps or --samples may take, such as '3 h'."),
+    ] = "",
+    simulate: Annotated[
+        bool | None,
+        _how(
+            "Simulate every method's messages instead of using formulas. It takes up to a minute."
+        ),
+    ] = None,
+    density: Annotated[float, _how("The share of the gradient that topk and gtopk send.")] = 0.001,
+    accumulate: Annotated[
+        int, _how("How many batches the row 'ssgd accumulate' adds up before it exchanges.")
+    ] = 8,
+    every: Annotated[int, _how("How many steps localsgd takes between two averages.")] = 8,
+    write: Annotated[
+        Path | None, _out("Write the advice to this file, for --config of `run` and `compare`.")
+    ] = None,
     plot: Annotated[
         Path | None,
-        _out("Draw who computes, sends and waits; with --scale, efficiency.", metavar="FILE.svg"),
+        _out(
+            "Draw when each worker computes, sends and waits. With --scale, draw the efficiency.",
+            metavar="FILE.svg",
+        ),
     ] = None,
-    as_json: Annotated[bool, _out("Print JSON instead.", "--json")] = False,
+    as_json: Annotated[bool, _out("Print JSON instead of text.", "--json")] = False,
     pilot: Annotated[
-        bool, _pilot("Train the best few briefly, on --task or digits.", "--pilot")
+        bool, _pilot("Train the best few methods briefly, on --task or on digits.", "--pilot")
     ] = False,
-    pilot_steps: Annotated[int | None, _pilot("Of each method; 30 s in all.", min=1)] = None,
-    pilot_best: Annotated[int | None, _pilot("Lossy methods to train. Default: 4.", min=1)] = None,
-    pilot_seed: Annotated[int | None, _pilot("Seed of the pilot.", min=0)] = None,
+    pilot_steps: Annotated[
+        int | None,
+        _pilot(
+            "How many steps the pilot trains with each method. Default: as many as take about "
+            "30 s in all.",
+            min=1,
+        ),
+    ] = None,
+    pilot_best: Annotated[
+        int | None, _pilot("How many lossy methods the pilot trains. Default: 4.", min=1)
+    ] = None,
+    pilot_seed: Annotated[int | None, _pilot("The pilot's random seed.", min=0)] = None,
     set_: Annotated[
         list[str] | None,
-        _pilot("A setting: train.lr=0.1, gtopk.train.lr=0.05.", "--set", "-s", metavar="KEY=VALUE"),
+        _pilot(
+            "Change a setting of the pilot, such as train.lr=0.1 or gtopk.train.lr=0.05.",
+            "--set",
+            "-s",
+            metavar="KEY=VALUE",
+        ),
     ] = None,
-    scale: Annotated[str, _other("Simulate these numbers of workers instead: 2,64,10000.")] = "",
+    scale: Annotated[
+        str, _other("Show how the methods scale to these numbers of workers, such as 2,64,10000.")
+    ] = "",
     slack: Annotated[
         str,
         _other(
-            "Say how far GPUs that wait can slow down, and the energy saved: by a file of "
-            "`energy sweep --csv`, or a measurement that ships: 'V100, resnet50'.",
+            "Say how far waiting GPUs can slow down, and how much energy that saves. CURVE is "
+            "a file of `energy sweep --csv`, or a shipped measurement such as 'V100, "
+            "resnet50'.",
             metavar="CURVE",
         ),
     ] = "",
-    slack_idle: Annotated[str, _other("What a waiting GPU draws. Default: 50 W.")] = "",
-    coded: Annotated[bool, _other("Say instead whether coded layers pay.", "--coded")] = False,
-    widths: Annotated[str, _other("With --coded, an MLP instead of --model: 4096,4096,1024.")] = "",
+    slack_idle: Annotated[
+        str, _other("With --slack, the power that a waiting GPU draws. Default: 50 W.")
+    ] = "",
+    coded: Annotated[
+        bool, _other("Say whether coded layers pay, instead of advising a method.", "--coded")
+    ] = False,
+    widths: Annotated[
+        str,
+        _other(
+            "With --coded, plan for an MLP of these widths instead of --model, such as "
+            "4096,4096,1024."
+        ),
+    ] = "",
     pauses: Annotated[
-        str, _other("With --coded, how often and long workers stall: 0.1:30ms.")
+        str,
+        _other(
+            "With --coded, the probability and the length of a worker's stall, such as 0.1:30ms."
+        ),
     ] = "",
 ) -> int:
     """Advise a method, and predict step time, traffic and memory, without training.

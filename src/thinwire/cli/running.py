@@ -31,8 +31,8 @@ def run(
         list[str] | None,
         typer.Argument(
             metavar="CLUSTER | SCRIPT [ARGS]...",
-            help="For a task, a preset or TOML file that describes the hosts. Or a script, or -m "
-            "and a module, after --method.",
+            help="To train a task, give the cluster as a preset or a TOML file. To train a script, "
+            "give --method and then the script, or -m and a module.",
         ),
     ] = None,
     cluster: Annotated[str, typer.Option("--cluster", "-c", hidden=True)] = "",
@@ -40,7 +40,10 @@ def run(
     link_model: Annotated[str, typer.Option(hidden=True)] = "fair",
     deadline: Annotated[float, typer.Option(min=1.0, hidden=True)] = 1800.0,
     method: Annotated[
-        str, typer.Option(help="The method, with settings after colons: gtopk:density=0.001.")
+        str,
+        typer.Option(
+            help="The training method. Settings follow colons, as in gtopk:density=0.001."
+        ),
     ] = "ssgd",
     task: TaskOption = "digits",
     data: DataOption = None,
@@ -51,36 +54,40 @@ def run(
             help="Start this many processes on this machine. Leave it out under torchrun.",
         ),
     ] = 0,
-    seed: Annotated[int, typer.Option(min=0, help="Random seed.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The random seed.")] = 0,
     set_: SetOption = [],  # noqa: B006 - typer reads the default
     config: ConfigOption = None,
     out: Annotated[
-        Path | None, typer.Option(help="Run folder of rank 0. Default: runs/run-DATE-TIME.")
+        Path | None,
+        typer.Option(help="The folder for rank 0's record. Default: runs/run-DATE-TIME."),
     ] = None,
     interface: Annotated[
-        str, typer.Option(help="Network interface or address to use (or THINWIRE_INTERFACE).")
+        str,
+        typer.Option(
+            help="The network interface or address to use. THINWIRE_INTERFACE also sets it."
+        ),
     ] = "",
     device: Annotated[
         str,
         typer.Option(
-            help="The device: cuda, xpu, mps (one a process, where there are several), cuda:1, "
-            "cpu, or auto for the accelerator of each host that has one. Default: cpu."
+            help="The device: cpu, cuda, cuda:1, xpu, mps, or auto for each host's accelerator if "
+            "it has one. Where a host has several, each process takes its own. Default: cpu."
         ),
     ] = "",
     resume: Annotated[
         str,
         typer.Option(
             metavar="FOLDER",
-            help="Keep checkpoints there (every 5 % of the run and at SIGTERM) and resume from "
-            "the latest. The same command starts and resumes a run.",
+            help="Save checkpoints in this folder, every 5 % of the run and at SIGTERM, and resume "
+            "from the latest. The same command starts and resumes a run.",
         ),
     ] = "",
     predict: Annotated[
         bool,
         typer.Option(
             "--predict",
-            help="Predict the step first, from the cluster's description; the record and the "
-            "report show it beside what was measured.",
+            help="Predict the step time from the cluster's description first. The report shows the "
+            "prediction beside the measurement.",
         ),
     ] = False,
 ) -> int:
@@ -94,8 +101,8 @@ def run(
 
     On several hosts, start the torchrun line on each with --nnodes, --node-rank, --master-addr.
 
-    With --method, a script needs no line of thinwire if it trains with Transformers' Trainer,
-    Lightning, Accelerate or DistributedDataParallel. Everything after the script is the script's.
+    With --method, a script needs no edit if it trains with Transformers' Trainer, Lightning,
+    Accelerate or DistributedDataParallel. All arguments after the script are passed to it.
 
     `thinwire run --cluster office train.py` is the same as `thinwire simulate office train.py`.
     """
@@ -196,37 +203,49 @@ _LAUNCH_OPTIONS = ("--method", "--ssh", "--print", "--elastic", "--min-hosts", "
 
 
 def launch(
-    hosts: Annotated[Path, typer.Argument(metavar="HOSTS.TOML", help="The machines.")],
+    hosts: Annotated[
+        Path, typer.Argument(metavar="HOSTS.TOML", help="The TOML file that lists the machines.")
+    ],
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="SCRIPT [ARGS]...", help="A script, or -m and a module."),
+        typer.Argument(metavar="SCRIPT [ARGS]...", help="The script to start, or -m and a module."),
     ] = None,
     method: Annotated[
         str | None,
         typer.Option(
             help="Train with this method, such as auto or localsgd:every=20. The script needs no "
-            "line of thinwire. Default: the script runs as it is."
+            "edit. Default: the script runs as it is."
         ),
     ] = None,
     ssh: Annotated[
-        bool, typer.Option("--ssh/--print", help="Start it over ssh, or print what to type.")
+        bool,
+        typer.Option(
+            "--ssh/--print",
+            help="Start the script over ssh, or print the command for each machine.",
+        ),
     ] = False,
     elastic: Annotated[
         bool,
         typer.Option(
             "--elastic",
-            help="Restart the script whenever a host leaves or returns. It must resume by tw.load, "
-            "and the first host must stay.",
+            help="Restart the script whenever a host leaves or returns. The script must resume "
+            "with tw.load, and the first host must stay.",
         ),
     ] = False,
     min_hosts: Annotated[
-        int | None, typer.Option(min=1, help="With --elastic: the fewest that train. Default: 1.")
+        int | None,
+        typer.Option(
+            min=1, help="With --elastic, the fewest hosts with which the training runs. Default: 1."
+        ),
     ] = None,
     max_restarts: Annotated[
-        int | None, typer.Option(min=1, help="With --elastic: on each host. Default: 20.")
+        int | None,
+        typer.Option(
+            min=1, help="With --elastic, how often each host may restart the script. Default: 20."
+        ),
     ] = None,
 ) -> int:
-    """Start a script on several machines: print the torchrun line of each, or start them by ssh.
+    """Start a script on several machines over ssh, or print each machine's torchrun command.
 
         thinwire launch hosts.toml train.py --epochs 5
 
@@ -236,8 +255,9 @@ def launch(
 
         thinwire launch --ssh --elastic hosts.toml train.py
 
-    Over ssh the output of all is shown, labelled by host; when one fails, or at Ctrl-C, all are
-    ended. The exit code is that of the first that failed. The script must lie on every host.
+    The script must exist on every host. With --ssh, each host's output is shown with its name. If
+    one host fails, or at Ctrl-C, the script is ended on all hosts. The exit code is that of the
+    first host that failed.
     """
     from thinwire.run.launch import (
         Elastic,

@@ -18,15 +18,15 @@ from thinwire.units import parse_size
 
 __all__ = ["add_to"]
 
-_DEVICES = "cpu, cuda, cuda:1, xpu, mps; for a script also all. Default: the first accelerator."
+_DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
 _GIVEN = ParameterSource.COMMANDLINE
 _Script = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[SCRIPT [ARGS]...]",
-        help="A file or -m MODULE that trains by a Trainer of transformers or calls "
-        "tw.distribute. Default: a task.",
+        help="A script, or -m and a module, that uses Transformers' Trainer or calls "
+        "tw.distribute. Without one, a task is trained.",
         show_default=False,
     ),
 ]
@@ -35,11 +35,7 @@ _Script = Annotated[
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
     for verb in (serve, join):
-        app.command(
-            cls=_ScriptCommand,
-            rich_help_panel="Workers that come and go",
-            context_settings={"ignore_unknown_options": True},
-        )(verb)
+        app.command(cls=_ScriptCommand, context_settings={"ignore_unknown_options": True})(verb)
 
 
 class _ScriptCommand(TyperCommand):
@@ -130,68 +126,94 @@ def serve(
     method: Annotated[
         str | None,
         typer.Option(
-            help="diloco, localsgd or a parameter-server method, with settings after colons. "
-            "With it, a Trainer needs no line of thinwire. Default: the script's, or asgd for a "
-            "task."
+            help="The method: auto, diloco, localsgd or a parameter-server method. "
+            "Settings follow colons. With this option, a Trainer's script needs no edit. "
+            "Default: the script's method, or asgd for a task."
         ),
     ] = None,
     steps: Annotated[
         int | None,
-        typer.Option(min=1, max=10**9, help="End a script's loop after so many, of all workers."),
+        typer.Option(
+            min=1,
+            max=10**9,
+            help="End a script's loop after this many steps of all workers together.",
+        ),
     ] = None,
     data: DataOption = None,
     set_: SetOption = [],  # noqa: B006 - typer reads the default
     config: ConfigOption = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of the first weights and the data order.")] = 0,
+    seed: Annotated[
+        int, typer.Option(min=0, help="The random seed of the initial weights and the data order.")
+    ] = 0,
     out: Annotated[
         Path | None,
-        typer.Option(help="Run folder; a run in it is resumed. Default: runs/serve-DATE-TIME."),
+        typer.Option(
+            help="The run folder. If it holds a run, that run is resumed. Default: "
+            "runs/serve-DATE-TIME."
+        ),
     ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help=f"0.0.0.0 admits other machines. Default: 127.0.0.1:{DEFAULT_PORT}.",
+            help="The address to listen on. 0.0.0.0 admits other machines. "
+            f"Default: 127.0.0.1:{DEFAULT_PORT}.",
         ),
     ] = None,
     keys: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="server.key for TLS, or a file with a token. Default: THINWIRE_TOKEN, or else a "
-            "new token in the run folder.",
+            help="The file server.key for TLS, or a file with a token. Default: THINWIRE_TOKEN, or "
+            "else a new token in the run folder.",
         ),
     ] = None,
     new_keys: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="Write server.key and worker.key there, and exit."),
+        typer.Option(
+            metavar="FOLDER", help="Write server.key and worker.key to this folder, and exit."
+        ),
     ] = None,
     page: Annotated[
-        str, typer.Option(metavar="HOST[:PORT]", help="Address of the live page, or off.")
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]", help="The address of the live status page. 'off' serves no page."
+        ),
     ] = "127.0.0.1",
     save_every: Annotated[
-        float | None, typer.Option(help="Seconds between saves; default: 1 to 10, by their cost.")
+        float | None,
+        typer.Option(
+            help="The seconds between two checkpoints. Default: 1 to 10, longer where saving is "
+            "slow."
+        ),
     ] = None,
     timeout: Annotated[
-        float, typer.Option(help="Seconds of silence after which a connection is dropped.")
+        float, typer.Option(help="Drop a connection after this many seconds of silence.")
     ] = 30.0,
-    wait_for: Annotated[int, typer.Option(help="Start when so many workers have joined.")] = 1,
+    wait_for: Annotated[
+        int, typer.Option(help="Start the training when this many workers have joined.")
+    ] = 1,
     shards: Annotated[
         str | None,
         typer.Option(metavar="ADDRESS,...", help="Divide the model among these servers."),
     ] = None,
-    shard: Annotated[int, typer.Option(min=0, help="Which of --shards this is, from 0.")] = 0,
+    shard: Annotated[
+        int, typer.Option(min=0, help="This server's position in --shards, counted from 0.")
+    ] = 0,
     device: Annotated[
-        str | None, typer.Option(help=f"For a script, or for workers under torchrun: {_DEVICES}")
+        str | None,
+        typer.Option(help=f"The device of a script, or of workers under torchrun: {_DEVICES}"),
     ] = None,
 ) -> None:
     """Run a parameter server that workers may join and leave at any time.
 
         thinwire serve --method auto --out runs/lab train.py --learning_rate 1e-4
+
         thinwire serve --task digits --out runs/lab
 
-    It prints the `thinwire join` command for the workers. Together they do the training that the
-    script would do alone. With a task under torchrun, rank 0 serves and every rank works.
+    The server prints the `thinwire join` command for the workers. Together the workers do the
+    training that the script would do alone. If torchrun starts this command with a task, rank 0 is
+    the server and every rank is a worker.
     """
     if new_keys is not None:
         _write_keys(context, new_keys)
@@ -236,40 +258,61 @@ def _write_keys(context: typer.Context, folder: Path) -> None:
 def join(
     context: typer.Context,
     address: Annotated[
-        str, typer.Argument(help="The server's HOST[:PORT]; or all shards', with commas.")
+        str,
+        typer.Argument(
+            help="The server's HOST[:PORT]. With shards, list all their addresses, separated by "
+            "commas."
+        ),
     ],
     script: _Script = None,
     keys: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="worker.key or the token file (or THINWIRE_TOKEN)."),
+        typer.Option(
+            metavar="FILE",
+            help="The file worker.key, or the file with the token. Default: THINWIRE_TOKEN.",
+        ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="Shown by the server. Default: the host name.")
+        str | None,
+        typer.Option(
+            help="The name under which the server shows this worker. Default: the host name."
+        ),
     ] = None,
     task: Annotated[
-        str | None, typer.Option(help="Your copy of a task that is not built in: file.py:Class.")
+        str | None,
+        typer.Option(
+            help="Your copy of the server's task, as file.py:Class, if the task is not built in."
+        ),
     ] = None,
     method: Annotated[
-        str | None, typer.Option(help="Your copy of a method that is not built in: module:Class.")
+        str | None,
+        typer.Option(
+            help="Your copy of the server's method, as module:Class, if the method is not built in."
+        ),
     ] = None,
     data: DataOption = None,
     own_data: Annotated[
         bool, typer.Option("--own-data", help="Allow training data other than the server's.")
     ] = False,
-    device: Annotated[str | None, typer.Option(help=_DEVICES)] = None,
+    device: Annotated[str | None, typer.Option(help=f"The device: {_DEVICES}")] = None,
     patience: Annotated[
-        float, typer.Option(help="Seconds to keep trying while the server can't be reached.")
+        float,
+        typer.Option(help="Keep trying for this many seconds while the server can't be reached."),
     ] = 600.0,
     hold: Annotated[
-        str, typer.Option(help="Memory for unsaved commits, resent if the server restarts.")
+        str,
+        typer.Option(
+            help="How much memory may hold updates that the server hasn't saved yet. They are sent "
+            "again if the server restarts."
+        ),
     ] = "1 GB",
 ) -> None:
-    """Work for a `thinwire serve` until its run is over. Stop and start it at any time.
+    """Join a `thinwire serve` as a worker, which you may stop and start at any time.
 
         thinwire join 127.0.0.1 --keys runs/lab/token train.py --learning_rate 1e-4
 
-    The method comes from the server; code and data never travel. The worker opens every connection,
-    so it works behind NAT.
+    The worker trains until the server's run is over. The server chooses the method. Code and data
+    are never sent. The worker opens every connection, so it works behind NAT.
     """
     if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
         raise InputError(

@@ -40,26 +40,32 @@ def simulate(
         list[str] | None,
         typer.Argument(
             metavar="[CLUSTER] SCRIPT.py [ARGS]...",
-            help=f"A preset or TOML file (default: {example.CLUSTER}), then your script.",
+            help=f"CLUSTER is a preset or a TOML file, by default {example.CLUSTER}. Your script "
+            "and its arguments follow.",
         ),
     ] = None,
     cluster: ClusterOption = "",
     workers: WorkersOption = 0,
     link_model: Annotated[
-        str, typer.Option(help="fair: streams share a link; queue: they take turns.")
+        str,
+        typer.Option(
+            help="How messages use a link: with fair they share it, and with queue they take turns."
+        ),
     ] = "fair",
     deadline: Annotated[
-        float, typer.Option(min=1.0, help="Real seconds that one rank may keep the others waiting.")
+        float,
+        typer.Option(min=1.0, help="How many real seconds one rank may keep the others waiting."),
     ] = 1800.0,
-    seed: Annotated[int, typer.Option(min=0, help="Seed of the cluster's jitter.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The random seed of the cluster's jitter.")] = 0,
     out: Annotated[
-        Path | None, typer.Option(help="Run folder. Default: runs/run-DATE-TIME.")
+        Path | None,
+        typer.Option(help="The folder for the run's record. Default: runs/run-DATE-TIME."),
     ] = None,
 ) -> int:
     """Run your training script on a simulated cluster.
 
     The script uses tw.distribute(), DistributedDataParallel or a framework built on it. Each
-    worker is a process that computes real gradients; time comes from the cluster's description.
+    worker is a process that computes real gradients. The times come from the cluster's description.
 
         thinwire simulate train.py
 

@@ -33,6 +33,8 @@ PRESETS = MappingProxyType(
 def load_cluster(name_or_path: str | os.PathLike[str]) -> Cluster:
     """Load a preset by name, or a TOML file (schema 1) by path.
 
+        cluster = tw.load_cluster("office")
+
     A preset's name always means the preset; write ./office for a file of that name.
 
     Raises:

@@ -72,14 +72,14 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
     A checkpoint is either complete or absent. A write that fails gives a warning, and the training
     goes on with the earlier checkpoints in place.
 
-    At SIGTERM all ranks save at the next call but two at most, finish, and end with exit code 143;
-    after 25 seconds they end in any case. A handler of the script's own is left alone.
+    After SIGTERM, all ranks save within the next three calls, finish, and exit with code 143. After
+    25 seconds they exit in any case. If the script has its own SIGTERM handler, it is left alone.
 
     Args:
-        folder: one that all hosts share, or one of each host's own.
+        folder: where checkpoints are written. The hosts may share it, or each have their own.
         every: steps from one checkpoint to the next. A checkpoint is skipped while the previous
             one is still being written. With 0, each call waits for the previous one and saves.
-        keep: checkpoints that stay, at least 1. The last two do in any case.
+        keep: how many checkpoints are kept, at least 1. The last two are kept in any case.
         values: further objects with a state (a loader from `shard`, schedulers, a GradScaler, an
             average of the model, generators), and numbers, texts and tensors.
 
@@ -87,8 +87,8 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
         Whether a checkpoint has been begun.
 
     Raises:
-        InputError: between backward and step, a method that can't be resumed, or something
-            that can't be saved, naming it.
+        InputError: the call is between backward and step, the method can't be resumed, or a value
+            can't be saved.
     """
     if (role := current_launch().role) is not None:
         role.skip_checkpoint()
@@ -107,21 +107,23 @@ def load(folder: str | os.PathLike[str], **values: Any) -> Start:
         start = tw.load("checkpoints", loader=loader, scheduler=scheduler, best=0.0)
         for epoch in range(loader.epoch, epochs): ...
 
-    On as many ranks as before, a training with a synchronous method ends with the bits of one that
-    was never interrupted. On another number the methods' memories are added up over the ranks that
-    there are, so that no part of a gradient is lost. Settings and data that the script has changed
-    since are applied, or named in a warning.
+    With a synchronous method and as many ranks as before, the result is bitwise equal to that of an
+    uninterrupted training. With another number of ranks, the saved error feedback is divided among
+    the new ranks, so that no part of a gradient is lost. If the script has changed its settings or
+    data since the checkpoint, the changes are applied or named in a warning.
 
     Args:
-        folder: as given to `save`, or one checkpoint. Missing files come from other hosts.
+        folder: the folder that was given to `save`, or one checkpoint in it. Missing files are
+            fetched from other hosts.
         values: the objects that were given to `save`; their states are restored in place. Pass
             None to leave one out. Numbers, texts and tensors are the defaults for a first run.
 
     Returns:
-        The steps done, and the values by name: `start.best`.
+        An object with the number of steps done and the values by name, such as `start.best`.
 
     Raises:
-        InputError: on all ranks: no checkpoint is whole, or it is another training's.
+        InputError: no checkpoint is intact, or the checkpoint belongs to another training. All
+            ranks raise it.
     """
     if (role := current_launch().role) is not None:
         role.skip_checkpoint()
@@ -163,20 +165,21 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
 def load_state_dict(
     state: Mapping[str, Any], optimizer: torch.optim.Optimizer | None = None
 ) -> None:
-    """Restore the method state saved by `state_dict`, right after `distribute`. Load the
-    model's and the optimizer's state after `distribute`, too. All ranks call. Blocks.
+    """Restore the method state saved by `state_dict`, right after `distribute`. Load the model's
+    and the optimizer's state after `distribute`, too. Call it on all ranks. Blocks.
 
         tw.load_state_dict(torch.load(f"rank{tw.rank()}.pt")["method"])
 
-    The run then ends with the bits of one that was never interrupted, if its data go on where they
-    were.
+    If the data also continue where they stopped, the result is bitwise equal to that of an
+    uninterrupted training.
 
     Args:
-        state: of this rank, of a run with the same method and as many ranks.
+        state: what `state_dict` returned on this rank, in a run with the same method and number of
+            ranks.
         optimizer: selects one, where several optimizers are distributed.
 
     Raises:
-        InputError: another run's, method's or rank's state, or after a step.
+        InputError: the state is another run's, method's or rank's, or a step has been taken.
     """
     loop = running_loop("load_state_dict()", optimizer)
     _check_can_load(loop, "load_state_dict()")

@@ -60,7 +60,7 @@ def ddp_hook(
     optimizer: Optimizer | Sequence[Optimizer] | None = None,
     **settings: Any,
 ) -> AbstractHook:
-    """Train a DDP model by a method, in place of DDP's all-reduce.
+    """Replace the all-reduce of a DistributedDataParallel model with `method`.
 
         ddp = DistributedDataParallel(model)
         tw.ddp_hook(ddp, method="auto")
@@ -70,22 +70,26 @@ def ddp_hook(
     Call it on every rank before the first forward pass: after Accelerate's `prepare`, or after
     Fabric's `setup`. In one process it changes nothing.
 
-    `ssgd`, `topk` and `gtopk` exchange DDP's buckets during the backward pass, and `density` holds
-    in each bucket. All other methods run as under `distribute`, and take its further arguments.
-    The method's state is saved and loaded with the optimizer's.
+    `ssgd`, `topk` and `gtopk` exchange DDP's buckets during the backward pass, and `density`
+    applies to each bucket. All other methods run as under `distribute`, and take its further
+    arguments. The method's state is saved and loaded with the optimizer's.
 
     Args:
-        model: DistributedDataParallel of all ranks without another hook, or a module around it.
+        model: a DistributedDataParallel model that spans all ranks and has no other communication
+            hook, or a module that wraps one.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
-            "gtopk", which is lossy. A launcher's `--method` takes its place.
-        deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
+            "gtopk", which is lossy. `--method` on thinwire's command line overrides it.
+        deadline: a wait for other ranks fails after a rank has been silent, or no data has moved,
+            for this many seconds.
         interface: name or address of the network to use.
-        optimizer: one or several; by default those that hold the model's parameters.
-        settings: of the method.
+        optimizer: an optimizer or a list of them; by default the optimizers that hold the model's
+            parameters.
+        settings: the method's settings, such as `density=0.01`.
 
     Returns:
-        The hook. Inside `with hook.shared():` all ranks have one model. `close()`, leaving the
-        hook's own `with` block, `tw.finish()` and the program's end close it.
+        The hook. Inside `with hook.shared():` all ranks have one model. The hook is closed by
+        `hook.close()`, by `tw.finish()`, at the end of a `with hook:` block, or when the program
+        ends.
 
     Raises:
         InputError: an unknown method or setting, or a model that isn't wrapped although there are

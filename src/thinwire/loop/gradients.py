@@ -35,10 +35,11 @@ def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:
             p.grad.clamp_(-0.1, 0.1)
         optimizer.step()
 
-    The parameters' `grad` then hold what the method applies, alike on all ranks where it is
-    synchronous, and may be read and changed. `torch.nn.utils.clip_grad_norm_` and its kin need no
-    such call: see `clipping` of `distribute`. A loop that doesn't step after it skips the step; all
-    ranks must. With methods that don't step each time, the gradient is taken as it is now.
+    Each parameter's `grad` then holds the gradient that the method will apply, and you may read or
+    change it. With a synchronous method it is equal on all ranks. torch's clipping functions need
+    no such call; see `clipping` of `distribute`. To skip the step, leave out `optimizer.step()` on
+    all ranks. A method that doesn't update the model in every step takes the gradient as it is at
+    this call.
 
     Args:
         optimizer: selects one, where several optimizers are distributed.
@@ -51,16 +52,17 @@ def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:
 
 
 def weigh(amount: float, optimizer: torch.optim.Optimizer | None = None) -> None:
-    """Weight this rank's next gradient by its samples or tokens. All ranks call. Blocks.
+    """Weight this rank's next gradient by its samples or tokens. Call it on all ranks. Blocks.
 
         tw.weigh(len(batch))
         optimizer.step()
 
-    The loss is to be a mean over that many. The direction is then the mean over all samples of all
-    ranks, however they are divided; without this call it is the mean over the ranks.
+    This rank's loss must be a mean over `amount` samples or tokens. The applied gradient is then
+    the mean over the samples of all ranks, even if the ranks' batches differ in size. Without this
+    call, every rank counts equally.
 
     Args:
-        amount: at least 0; a rank may have none.
+        amount: the number of samples or tokens in this rank's step. It may be 0.
         optimizer: selects one, where several optimizers are distributed.
 
     Raises:

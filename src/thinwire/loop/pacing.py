@@ -35,14 +35,15 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
             for step in steps:  # this rank's share: one optimizer.step() each
                 ...
 
-    Speeds are measured in each round and used in the next. `step` is the place in the whole
-    training, from 0: a slow rank skips numbers and a fast one repeats them. A scheduler of torch
-    that is stepped after each `optimizer.step()` follows that place. After `tw.load` the rounds
-    resume. Methods with equal steps give all ranks every number once. With `auto`, rounds have
-    one step until it has chosen.
+    Speeds are measured in each round and used in the next. `step` is the global step, counted from
+    0, so a slow rank skips numbers and a fast rank repeats them. A learning-rate scheduler that is
+    stepped after each `optimizer.step()` follows the global step. After `tw.load` the rounds
+    resume. With methods that don't follow the speeds, every rank gets every number once. With
+    `auto`, rounds have one step until a method has been chosen.
 
     Args:
-        steps: of a rank of average speed; with `pace="speed"` rounded up to whole rounds.
+        steps: how many steps a rank of average speed takes in all. With `pace="speed"` the number
+            is rounded up to whole rounds.
 
     Raises:
         InputError: a round was left early, or the ranks' learning rates have drifted apart.

@@ -127,37 +127,40 @@ def distribute(
         optimizer: an optimizer of the model's parameters, or a list of optimizers that share no
             parameter. Frozen parameters are not exchanged until they are unfrozen.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
-            "ssgd", and "auto" under `thinwire serve`. A launcher's `--method` takes its place.
+            "ssgd", and "auto" under `thinwire serve`. `--method` on thinwire's command line
+            overrides it.
         name: tells several distributed models apart; it must be equal on all ranks.
-        seed: of the method's random choices.
+        seed: the seed of the method's random choices.
         samples: the size of this rank's own data set, by which fedavg and astw weigh the ranks. By
             default it is the length of the DataLoader's sampler.
         clipping: what `torch.nn.utils.clip_grad_norm_` and `clip_grad_value_` act on between
-            backward and step. "exchanged": on what the method applies, alike on all ranks, as with
-            DistributedDataParallel; "own": on this rank's gradient, before the exchange. "auto" is
-            "exchanged" where that is the mean of all gradients (ssgd) or gradients leave during
-            backward (wfbp, lags), and "own" with the other methods.
+            backward and step. "exchanged" clips the gradient after the exchange, as
+            DistributedDataParallel does. "own" clips this rank's gradient before the exchange.
+            "auto" means "exchanged" for methods that apply the mean of all gradients (ssgd) or send
+            during backward (wfbp, lags), and "own" for the others.
         non_finite: what a NaN or infinite gradient on one rank does. "raise" ends the training on
             all ranks before the gradient reaches the method's state. "skip" leaves the step out on
             all ranks, or with local steps on that rank. A GradScaler skips such steps by itself.
-        deadline: seconds for which a rank may be silent, or nothing may move, before a wait ends.
-        warn_after: seconds of such a wait after which it says who is missing.
+        deadline: a wait for other ranks fails after a rank has been silent, or no data has moved,
+            for this many seconds.
+        warn_after: after this many seconds of such a wait, a warning names the missing ranks.
         interface: name or address of the network to use.
-        record: a run folder, to which rank 0 appends a record for `thinwire report`; also by the
-            environment variable THINWIRE_RECORD. On all ranks or on none. On the virtual cluster
-            `thinwire run` has its own.
+        record: a run folder, to which rank 0 appends a record for `thinwire report`. The
+            environment variable THINWIRE_RECORD also sets it. Give it on all ranks or on none. A
+            simulation writes to its own run folder.
         tensorboard: a folder to which rank 0 writes scalars; needs the package tensorboard.
         progress: whether rank 0 prints a progress line to stderr every few seconds. By default it
             does on a terminal, or as THINWIRE_PROGRESS says.
         log_every: steps between lines of the record, and between scalars; at least 1.
-        settings: of the method. For one that sends during backward (wfbp, lags), `accumulate` is
-            how many backward passes come before each step, by default 1: it sends in the last.
+        settings: the method's settings, such as `every=20`. Methods that send during backward
+            (wfbp, lags) take `accumulate`, the number of backward passes before each step. It is 1
+            by default, and they send in the last pass.
 
     Returns:
         The same model and optimizer.
 
     Raises:
-        InputError: what cannot work, naming it.
+        InputError: the model, the optimizer or an argument is not supported.
         RendezvousError: the ranks cannot find or accept each other.
     """
     for each in _listed(optimizer):
@@ -364,7 +367,7 @@ def finish() -> None:
     early contributes zero gradients here until the last rank has ended.
 
     Raises:
-        ThinwireError: what went wrong; the other ranks are told.
+        ThinwireError: the training can't be ended in order. The other ranks are told why.
     """
     close_hooks()
     end_loops(list(running))
@@ -385,10 +388,10 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
 
     Args:
         optimizer: selects one of several distributed optimizers; by default all.
-        values: numbers, or tensors of one, which are read only when written.
+        values: numbers, or tensors of one element. A tensor is read only when it is logged.
 
     Raises:
-        InputError: before `distribute`, or no number, naming it.
+        InputError: `distribute` hasn't been called, or a value is not a number.
     """
     open_ = [lo for lo in running if optimizer in (None, lo.optimizer)]
     for loop in open_:
@@ -405,13 +408,24 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
 
 
 def rank() -> int:
-    """This process's rank, 0..size-1; 0 alone. Also before `distribute`, to divide the data."""
+    """Return this process's rank, which is 0 in a single process.
+
+        if tw.rank() == 0:
+            print("only one process prints this")
+
+    It works before `distribute`, too.
+    """
     place = session() or place_from_environment()
     return 0 if place is None else place.rank
 
 
 def size() -> int:
-    """Number of ranks; 1 alone."""
+    """Return the number of ranks, which is 1 in a single process.
+
+        data = data[tw.rank() :: tw.size()]
+
+    It works before `distribute`, too.
+    """
     place = session() or place_from_environment()
     return 1 if place is None else place.size
 

@@ -53,26 +53,30 @@ def shard(
 
         loader = tw.shard(DataLoader(data, batch_size=32, shuffle=True))
 
-    Alone it gives what the loader gives. In a group all ranks draw the same order, another one in
-    each epoch, and divide it: each sample comes once, and all ranks take equally many steps.
-    `batch_size` is that of one rank, as with DistributedDataParallel.
+    In a single process, the batches are those of `loader`. With several ranks, all ranks draw the
+    same order of samples and divide it. The order is drawn again for each epoch. Each sample comes
+    once, and all ranks take equally many steps. `batch_size` is that of one rank, as with
+    DistributedDataParallel.
 
     A loader with a `batch_sampler` of its own, or without `batch_size`, has its batches dealt out
     whole. An `IterableDataset` is read by every rank, which keeps its part.
 
     Args:
         loader: any DataLoader that is not divided yet.
-        seed: of the order in a group, equal on all ranks. Alone the loader's own randomness counts.
+        seed: the seed of the shared order, equal on all ranks. A single process uses the loader's
+            own randomness.
         even: whether all ranks get equally many batches. Where whole batches, or batches of one
             sample, can't be divided so, some come twice, and a warning says how many. If False,
             each comes once, and some ranks have one batch less.
-        split_batches: whether `batch_size` is that of all ranks together, as it is alone.
+        split_batches: whether `batch_size` is that of all ranks together.
 
     Returns:
-        A DataLoader that counts the epochs that are trained on, and can be saved inside one.
+        A DataLoader that counts the epochs of the training, and can be saved in the middle of an
+        epoch.
 
     Raises:
-        InputError: no DataLoader, one that is divided already, or no batch for each rank.
+        InputError: `loader` is not a DataLoader, is divided already, or has too few batches for all
+            ranks.
     """
     _check(loader)
     division = _division(loader, even, split_batches)

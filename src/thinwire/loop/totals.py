@@ -35,16 +35,16 @@ Measure: TypeAlias = Callable[..., Any]
 
 
 def total(**numbers: Any) -> dict[str, Any]:
-    """The sum of each number over all ranks, the same on every rank.
+    """Sum each number over all ranks, and return the sums by name on every rank.
 
         found = tw.total(correct=correct, count=len(y))
         accuracy = found["correct"] / found["count"]
 
     Whole numbers are summed exactly, others with one rounding at the end. Tensors of several
-    elements are summed by element. All ranks call, between `distribute` and `finish`. Blocks.
+    elements are summed by element. Call it on all ranks, between `distribute` and `finish`. Blocks.
 
     Raises:
-        InputError: no number, or no way to the other ranks.
+        InputError: a value is not a number, or the ranks are not connected.
     """
     control = _control()
     if control is None and size() > 1:
@@ -66,12 +66,12 @@ def evaluate(
     measure: Measure,
     metric: Callable[..., Any] | None = None,
 ) -> Any:
-    """Evaluate a model with the batches divided among the ranks; all get the exact result.
+    """Evaluate a model on batches that are divided among the ranks; all ranks get the result.
 
         accuracy = tw.evaluate(model, tests, lambda x, y: model(x).argmax(dim=1) == y)
 
-    All ranks evaluate one model, in eval mode and without gradients. Where local steps have set
-    the trained parameters apart, that is their mean, with rank 0's buffers. Only tensors that
+    All ranks evaluate one model, in eval mode and without gradients. If the ranks' parameters
+    differ after local steps, their mean is evaluated, with rank 0's buffers. Only tensors that
     differ are sent. Afterwards the model and all random generators are as they were. Batches are
     not split, so have at least as many as ranks.
 
@@ -79,17 +79,18 @@ def evaluate(
     are not connected, and each evaluates all the data itself.
 
     Args:
-        model: for several, a `torch.nn.ModuleList` of them.
+        model: the module to evaluate. Pass several as a `torch.nn.ModuleList`.
         data: a DataLoader that isn't divided, or any other batches, the same on all ranks.
-        measure: called with what a batch consists of. Gives a value for each sample (a tensor, of
-            which each element counts alike), or a number, which counts for each sample of the
-            batch; or several by name, in a dict.
-        metric: called with the values of all samples, in the order of the data, by name where they
-            have names; by default their mean. For what is no mean, such as an AUC.
+        measure: a function that is called with the parts of a batch, such as `x, y`. It returns a
+            tensor with a value for each sample, in which all elements count equally. It may also
+            return one number that stands for every sample of the batch, or a dict of such results.
+        metric: a function for a result that is not a mean, such as an AUC. It gets the values of
+            all samples in the order of the data, by name if `measure` returns a dict. By default
+            the values are averaged.
 
     Returns:
-        What `metric` does, or the mean, exact but for the rounding in `measure`; by name where
-        `measure` gives names.
+        The result of `metric`, or else the mean, which is exact except for rounding in `measure`.
+        If `measure` returns a dict, the means are a dict too.
 
     Raises:
         InputError: no samples, or data that are divided already.

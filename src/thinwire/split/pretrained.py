@@ -43,30 +43,33 @@ def split_pretrained(
     interface: str | None = None,
     **options: Any,
 ) -> Any:
-    """`AutoModelForCausalLM.from_pretrained`, with the layers spread over the ranks. Blocks.
+    """Load a causal language model with its layers spread over the ranks, as a pipeline. Blocks.
 
         model = tw.split_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
 
-    Each rank loads and holds only its own layers. The rest of the script stays: PEFT, the Trainer,
-    TRL's SFTTrainer or your own loop. All ranks must see the same batches, and make the same calls
-    of the model. Accumulated batches keep the ranks busy. Rank 0 has the head, so it has the
-    training loss, and it saves. In one process this is the plain model.
+    It replaces `AutoModelForCausalLM.from_pretrained`. Each rank loads and holds only its own
+    layers. The rest of the script stays the same, with PEFT, the Trainer, TRL's SFTTrainer or your
+    own loop. All ranks must see the same batches, and make the same calls of the model. Gradient
+    accumulation lets the ranks work at the same time. Rank 0 holds the output layer, computes the
+    training loss and saves the model. In one process this is the plain model.
 
     Args:
-        name: of a causal language model on Hugging Face, or its folder.
-        cuts: the first layer of each stage but the first, one fewer than there are ranks. The last
-            rank has the first layers. By default they follow from each rank's speed and memory.
-        bits: of a hidden value or its gradient on the link. "auto" is exact while the link keeps
-            up with the machines. Evaluation and generation are always exact.
-        tokens: about how many a batch has; only the choice of cuts and bits uses it.
-        full: whether all weights will be trained, and not adapters; used likewise.
+        name: the model's name on Hugging Face, or its folder.
+        cuts: the indices of the layers before which the model is cut, one fewer than there are
+            ranks. The last rank holds the first layers. By default the cuts follow from each rank's
+            speed and memory.
+        bits: how many bits are sent for each activation and for its gradient. "auto" is exact while
+            the link keeps up with the machines. Evaluation and generation are always exact.
+        tokens: about how many tokens a batch has. It is used only to choose cuts and bits.
+        full: whether all weights will be trained, instead of adapters. It is used only to choose
+            cuts and bits.
         deadline: seconds for which a rank may be silent before the others give up.
         interface: name or address of the network to use.
-        options: of `from_pretrained`, such as `dtype` or `quantization_config`.
+        options: further arguments of `from_pretrained`, such as `dtype` or `quantization_config`.
 
     Raises:
-        InputError: a wrong argument; a model that can't be split, or whose miniature has other
-            gradients split than whole; weights that don't fit.
+        InputError: an argument is wrong, the weights don't fit, or the model can't be split. A
+            model is also refused if splitting changes the gradients of a miniature copy of it.
     """
     _check(cuts, bits, tokens)
     with needs("transformers", "split_pretrained"):
