@@ -15,6 +15,7 @@ from thinwire._base.flat import for_mean, widened
 from thinwire.collectives import all_reduce
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
+from thinwire.worker.replica import Replica
 
 _Parts: TypeAlias = Iterator[torch.Tensor]
 
@@ -38,6 +39,8 @@ def average_all(w: Worker, rates_NN: np.ndarray | None = None) -> None:
             else:
                 own_P = for_mean(w.params, w.size, 1 / w.size)
                 w.params.copy_(all_reduce(w.comm, own_P, "ring").div_(w.size))
+        if isinstance(w.replica, Replica):  # a script has its own data, and is warned at its start
+            w.replica.renew_statistics()
     w.evaluate(w.plan.steps)
 
 

@@ -1,4 +1,4 @@
-"""Batch-norm statistics for a model that has never seen a batch, such as a server's."""
+"""Batch-norm statistics for a model that has never seen a batch, such as a server's or a mean."""
 
 from __future__ import annotations
 

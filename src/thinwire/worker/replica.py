@@ -528,20 +528,31 @@ class Replica:
         if self._tested == now:
             return
         self._last_eval, self._tested = steps, now
-        own = None if of is None else params_P.clone()
+        own = [] if of is None else [(x, x.clone()) for x in (params_P, *self.model.buffers())]
         with self.comm.phase("evaluate"), self._generators.active(), torch.no_grad():
             if of is not None:
                 params_P.copy_(of)
-            if self.comm.rank >= self.comm.size:  # a server's model sees no batches
-                task, batch = self.learner, max(self.plan.shares)
-                estimate_statistics(self.model, task.loss, task.train_data, batch)
+            # Neither a mean of models nor a server's model has seen a batch.
+            if of is not None or self.comm.rank >= self.comm.size:
+                self._estimate_statistics()
             accuracy, loss = self.learner.evaluate(self.model)
-            if own is not None:
-                params_P.copy_(own)
+            for tensor, before in own:
+                tensor.copy_(before)
         self._log(
             "eval",
             {"step": steps, "samples": samples, "accuracy": accuracy, "loss": loss},
         )
+
+    def renew_statistics(self) -> None:
+        """Fit batch norm's statistics to parameters that training has not led to, such as the mean
+        of models that differ. Costs no virtual time."""
+        if not self.learner.timing_only:
+            with self.comm.phase("evaluate"), self._generators.active():
+                self._estimate_statistics()
+
+    def _estimate_statistics(self) -> None:
+        task = self.learner
+        estimate_statistics(self.model, task.loss, task.train_data, max(self.plan.shares))
 
     def log(self, values: dict[str, float]) -> None:
         """See `Worker.log`."""

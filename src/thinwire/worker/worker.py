@@ -368,7 +368,7 @@ class Worker(Training):
             steps: steps of the plan that are done; at its end an evaluation is always due.
             of: rank 0's model, or the mean of all replicas' parameters. For the mean all workers
                 call alike. It costs no virtual time; on real processes it travels to rank 0, and is
-                left out of the traffic. Buffers, as of batch norm, are rank 0's.
+                left out of the traffic. Batch norm's statistics are estimated for it.
         """
         self.replica.done = steps
         self._said = steps, self._steps
