@@ -3,8 +3,8 @@
     python benchmarks/ashl_cifar.py --data PATH     makes the trials that are missing
     python benchmarks/ashl_cifar.py                 shows the stored trials, trains nothing
 
-On each cluster, both methods try the same three learning rates with three lengths of a cycle, on a
-seed that is not reported. A trial ends when it can no longer win. Each finished trial is added to
+On each cluster, both methods try three lengths of a cycle, and then two more learning rates with the
+best length, on a seed that is not reported. A trial ends when it can no longer win. Each finished trial is added to
 benchmarks/results/ashl_cifar.jsonl and is not made again.
 """
 
@@ -24,7 +24,7 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire.reproduce import _ashl_stages as stages
 
 RESULTS = Path(__file__).parent / "results" / "ashl_cifar.jsonl"
-RATES, LENGTHS, SEED = (0.02, 0.05, 0.01), (1, 2, 0), 100
+RATES, LENGTHS, SEED = (0.05, 0.1, 0.025), (2, 1, 0), 100
 
 task_of = cache(stages.memorised)
 
@@ -41,13 +41,14 @@ def trial(settings: Row, data: Path | None) -> Row:
         SEED,
         settings["limit"] or math.inf,
     )
-    return {key: round(value, 1) for key, value in outcome._asdict().items()}
+    return {key: round(value, 2) for key, value in outcome._asdict().items()}
 
 
 def tune(cluster: str, method: str, stored: StoredRows, data: Path | None) -> stages.Setting | None:
     """The setting that reaches the loss soonest, if any reaches it."""
     best, limit = None, None
-    for lr, length in itertools.product(RATES, LENGTHS):
+    for lr, length in [*((RATES[0], n) for n in LENGTHS), *((lr, None) for lr in RATES[1:])]:
+        length = (best.length if best else LENGTHS[0]) if length is None else length
         settings = {"cluster": cluster, "images": stages.IMAGES, "loss": stages.LOSS}
         settings |= {"method": method, "lr": lr, "length": length, "limit": limit}
         result = stored.get(settings, partial(trial, settings, data))

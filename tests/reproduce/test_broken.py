@@ -8,21 +8,25 @@ for the intact method is tested beside each reproduction.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 
 import numpy as np
 import pytest
 
 from thinwire import methods
 from thinwire.coded import Code
+from thinwire.methods.averaging import ServerOptimizer
 from thinwire.methods.sparseloco import SparseLoCo
 from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.placement import SOLVERS
+from thinwire.reproduce import _ashl_stages as stages
 from thinwire.reproduce import (
     adsp,
     ashl,
     astw,
     ddto,
     diloco,
+    fedcv,
     gtopk,
     lags,
     load_reproduction,
@@ -83,7 +87,7 @@ def test_a_sparse_method_that_sends_everything(breaks):
     breaks(methods.LAGS, dense)
     assert failed(lags._simulated(lags._FITTED, workers=4)) == "over ssgd; over topk"
     breaks(methods.SAPS, dense)
-    assert "its bytes" in failed(saps._trained())
+    assert "its bytes" in failed(saps._trained(epochs=1))
 
 
 @pytest.mark.parametrize("program", [alone, dense])
@@ -144,6 +148,40 @@ def test_ashl_that_diverges(monkeypatch):
     assert saves() is True
     overshooting(monkeypatch, methods.ASHL)
     assert saves() is False
+
+
+def test_ashl_whose_fine_stage_sends_nothing(monkeypatch):
+    task, cluster = Quadratic(noise=0.0, num_samples=512), "the authors' cluster"
+    tuned = {"ASHL": stages.Setting(0.1, 0), "ADSP": stages.Setting(0.001, 2)}
+    monkeypatch.setattr(stages, "_VARIANTS", {"ASHL": {"threshold": 1e9}})
+
+    def saves() -> bool | None:
+        lines = stages.compare(task, cluster, tuned, seeds=1)
+        return next(x.holds for x in lines if x.name == "time saved")
+
+    assert saves() is True
+    compress = methods.ASHL._compress
+
+    def empty(self, w, change, density):
+        tensors = compress(self, w, change, density)
+        return (0 * tensors[0], *tensors[1:]) if len(tensors) == 2 else tensors
+
+    monkeypatch.setattr(methods.ASHL, "_compress", empty)
+    assert saves() is False
+
+
+def test_diloco_that_learns_nothing(breaks):
+    breaks(methods.DiLoCo, never_learns)
+    assert next(diloco._losses(30)).holds is False
+
+
+def test_a_federation_whose_server_keeps_its_model(monkeypatch):
+    monkeypatch.setattr(fedcv, "_SEEDS", (0,))
+    monkeypatch.setattr(ServerOptimizer, "step", lambda self, params, mean: params)
+    digits = dataclasses.replace(fedcv._DIGITS, rounds=1, clients=2)
+    found = failed(itertools.islice(fedcv._lines(digits, None), 6))
+    assert found.startswith("central")  # it is trained as a federation of one
+    assert "IID - alone" in found
 
 
 def test_astw_that_uploads_every_layer(monkeypatch):

@@ -23,18 +23,19 @@ from thinwire.tasks.data import CIFAR10
 from thinwire.tasks.images import AbstractImages
 from thinwire.tasks.models import Normalize
 
-IMAGES, FINE_FROM, LOSS = 3000, 0.3, 0.01
-"""The two losses are those of the authors' code: where the fine stage begins, and a run ends."""
+IMAGES, FINE_FROM, LOSS = 2000, 0.6, 0.01
+"""A run ends at the training loss of the authors' code. That code switches stages when the server's
+model has a loss of 0.3. thinwire reads the workers' running losses, which lag behind it."""
 
 CLUSTERS = {
     "the authors' cluster": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
-    "slow links": Mix((2, 3, 4), (64, 96, 128)),
+    "slow links": Mix((2, 3, 4), (48, 64, 80)),
 }
 
-ASHL_CYCLES = ((4, 1), (8, 2), (32, 8))
+ASHL_CYCLES = ((4, 1), (8, 2), (16, 4))
 """Steps of the slowest worker in a coarse and in a fine cycle, by length."""
 
-ADSP_CYCLES = (2, 8, 32)
+ADSP_CYCLES = (2, 8, 16)
 """The same for the cycle at which ADSP's search starts."""
 
 _VARIANTS: dict[str, dict[str, Any]] = {
@@ -43,7 +44,7 @@ _VARIANTS: dict[str, dict[str, Any]] = {
     "ASHL, fine stage only": {"threshold": 1e9},
     "ASHL, no compression": {"density": 1.0},
 }
-_MOST_EPOCHS, _WATCHED, _PUBLISHED = 150, 1000, 35
+_MOST_EPOCHS, _WATCHED, _PUBLISHED = 100, 512, 35
 
 
 class _ChannelsLast(nn.Module):
@@ -103,6 +104,7 @@ class Outcome(NamedTuple):
         computing: the samples that were trained on, in percent of those that the workers can
             compute in that time.
         fine: the fine stage, in percent of the time.
+        switched: the loss of the server's model at the first evaluation of the fine stage.
     """
 
     seconds: float
@@ -111,6 +113,7 @@ class Outcome(NamedTuple):
     epochs: float
     computing: float
     fine: float
+    switched: float
 
 
 def _method(name: str, length: int, mix: Mix) -> Method:
@@ -129,13 +132,16 @@ def trial(
     method = _method(name, setting.length, mix)
     run = train(method, task, mix.cluster(task, seed), settings, seed, LOSS, seconds)
     last, capacity = run.evals[-1], sum(BATCH / step for step in mix.steps)
+    fine = fine_share(run) if last.time else 0.0
+    switched = next(each for each in run.evals if each.time >= (1 - fine) * last.time)
     return Outcome(
         seconds=last.time,
         reached=last.loss <= LOSS,
         accuracy=100 * last.accuracy,
         epochs=last.samples / task.num_train,
         computing=100 * last.samples / capacity / last.time if last.time else 0.0,
-        fine=100 * fine_share(run) if last.time else 0.0,
+        fine=100 * fine,
+        switched=switched.loss,
     )
 
 
@@ -192,3 +198,6 @@ def _claims(cluster: str, ashl: Sequence[Outcome], adsp: Sequence[Outcome]) -> I
     fine = [run.fine for run in ashl]
     yield Line(section=section, name="least share of the fine stage in a run", unit="%",
                ours=min(fine), kind="beside", note=_range(fine))  # fmt: skip
+    losses = [run.switched for run in ashl]
+    yield Line(section=section, name="the server's loss when that stage begins", published=0.3,
+               ours=statistics.median(losses), kind="beside", note=_range(losses, 2))  # fmt: skip

@@ -24,14 +24,17 @@ from thinwire.tasks import Digits
 WORKERS, BATCH, EPOCHS = 4, 16, 12
 GIGABIT = Network(latency=1e-4, rate=125e6)
 
-DIGITS_NOTE = (
-    f"Trained here: a CNN of 20,122 parameters on the digits, {WORKERS} workers, {EPOCHS} epochs. "
-    "Dense S-SGD has two seeds, the method one. That shows a broken method, and says little about "
-    "large networks."
-)
-
 _CARD_MEMORY = 300e9
 """Bytes per second at which selecting, merging and updating read and write."""
+
+
+def digits_note(epochs: int = EPOCHS) -> str:
+    """What `learns_like_dense` has trained, for the reader."""
+    return (
+        f"Trained here: a CNN of 20,122 parameters on the digits, {WORKERS} workers, {epochs} "
+        "epochs. Dense S-SGD has two seeds, the method one. That shows a broken method, and says "
+        "little about large networks."
+    )
 
 
 def train_digits(
@@ -54,19 +57,22 @@ def _sent(run: Trained) -> int:
 
 
 @cache
-def _dense() -> tuple[Trained, ...]:
-    return tuple(train_digits(SSGD(), seed) for seed in (0, 1))
+def _dense(epochs: float) -> tuple[Trained, ...]:
+    return tuple(train_digits(SSGD(), seed, epochs) for seed in (0, 1))
 
 
-def learns_like_dense(name: str, method: Method, margin: float = 1.0) -> Iterator[Line]:
+def learns_like_dense(
+    name: str, method: Method, margin: float = 1.0, epochs: float = EPOCHS
+) -> Iterator[Line]:
     """A sparse method's accuracy and traffic beside those of dense S-SGD.
 
     Args:
         name: of the method.
         method: is trained once.
         margin: points that it may lose, beyond the gap between the seeds of S-SGD.
+        epochs: of all three trainings.
     """
-    run, dense = train_digits(method), [_accuracy(run) for run in _dense()]
+    run, dense = train_digits(method, 0, epochs), [_accuracy(run) for run in _dense(epochs)]
     least = round(statistics.mean(dense) - margin - (max(dense) - min(dense)), 1)
     section = "The shipped method trains on the digits"
     yield Line(section=section, name="test accuracy of dense S-SGD", ours=statistics.mean(dense),
@@ -75,7 +81,7 @@ def learns_like_dense(name: str, method: Method, margin: float = 1.0) -> Iterato
                ours=_accuracy(run), at_least=least, basis="trained",
                note=f"it may be {margin:g} lower, plus the gap between the seeds")  # fmt: skip
     yield Line(section=section, name="its bytes over those of dense S-SGD", unit="%", kind="claim",
-               ours=100 * _sent(run) / _sent(_dense()[0]), at_most=25, basis="trained")  # fmt: skip
+               ours=100 * _sent(run) / _sent(_dense(epochs)[0]), at_most=25, basis="trained")  # fmt: skip
 
 
 def step_time(

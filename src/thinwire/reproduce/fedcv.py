@@ -33,9 +33,9 @@ class _Experiment:
     central_target: float | None = None
 
 
-_DIGITS = _Experiment("digits", "classification", "accuracy", 8, 10, 6)
+_DIGITS = _Experiment("digits", "classification", "accuracy", 8, 10, 6, central_target=50)
 _EXPERIMENTS = (
-    _Experiment("cifar10", "classification", "accuracy", 96, 10, 20, 3000),
+    _Experiment("cifar10", "classification", "accuracy", 96, 10, 20, 3000, central_target=50),
     _Experiment("isic2017", "segmentation", "lesion IoU", 128, 4, 4, 800, central_target=70),
     _Experiment("bccd", "detection", "AP50", 192, 4, 15, central_target=60),
 )
@@ -164,7 +164,7 @@ def _lines(e: _Experiment, data: Any) -> Iterator[Line]:
     yield _line(section, "non-IID", skewed)
     yield _line(section, "IID client alone", alone)
     yield _line(section, "IID / central", 100 * iid / central.clip(1e-9), 90)
-    yield _line(section, "IID - alone", iid - alone, 0)
+    yield _line(section, "IID - alone", iid - alone, 0.1)
     if e.task != "classification":
         # These images all have much the same classes, so the split only makes clients unequal in
         # size. That tests nothing about non-IID data.

@@ -22,7 +22,7 @@ from thinwire.collectives import all_gather_sparse, all_reduce, gtopk_all_reduce
 from thinwire.methods import GTopK, Method, Paper, TopK
 from thinwire.methods.alone import Alone
 from thinwire.methods.ssgd import SSGD
-from thinwire.reproduce._method_bed import DIGITS_NOTE, learns_like_dense
+from thinwire.reproduce._method_bed import digits_note, learns_like_dense
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.bench import Network, dense_of_size, sparse_of_size
 from thinwire.reproduce.line import Kind, Line, Result, resting_on
@@ -205,7 +205,7 @@ class GTopKPaper:
             *_own_gains(own),
             *resting_on("simulated", _shares(own)),
         ]
-        return result_of(self, lines, (DIGITS_NOTE, *_notes(constants)), [_UNTESTED])
+        return result_of(self, lines, (digits_note(), *_notes(constants)), [_UNTESTED])
 
 
 _UNTESTED = "convergence on the paper's networks; benchmarks/convergence.py trains ResNet-20"

@@ -18,7 +18,7 @@ from thinwire.methods import LAGS, SSGD, Paper, TopK
 from thinwire.models import published_table
 from thinwire.reproduce._fitting import bisect
 from thinwire.reproduce._method_bed import (
-    DIGITS_NOTE,
+    digits_note,
     learns_like_dense,
     step_time,
     train_digits,
@@ -141,7 +141,7 @@ class LAGSPaper:
             *_bounds(),
         )
         untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
-        return result_of(self, lines, (DIGITS_NOTE, *_notes(constants)), untested)
+        return result_of(self, lines, (digits_note(), *_notes(constants)), untested)
 
 
 def _trained() -> Iterator[Line]:

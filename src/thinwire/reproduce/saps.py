@@ -17,7 +17,7 @@ from thinwire.gossip.mixing import mix
 from thinwire.gossip.peers import Coordinator, Pairs, Rule, connected
 from thinwire.gossip.steps import random_mask
 from thinwire.methods import SAPS, Paper
-from thinwire.reproduce._method_bed import DIGITS_NOTE, learns_like_dense
+from thinwire.reproduce._method_bed import digits_note, learns_like_dense
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import generator_for, seed_for
@@ -25,6 +25,9 @@ from thinwire.wire.packet import header_nbytes
 from thinwire.wire.virtual import World
 
 _MBIT = 125_000
+_EPOCHS = 36
+"""Each entry is averaged eight times. In a third of that the replicas stay apart, and their mean
+is several points less accurate."""
 _WITHIN = 0.05
 _WINDOWS = (1, 2, 5, 10, 15)
 _CITIES = {
@@ -86,17 +89,15 @@ class SAPSPaper:
             "(1 − (n−2) / (2(n−1))) / c; the paper gives a bound.",
             "The authors' 32 random links are not published: ours are another draw from the same "
             "distribution, so those lines decide nothing.",
-            DIGITS_NOTE,
-            "So short a training averages each entry fewer than three times, and its accuracy "
-            "varies by several points with the seed.",
+            digits_note(_EPOCHS),
             "benchmarks/gossip_accuracy.py has traffic and time to an accuracy beside 7 baselines.",
         )
         untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
         return result_of(self, lines, notes, untested)
 
 
-def _trained() -> Iterator[Line]:
-    return learns_like_dense("SAPS-PSGD at c = 100", SAPS(density=0.01), margin=2.0)
+def _trained(epochs: int = _EPOCHS) -> Iterator[Line]:
+    return learns_like_dense("SAPS-PSGD at c = 100", SAPS(density=0.01), margin=2.0, epochs=epochs)
 
 
 def _round(models_NP: torch.Tensor, pairs: Pairs, step: int, ratio: int) -> None:
