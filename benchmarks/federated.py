@@ -4,13 +4,16 @@
     python benchmarks/federated.py flower     # beside Flower's simulation; needs unshare and ip
     python benchmarks/federated.py memory     # 1,000 clients, 20 a round
     python benchmarks/federated.py variants   # accuracy, bytes and virtual time
+    python benchmarks/federated.py personalized CIFAR10   # beside the global model and each alone
 
-All train on the digits. The engines do the same steps, and their parameters are compared.
+The first four train on the digits. The engines do the same steps, and their parameters are
+compared. The last takes a folder of images with a train and a test split.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import resource
 import statistics
@@ -20,6 +23,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -177,9 +181,69 @@ def variants() -> None:
         print(f"| {name} | {scores} | {sizes} | {run.time:.1f} |", flush=True)
 
 
+def personalized(folder: str) -> None:
+    """Choose epochs and rate on 1,000 spare training images, and then score on the test images."""
+    from thinwire.federated import personal
+    from thinwire.federated.client_models import commonest_class_scores
+    from thinwire.federated.images import ImageWorkload
+    from thinwire.federated.study import train_images
+    from thinwire.vision import read_images
+    from thinwire.vision.splits import class_counts, train_test
+
+    def drawn(images, start, stop):  # as in `thinwire reproduce fedcv`
+        return images.subset(np.sort(np.random.default_rng(0).permutation(len(images))[start:stop]))
+
+    pool, tests = train_test(read_images(folder, check=False), task="classification")
+    train, validation, test = drawn(pool, 0, 3000), drawn(pool, 3000, 4000), drawn(tests, 0, 1000)
+    run = {"model": {"size": 96}, "split": "dirichlet:0.1", "clients": 10, "eval_every": 0}
+    study, found = train_images((train, validation), baselines=(), **run), {}
+    workload = ImageWorkload(study.task, train, validation)
+    for epochs, lr in itertools.product((1, 5, 20), (0.003, 0.01, 0.03)):
+        how, right = personal.Personalization(epochs=epochs, lr=lr), 0.0
+        models = personal.personalized(workload, study.parts, study.settings, study.federated, how)
+        for name, model, _ in models:
+            if len(rows := torch.as_tensor(study.tests[name])):
+                right += len(rows) * workload.evaluate(model, rows)["score"]
+        found[epochs, lr] = 100 * right / len(validation)
+        print(f"validation: {epochs} epochs at {lr}: {found[epochs, lr]:.1f}", flush=True)
+    epochs, lr = max(found, key=found.__getitem__)
+    print(f"chosen: --personalize {epochs} --personal-lr {lr}")
+    means = {}
+    for seed in range(3):
+        study = train_images(
+            (train, test), baselines=["alone"], personalize=epochs, personal_lr=lr, seed=seed, **run
+        )
+        assert study.personalized.metric == "accuracy"
+        names = list(study.personalized.by_client)
+        counts = {
+            name: class_counts(train.subset(part), "classification").sum(0)
+            for name, part in study.parts.items()
+        }
+        rows = {
+            "personalized": study.personalized.by_client,
+            "global": {name: study.federated.by_client[name]["score"] for name in names},
+            "alone": {name: study.alone[name].by_client[name]["score"] for name in names},
+            "commonest class": commonest_class_scores(test, study.tests, counts, "accuracy"),
+        }
+        sizes = [study.personalized.tested[name] for name in names]
+        for title, scores in rows.items():
+            values = [100 * scores[name] for name in names]
+            means.setdefault(title, []).append((np.average(values, weights=sizes), np.mean(values)))
+            print(f"seed {seed}, {title}:", *(f"{x:.1f}" for x in values), flush=True)
+        print(f"seed {seed}, test images:", *sizes)
+    print("| model | weighted by test images | mean client |")
+    for title, seeds in means.items():
+        cells = (f"{x.mean():.1f} ({x.min():.1f}–{x.max():.1f})" for x in np.array(seeds).T)
+        print(f"| {title} | {' | '.join(cells)} |")
+
+
 if __name__ == "__main__":
-    studies = {each.__name__: each for each in (speed, flower, memory, variants)}
+    studies = {each.__name__: each for each in (speed, flower, memory, variants, personalized)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("study", choices=studies, nargs="?", default="speed")
+    parser.add_argument("folder", nargs="?", help="the images, for personalized")
+    arguments = parser.parse_args()
+    if (arguments.study == "personalized") != bool(arguments.folder):
+        parser.error("personalized needs a folder, and the other studies take none")
     torch.set_num_threads(1)
-    studies[parser.parse_args().study]()
+    studies[arguments.study](*filter(None, [arguments.folder]))

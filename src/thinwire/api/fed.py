@@ -91,6 +91,8 @@ def serve(
     model: dict[str, Any] | None = None,
     rounds: dict[str, Any] | None = None,
     skin: dict[str, str] | None = None,
+    personalize: int = 0,
+    personal_lr: float | None = None,
     say: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Scores] | None:
     """Coordinate a real federated run until its end; returns the scores by site, if it has any.
@@ -106,6 +108,8 @@ def serve(
         model: fields of `ModelSettings`.
         rounds: fields of `federated.Settings`. The skin app takes only those of `SKIN_OPTIONS`.
         skin: the settings of the skin app, which then runs instead of the vision app.
+        personalize: epochs for which each site then fine-tunes the model, which it keeps to itself.
+        personal_lr: their learning rate; by default that of the first round.
         say: takes the progress.
     """
     from thinwire.federated.flower.keys import ServerKeys, read_keys
@@ -126,6 +130,8 @@ def serve(
     if skin is not None:
         from thinwire.skin import deployed
 
+        if personalize or personal_lr is not None:
+            raise InputError("personalize is for the vision app: skin has one model for all")
         deployed.check(skin)
         app, terms = "skin", terms_of(settings, clients, "")
 
@@ -133,7 +139,9 @@ def serve(
             sites.closed = True
             return deployed.serve(sites, skin, out, say, settings, sites.names)
     else:
-        coordinator = Coordinator(out, task, model or {}, rounds or {}, clients)
+        coordinator = Coordinator(
+            out, task, model or {}, rounds or {}, clients, personalize, personal_lr
+        )
         app, terms, run = "vision", coordinator.terms, coordinator.run
     terms.summary()  # a budget that can't be met fails now
     with superlink(address, secrets) as link, _own_folder(out):

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 _PORT = 29700
 _APPS = ("vision", "skin")
+_PERSONAL = "Personalized models"
 
 _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     "Model": {
@@ -71,6 +72,30 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
         "server_momentum": (float, "Default 0.9."),
         "share": (str, "all (default), no-norm (FedBN) or head."),
         "buffer": (int, "FedBuff: step after so many updates, without waiting for the rest."),
+        "astw": (
+            bool,
+            "Use ASTW: clients upload their deep layers in some rounds only, and the server "
+            "averages every client's last upload, with less weight for older ones.",
+        ),
+        "astw_loop": (int, "ASTW repeats its pattern after this many rounds. The default is 15."),
+        "astw_deep": (int, "This many rounds of each loop upload all layers. The default is 5."),
+        "astw_shallow": (
+            float,
+            "Every round uploads this share of the trained layers. The default is 0.5.",
+        ),
+        "astw_fade": (
+            float,
+            "Divide an upload's weight by this for each round of its age. The default is e/2.",
+        ),
+    },
+    _PERSONAL: {
+        "personalize": (
+            int,
+            "After the rounds, each client fine-tunes the global model on its own images for "
+            "this many epochs, and keeps the result. With a frozen backbone it trains its own "
+            "head.",
+        ),
+        "personal_lr": (float, "Fine-tune at this learning rate. The default is that of --lr."),
     },
     "Local training (defaults depend on the model)": {
         "epochs": (int, "Passes over a client's images in a round."),
@@ -88,7 +113,8 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
 
 def _with_training_options(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options above. It gets those that were typed as two dicts: `model` has
-    fields of `ModelSettings`, and `rounds` fields of `federated.Settings`."""
+    fields of `ModelSettings`, and `rounds` fields of `federated.Settings` and the options of
+    personalized models."""
     own = inspect.signature(command, eval_str=True).parameters
     added = [
         inspect.Parameter(
@@ -273,6 +299,8 @@ def train(
         raise
     render(folder, console=page())
     _print_model(folder)
+    if rounds.get("personalize"):
+        print(f"Each client's own model is a folder in {folder / 'personalized'}")
 
 
 def _print_model(folder: Path) -> None:
@@ -375,6 +403,7 @@ def server(
         )
     _silence_flower()
     settings = {key: value for key, _, value in (each.partition("=") for each in set_ or ())}
+    personal = {key: rounds.pop(key) for key in _OPTIONS[_PERSONAL] if key in rounds}
     scores = fed.serve(
         Address.parse(listen, _PORT),
         out,
@@ -387,6 +416,7 @@ def server(
         rounds=rounds,
         skin=settings if app == "skin" else None,
         say=_say,
+        **personal,
     )
     if scores is not None:
         lines, only = fed.closing_lines(out)

@@ -2,6 +2,7 @@
 
 from thinwire.federated.client import Client
 from thinwire.federated.message import Message
+from thinwire.federated.personal import Personalization, personalized
 from thinwire.federated.server import Round, Server
 from thinwire.federated.settings import Settings
 from thinwire.federated.simulation import Result, alone, central, simulate
@@ -10,6 +11,7 @@ from thinwire.federated.workload import TensorWorkload, Workload, build_model
 __all__ = [
     "Client",
     "Message",
+    "Personalization",
     "Result",
     "Round",
     "Server",
@@ -19,5 +21,6 @@ __all__ = [
     "alone",
     "build_model",
     "central",
+    "personalized",
     "simulate",
 ]

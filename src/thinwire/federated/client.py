@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import nn
 
+from thinwire.federated.astw import Layers
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.settings import Settings, codec_of
 from thinwire.federated.weights import Weights, checksum, diverged
@@ -57,6 +58,7 @@ class Client:
         self, workload: Workload, model: nn.Module, settings: Settings, local: Local | None = None
     ):
         self.weights = Weights(model, settings.share)
+        self.layers = Layers(self.weights, settings)
         self._workload, self._settings, self._local = workload, settings, local
         self._up, self._down = codec_of(settings.up), codec_of(settings.down)
         self._initial_local = pack(self.weights.local)
@@ -103,13 +105,16 @@ class Client:
             why = "reached NaN or infinite values; check its data, lower lr or set clip"
             return Message({}, {"error": why, "seen": seen}), state
         kept = numbered("local", own) | ({"base": base_P} if self._down else {})
+        part = self.layers.uploaded(job.info["round"])
         if self._up:
-            sent, kept["memory"] = self._up.encode(params_P - base_P, state.get("memory"), seed)
+            memory_P = state["memory"].clone() if "memory" in state else torch.zeros_like(base_P)
+            sent, memory_P[part] = self._up.encode((params_P - base_P)[part], memory_P[part], seed)
+            kept["memory"] = memory_P
             tensors = numbered("change", sent)
         elif self._down or self._settings.buffer:  # the base is not the server's model
-            tensors = numbered("change", [params_P - base_P])
+            tensors = numbered("change", [(params_P - base_P)[part]])
         else:
-            tensors = {"params": params_P}
+            tensors = {"params": params_P[part]}
         info = {"samples": len(index_N), "seen": seen, "loss": float(f"{loss:.6g}")}
         return Message(tensors | numbered("buffers", buffers), info), kept
 

@@ -14,6 +14,7 @@ import msgspec
 from torch import nn
 
 from thinwire.errors import InputError
+from thinwire.federated.astw import LastUploads, Layers
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.privacy.sums import TooFewSitesError
 from thinwire.federated.settings import Settings, codec_of
@@ -96,6 +97,9 @@ class Server:
         self.first_traceback = ""
         self._weights = Weights(model, s.share)
         self._params_P, self._buffers = self._weights.read()
+        self._layers = Layers(self._weights, s)
+        shallow_P = self._layers.shallow_P
+        self._last = None if shallow_P is None else LastUploads(shallow_P, s.astw_fade)
         self._optimizer = ServerOptimizer(s.server, s.server_lr, s.server_momentum)
         self._up, self._down = codec_of(s.up), codec_of(s.down)
         # What clients start from. Its distance to the parameters is the downloads' error memory.
@@ -243,22 +247,22 @@ class Server:
         return "sent NaN or infinite values" if diverged(*self._proposal(reply, message)) else ""
 
     def _proposal(self, reply: _Reply, message: Message) -> Tensors:
-        """The global parameters and buffers, if this update were the only one."""
+        """The round's parameters and the buffers, if this update were the only one."""
+        params = self._params_P[self._layers.uploaded(reply.round)]
         change = group("change", message.tensors)
         if change and self._up:
-            change = (self._up.decode(change, len(self._params_P)).to(self._params_P.dtype),)
+            change = (self._up.decode(change, len(params)).to(params.dtype),)
         whole = [x for name, x in message.tensors.items() if name == "params"]
         found = (*change, *whole, *group("buffers", message.tensors))
         theirs, ours = (
-            [(*x.shape, x.dtype) for x in each]
-            for each in (found, (self._params_P, *self._buffers))
+            [(*x.shape, x.dtype) for x in each] for each in (found, (params, *self._buffers))
         )
         if theirs != ours:
             raise InputError(f"it holds {theirs}, and the model needs {ours}")
         if not change:
             return found
         discount = (1 + self._round.number - reply.round) ** -0.5  # FedBuff's, for stale updates
-        return self._params_P.add(change[0], alpha=discount), *found[1:]
+        return params.add(change[0], alpha=discount), *found[1:]
 
     def _close(self, now: float) -> None:
         closed, mean, loss = self._round, Mean(), 0.0
@@ -269,12 +273,17 @@ class Server:
         closed.time, closed.clients = now, sorted(self._updates)
         for name in closed.clients:
             reply, message = self._updates.pop(name)
-            mean.add(self._proposal(reply, message), reply.samples)
+            proposal = self._proposal(reply, message)
+            mean.add(proposal, reply.samples)
+            if self._last:
+                self._last.keep(name, closed.number, reply.samples, proposal[0])
             loss += reply.loss * reply.samples
             closed.seen += reply.seen
             closed.staleness = max(closed.staleness, closed.number - reply.round)
         if closed.clients:
             mean_P, *buffers = mean.result()
+            if self._last:
+                mean_P = self._last.mean(self._params_P)
             self._params_P = self._optimizer.step(self._params_P, mean_P)
             self._buffers, closed.loss = tuple(buffers), loss / mean.weight
         self._publish()
@@ -303,6 +312,7 @@ class Server:
             "shared": self._shared_P,
             "patches": [list(patch) for patch in self._patches],
             "bases": dict(self._bases),
+            "uploads": [dict(kept) for kept in self._last.state] if self._last else [],
             "rounds": [dict(vars(each)) for each in self.rounds],
         }
 
@@ -315,5 +325,7 @@ class Server:
         self._optimizer.state = dict(state["optimizer"])
         self._shared_P, self._bases = state["shared"], dict(state["bases"])
         self._patches = [tuple(patch) for patch in state["patches"]]
+        if self._last:
+            self._last.state = [dict(kept) for kept in state["uploads"]]
         self.rounds = [Round(**each) for each in state["rounds"]]
         self._open()

@@ -9,6 +9,7 @@ from typing import Any
 
 from thinwire.errors import InputError
 from thinwire.federated.privacy.budget import DELTA, check_budget
+from thinwire.methods.astw import ASTW
 from thinwire.methods.averaging import SERVER_RATES, UpdateCodec
 from thinwire.methods.ranges import check_at_least
 from thinwire.worker.plan import Optimizer
@@ -21,6 +22,7 @@ _CHOICES = {
 }
 
 _WITH_EPSILON = ("rounds", "deadline", "seed", "min_sites", "secure", "epsilon", "delta")
+_ASTW = ("astw_loop", "astw_deep", "astw_shallow", "astw_fade")
 _RECIPE = ("epochs", "batch", "optimizer", "lr", "momentum", "weight_decay", "decay", "clip")
 
 
@@ -56,6 +58,12 @@ class Settings:
         epsilon: the budget of differential privacy. A round is then one step of a linear head on
             all clients' clipped gradients, and the settings of local training don't apply.
         delta: of that budget.
+        astw: ASTW: the deep layers go up in some rounds only, and the server averages every
+            client's last upload, with less weight for older ones.
+        astw_loop: rounds after which that pattern repeats.
+        astw_deep: the first so many rounds of a loop upload all layers.
+        astw_shallow: the share of the trained layers, from the first, that every round uploads.
+        astw_fade: an upload's weight is divided by this for each round of its age.
     """
 
     rounds: int = 20
@@ -83,6 +91,11 @@ class Settings:
     secure: bool = False
     epsilon: float | None = None
     delta: float = DELTA
+    astw: bool = False
+    astw_loop: int = ASTW.loop
+    astw_deep: int = ASTW.deep
+    astw_shallow: float = ASTW.shallow
+    astw_fade: float = ASTW.fade
 
     def __post_init__(self) -> None:
         check_at_least(1, rounds=self.rounds, epochs=self.epochs)
@@ -102,16 +115,33 @@ class Settings:
             raise InputError("server_momentum needs server = momentum, nesterov or adam")
         codec_of(self.up)
         codec_of(self.down)
-        self._check_privacy()
-
-    def _check_privacy(self) -> None:
         changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
+        self._check_privacy(changed)
+        self._check_astw(changed)
+
+    def _check_astw(self, changed: list[str]) -> None:
+        for name in changed:
+            if name in _ASTW and not self.astw:
+                raise InputError(f"{name} has no effect without astw")
+            if name in ("server", "server_lr", "buffer") and self.astw:
+                raise InputError(
+                    f"astw and {name} = {getattr(self, name)} both say how the server combines "
+                    "the uploads: leave one of them out"
+                )
+        check_at_least(1, astw_deep=self.astw_deep, astw_fade=self.astw_fade)
+        check_at_least(self.astw_deep, astw_loop=self.astw_loop)
+        if not 0 < self.astw_shallow <= 1:
+            raise InputError(
+                f"astw_shallow = {self.astw_shallow}: it must be above 0 and at most 1"
+            )
+
+    def _check_privacy(self, changed: list[str]) -> None:
         if self.epsilon is not None:
             check_budget(self.epsilon, self.delta)
             check_with_epsilon(name for name in changed if name not in _RECIPE)
         elif "delta" in changed:
             raise InputError("delta has no effect without epsilon")
-        for name in ("up", "buffer"):
+        for name in ("up", "buffer", "astw"):
             if self.secure and name in changed:
                 raise InputError(
                     f"{name} = {getattr(self, name)} needs each site's own update, and with secure "
@@ -136,6 +166,7 @@ class Settings:
         """
         used = {
             "DP-GD": self.epsilon,
+            "ASTW": self.astw,
             "FedBuff": self.buffer,
             "FedAvgM": self.server in ("momentum", "nesterov"),
             "FedAdam": self.server == "adam",
@@ -172,7 +203,8 @@ def check_with_epsilon(names: Iterable[str]) -> None:
 def applying(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Those fields of `Settings` that have an effect, for a report."""
     if settings["epsilon"] is None:
-        return {key: value for key, value in settings.items() if key not in ("epsilon", "delta")}
+        unused = ("epsilon", "delta", *(() if settings.get("astw") else _ASTW))
+        return {key: value for key, value in settings.items() if key not in unused}
     return {key: settings[key] for key in _WITH_EPSILON}
 
 

@@ -202,14 +202,15 @@ def alone(
 
 
 def _check_memory(model: nn.Module, settings: Settings, num_clients: int) -> None:
-    """A round's uploads are all in memory at once."""
-    count = settings.per_round or num_clients
+    """A round's uploads are all in memory at once, and with ASTW every client's last one."""
+    count = num_clients if settings.astw else settings.per_round or num_clients
     needed = count * sum(p.nbytes for p in model.parameters() if p.requires_grad)
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    if settings.up == "none" and needed > memory:
+    if (settings.up == "none" or settings.astw) and needed > memory:
+        advice = "leave out astw" if settings.astw else "lower per_round, compress them with up"
         raise InputError(
             f"the uploads of {count:,} clients need {format_size(needed)}, and this machine has "
-            f"{format_size(memory)}: lower per_round, compress them with up, or freeze the backbone"
+            f"{format_size(memory)}: {advice}, or freeze the backbone"
         )
 
 
@@ -288,7 +289,7 @@ class _Simulation:
         comm.step = job.info["round"]
         if reply.tensors:
             self._count_flops(self.parts[name])
-            self._spend_coding(comm, self.server.settings.up)
+            self._spend_coding(comm, self.server.settings.up, self.client.layers.size(comm.step))
         comm.spend(Work(flops=(self.flops or 0.0) * reply.info.get("seen", 0)))
         self.computed[name] += comm.now() - began
         comm.post(comm.size, reply.to_packet())
@@ -351,9 +352,9 @@ class _Simulation:
                     self.workload.loss(model, batch).backward()
             self.flops = count.total / len(batch)
 
-    def _spend_coding(self, comm: Comm, text: str) -> None:
+    def _spend_coding(self, comm: Comm, text: str, size: int | None = None) -> None:
         if codec := codec_of(text):
-            comm.spend(codec.work(sum(p.numel() for p in self.client.weights.params)))
+            comm.spend(codec.work(size or sum(p.numel() for p in self.client.weights.params)))
 
     def _serve(self, comm: Comm) -> None:
         server, names = self.server, list(self.parts)

@@ -10,8 +10,8 @@ import os
 import tempfile
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -22,9 +22,10 @@ from PIL import Image
 
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
-from thinwire.federated import attendance
+from thinwire.federated import attendance, client_models
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.machines import SITES
+from thinwire.federated.personal import personalization_of, personalized
 from thinwire.federated.privacy.patients import split_by_patient
 from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings
@@ -66,13 +67,20 @@ Progress: TypeAlias = Callable[[str, int, int, str], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Study:
-    """What `train_images` found. `task` holds the federated model."""
+    """What `train_images` found. `task` holds the federated model.
+
+    `parts` and `tests` are the positions of each client's training and test images.
+    `personalized` has the scores of the personalized models, each on its client's test images.
+    """
 
     task: VisionTask
     settings: Settings
     federated: Result
     central: Result | None
     alone: dict[str, Result]
+    parts: dict[str, np.ndarray] = field(default_factory=dict)
+    tests: dict[str, np.ndarray] = field(default_factory=dict)
+    personalized: Scores | None = None
 
 
 def train_images(
@@ -88,6 +96,8 @@ def train_images(
     device: str | torch.device = "cpu",
     out: str | Path | None = None,
     eval_every: int | None = None,
+    personalize: int = 0,
+    personal_lr: float | None = None,
     progress: Progress = lambda *_: None,
     warn: Callable[[str], None] = lambda _: None,
     **rounds: Any,
@@ -106,6 +116,9 @@ def train_images(
         device: where all clients compute.
         out: the folder for record, model and checkpoints; a run that is there is resumed.
         eval_every: rounds between evaluations; by default there are ten.
+        personalize: epochs for which each client then fine-tunes the global model; see
+            `Personalization`. The models are saved in the folder `personalized` of `out`.
+        personal_lr: their learning rate.
         progress: see `Progress`.
         warn: takes flaws of the data, and clients as they are first left out.
         **rounds: fields of `Settings`; the defaults depend on the model.
@@ -113,7 +126,8 @@ def train_images(
     if unknown := sorted(set(baselines) - {"central", "alone"}):
         raise InputError(f"baselines = {unknown[0]!r}; valid: central, alone, none")
     # Checks the settings before any image is read.
-    seed = Settings(**{key: value for key, value in rounds.items() if value is not None}).seed
+    given = Settings(**{key: value for key, value in rounds.items() if value is not None})
+    seed, how = given.seed, personalization_of(personalize, personal_lr, given)
     if data is None and columns:
         raise InputError(f"--{next(iter(columns))} has no effect on the digits: give PATH")
 
@@ -155,12 +169,16 @@ def train_images(
         log = _Log(vision, settings, metric, (train, test), progress, warn)
         if folder:
             log.recorder = stack.enter_context(_open_record(folder))
-            log.header = header(about | asdict(settings), cluster_to_toml(cluster or SITES))
+            shown = about | asdict(settings) | ({"personalize": asdict(how)} if how else {})
+            log.header = header(shown, cluster_to_toml(cluster or SITES))
+            if how:
+                client_models.check_room(folder, vision, len(parts))
         _prepare(vision, train, test, progress)
 
         workload = ImageWorkload(vision, train, test)
+        tests = _test_parts(test, task, split, counts, seed)
         options = {
-            "tests": _test_parts(test, task, split, counts, seed),
+            "tests": tests,
             "cluster": cluster,
             "eval_every": math.ceil(settings.rounds / 10) if eval_every is None else eval_every,
             "about": about,
@@ -192,7 +210,12 @@ def train_images(
             raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
         if folder:
             _export(vision, federated, test, folder)
-        pooled, singles = None, {}
+            if client_models.remove_earlier(folder) and not how:
+                warn("The personalized models of the earlier run in this folder are removed.")
+        pooled, singles, own = None, {}, None
+        if how:
+            models = personalized(workload, parts, settings, federated, how)
+            own = log.personalize(models, list(parts), tests, folder)
         if "central" in baselines:
             log.begin("central", "central", ["central"])
             pooled = log.end(central(workload, parts, settings, **stage("central")))
@@ -201,8 +224,26 @@ def train_images(
             for name in itertools.islice((n for n in parts if len(parts[n])), MAX_ALONE):
                 log.begin("alone", f"{name} alone", [name])
                 singles[name] = log.end(next(runs)[1])
+        if own:
+            others = {
+                "the global model": _by_client([federated], metric),
+                "the client alone": _by_client(singles.values(), metric),
+            }
+            if task == "classification":
+                constant = client_models.commonest_class_scores(test, tests, counts, metric)
+                others["always answering its commonest class"] = constant
+            log.writer_of(own.run).note(federated.time, client_models.comparison(own, others))
     vision.model.load_state_dict(federated.model.state_dict())
-    return Study(task=vision, settings=settings, federated=federated, central=pooled, alone=singles)
+    return Study(
+        task=vision,
+        settings=settings,
+        federated=federated,
+        central=pooled,
+        alone=singles,
+        parts=parts,
+        tests=tests,
+        personalized=own,
+    )
 
 
 def _write_digits(folder: Path) -> Path:
@@ -259,7 +300,7 @@ def _checksum(*sets: ImageSet) -> int:
 
 def _open_record(folder: Path) -> Recorder:
     own = folder / "checkpoints" / "federated"
-    for name in () if own.is_dir() else ("record.jsonl", "model", "predictions"):
+    for name in () if own.is_dir() else ("record.jsonl", "model", "predictions", "personalized"):
         if (folder / name).exists():
             raise InputError(f"{folder / name} belongs to another run; give another folder")
     recorder = Recorder(folder)
@@ -308,6 +349,12 @@ def _known(scores: Mapping[str, float | None]) -> dict[str, float]:
     return {key: value for key, value in scores.items() if value is not None}
 
 
+def _by_client(results: Iterable[Result], metric: str) -> dict[str, float]:
+    """The score on each client's test images, where they have one."""
+    pairs = (pair for result in results for pair in result.by_client.items())
+    return _known({name: scores["overall"].get(metric) for name, scores in pairs})
+
+
 def _assessed(vision: VisionTask, test: ImageSet, run: str) -> Scores:
     """The scores of the task's model as it is now, with their intervals."""
     task, classes = vision.settings.task, vision.settings.classes
@@ -337,11 +384,12 @@ class _Log:
         self.recorder: Recorder | None = None
         self.header: Header | None = None
 
-    def begin(self, kind: str, label: str, clients: list[str], *lines: Clients) -> None:
-        self._writer = RunWriter(label, *([self.recorder.write] if self.recorder else []))
-        self._seen, self._bytes, self._warned = 0, 0, set[tuple[str, str]]()
+    def writer_of(self, label: str) -> RunWriter:
+        return RunWriter(label, *([self.recorder.write] if self.recorder else []))
+
+    def _start(self, kind: str, label: str, clients: list[str]) -> Run:
         size = sum(p.numel() for p in self._task.model.parameters() if p.requires_grad)
-        start = Run(
+        return Run(
             run=label,
             label=label,
             method=kind,
@@ -351,8 +399,12 @@ class _Log:
             nodes=clients,
             num_params=size,
         )
-        self._first, self._networked = [start, *lines], kind == "federated"
-        self._alone = kind == "alone"
+
+    def begin(self, kind: str, label: str, clients: list[str], *lines: Clients) -> None:
+        self._writer = self.writer_of(label)
+        self._seen, self._bytes, self._warned = 0, 0, set[tuple[str, str]]()
+        self._first = [self._start(kind, label, clients), *lines]
+        self._networked, self._alone = kind == "federated", kind == "alone"
         self._progress(label, 0, self._settings.rounds, "")
 
     def __call__(self, closed: Round) -> None:
@@ -381,6 +433,33 @@ class _Log:
                 self._warn(f"round {number}: {name} is left out: it {why}")
         self._progress(writer.run, number, self._settings.rounds, remark)
 
+    def personalize(
+        self,
+        models: Iterable[tuple[str, Any, str]],
+        clients: list[str],
+        tests: Mapping[str, np.ndarray],
+        folder: Path | None,
+    ) -> Scores:
+        """Score and save the models of `personalized`, as one run. The task has the global one."""
+        label, task, test = "personalized", self._task, self._test
+        writer, pooled = self.writer_of(label), client_models.PooledScores(task, test, self._metric)
+        writer.write(self._start(label, label, clients))
+        owned = {i for rows in tests.values() for i in rows.tolist()}
+        pooled.add(i for i in range(len(test)) if i not in owned)
+        folders = client_models.new_folders(folder, clients) if folder else {}
+        self._progress(label, 0, len(clients), "")
+        for done, (name, _, problem) in enumerate(models, start=1):
+            if problem:
+                self._warn(text := f"{name} keeps the global model: it {problem}")
+                writer.note(0.0, text)
+            pooled.add(tests.get(name, ()), name)
+            if folders:
+                task.save(folders[name], test.category_ids)
+            self._progress(label, done, len(clients), "")
+        writer.write(scores := pooled.scores(label))
+        writer.end(0.0, [Totals()] * len(clients))
+        return scores
+
     def _scores(self, result: Result) -> Scores:
         run, task = self._writer.run, self._task
         if self._alone:  # ten more passes over the test images aren't worth their intervals
@@ -407,11 +486,10 @@ class _Log:
         if result.world.spans and not result.resumed:
             writer.timeline(result.world.spans, len(result.sent))
         if self.recorder:
-            own = {name: each["overall"].get(self._metric) for name, each in by_client.items()}
+            own = _by_client([result], self._metric)
             tested = {name: each["images"] for name, each in by_client.items()}
-            writer.write(
-                msgspec.structs.replace(self._scores(result), by_client=_known(own), tested=tested)
-            )
+            scores = self._scores(result)
+            writer.write(msgspec.structs.replace(scores, by_client=own, tested=tested))
         totals = [
             Totals(sent=result.sent[name] * networked, computed=busy, waited=result.time - busy)
             for name, busy in result.computed.items()

@@ -31,6 +31,10 @@ from thinwire.vision.metrics import Scores, Tally
 ALL = "all sites"
 """The key of the scores over all sites that were there to score."""
 
+_PERSONALIZED = (
+    "Each site was asked to fine-tune a personalized model. That model and its scores stay at the "
+    "site, so the scores here are the global model's."
+)
 _NO_SCORES = (
     "Left out to keep the budget: losses, image counts and scores. Each site has printed the "
     "model's score on its own test images."
@@ -100,8 +104,11 @@ class Results:
         absent = [name for name in self.sites if name not in self.scored_by]
         return [f"The scores lack the test images of {', '.join(absent)}."] if absent else []
 
+    def _personalized(self) -> list[str]:
+        return [_PERSONALIZED] if self.plan.get("personalize") else []
+
     def _summary(self) -> list[str]:
-        who = sentences(self.sites, len(self.rounds))
+        who = [*sentences(self.sites, len(self.rounds)), *self._personalized()]
         return [self._verdict(), *who, *self._unscored(), *self.terms.sentences()]
 
     def _sections(self) -> list[Section]:
@@ -147,7 +154,7 @@ class Results:
                 "model": model["model"],
                 "classes": len(model["classes"]),
             },
-            notices=[*warnings(self.sites), *self._unscored()],
+            notices=[*warnings(self.sites), *self._unscored(), *self._personalized()],
             sections=self._sections(),
             protection=[*self.terms.sentences(), *sent],
             settings=model | applying(self.plan["settings"]),

@@ -20,6 +20,7 @@ from thinwire.federated.flower.site import Site, declared
 from thinwire.federated.flower.sites import Say, Sites
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.message import Message
+from thinwire.federated.personal import personalization_of
 from thinwire.federated.privacy.sums import Event, Sums
 from thinwire.federated.server import Server
 from thinwire.federated.settings import Settings
@@ -67,6 +68,8 @@ class Coordinator:
         model: fields of `ModelSettings`.
         rounds: fields of `Settings`.
         clients: the number of sites that the run starts with.
+        personalize: epochs for which each site then fine-tunes the model, which it keeps to itself.
+        personal_lr: their learning rate; see `Personalization`.
 
     Attributes:
         terms: what the run offers its sites.
@@ -79,10 +82,13 @@ class Coordinator:
         model: dict[str, Any],
         rounds: dict[str, Any],
         clients: int = 2,
+        personalize: int = 0,
+        personal_lr: float | None = None,
     ):
         self._out, self._task, self._model, self._rounds = out, task, model, rounds
         # Wrong settings fail now, before any site has been waited for.
         self._given = given = Settings(**rounds)
+        self._personal = personalization_of(personalize, personal_lr, given)
         chosen = ModelSettings(task=task or TASKS[0], classes=("a", "b"), **model)
         free, typed = ["rounds", "deadline", "min_sites"], {"task": task, **model, **rounds}
         if given.epsilon is not None:
@@ -112,6 +118,7 @@ class Coordinator:
         )
         settings = settings_for(task, **self._rounds)
         plan |= {"model": asdict(task.settings), "settings": asdict(settings)}
+        plan["personalize"] = self._personal and asdict(self._personal)
         model = build_model(ImageWorkload(task, ()), settings)
         server = summed.server_for(model, settings, self.terms)
         if self._saved:

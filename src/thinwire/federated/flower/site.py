@@ -10,11 +10,12 @@ from typing import Any
 import torch
 
 from thinwire.errors import InputError
-from thinwire.federated import summed, tallies
+from thinwire.federated import client_models, summed, tallies
 from thinwire.federated.client import Client, State
 from thinwire.federated.flower.sites import Say
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.message import Message, group, numbered
+from thinwire.federated.personal import FineTuner, Personalization
 from thinwire.federated.privacy.classes import class_names, small_classes
 from thinwire.federated.privacy.gate import Field, Gate, Steps
 from thinwire.federated.privacy.head import Examples
@@ -28,6 +29,7 @@ from thinwire.federated.workload import build_model
 from thinwire.units import format_size
 from thinwire.vision.holdout import hold_out
 from thinwire.vision.images import TASKS, ImageSet
+from thinwire.vision.metrics import Tally
 from thinwire.vision.splits import train_test
 from thinwire.vision.task import ModelSettings, VisionTask
 
@@ -67,7 +69,7 @@ class Site:
 
     Args:
         images: all that it has; it divides them into a training and a test set.
-        folder: keeps error memory and local layers over a restart, and gets the final model.
+        folder: keeps error memory and local layers over a restart, and gets the final models.
         device: where it computes.
         model: its own name for the server's model, such as a local folder.
         say: prints a line.
@@ -167,7 +169,7 @@ class Site:
         self._records, self._test = task.prepare(train), task.prepare(test)
         for path, why in task.skipped.items():
             self._say(f"{path}: {why}; skipped")
-        workload = ImageWorkload(task, self._records)
+        self._workload = workload = ImageWorkload(task, self._records)
         self._client = Client(workload, build_model(workload, settings), settings)
         self._words |= {text for pair in self._client.weights.layout.items() for text in pair}
         if private:
@@ -220,12 +222,34 @@ class Site:
     def _evaluate(self, request: Mapping[str, Any], terms: Terms) -> Mapping[str, Any]:
         self._client.weights.write(*request["weights"])
         self._client.personalize(self._kept["after"])
-        self._task.save(self._folder / "model", self._images.category_ids)
+        tally = self._save_and_score("Model", self._folder / "model")
+        self._personalize(request["plan"])
+        if not terms.secure:
+            return tally.arrays()
+        return tallies.summable(tally) | {"subject": f"scores of {checksum(request['weights'][0])}"}
+
+    def _save_and_score(self, title: str, folder: Path) -> Tally:
+        self._task.save(folder, self._images.category_ids)
         tally = self._task.evaluate(self._test)
         scores = tally.scores(self._task.settings.classes).overall
         listed = ", ".join(f"{name} {value:.1%}" for name, value in scores.items()) or "no score"
         self._say(f"On this site's {tally.images:,} test images: {listed}")
-        self._say(f"Model: {self._folder / 'model'}")
-        if not terms.secure:
-            return tally.arrays()
-        return tallies.summable(tally) | {"subject": f"scores of {checksum(request['weights'][0])}"}
+        self._say(f"{title}: {folder}")
+        return tally
+
+    def _personalize(self, plan: Mapping[str, Any]) -> None:
+        """Neither the model, nor its scores, nor a failure of it change what the site replies."""
+        if client_models.remove_earlier(self._folder):
+            self._say("The earlier personalized model in this folder is removed")
+        if not plan.get("personalize"):
+            return
+        how, settings = Personalization(**plan["personalize"]), Settings(**plan["settings"])
+        self._say("Fine-tuning a personalized model. It stays here, and so do its scores")
+        tuner = FineTuner(self._workload, self._task.model, settings, how)
+        if problem := tuner.tune(self._gate.name, range(len(self._records))):
+            self._say(f"There is no personalized model: this site {problem}")
+            return
+        try:
+            self._save_and_score("Personalized model", self._folder / client_models.FOLDER)
+        except InputError as error:
+            self._say(f"There is no personalized model: {error}")
