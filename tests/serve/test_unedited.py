@@ -95,8 +95,11 @@ def hosts(address: str) -> None:
     torch.set_num_threads(1)
     os.environ["CUDA_VISIBLE_DEVICES"] = "7,8"
     small = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
+    # Workers seed themselves at random, so dropout would change what is learnt from run to run.
+    no_dropout = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
+    torch.manual_seed(0)
     hf.BertModel(hf.BertConfig(vocab_size=32, **small)).save_pretrained("bert")
-    hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=9, **small)).save_pretrained("gpt")
+    hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=9, **small, **no_dropout)).save_pretrained("gpt")
     inner = tokenizers.Tokenizer(
         tokenizers.models.WordLevel({x: i for i, x in enumerate("abcdefgh.")})
     )
