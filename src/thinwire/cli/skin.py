@@ -15,7 +15,7 @@ from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
-from thinwire.skin.settings import NOTICE, FineTuning, members_of
+from thinwire.skin.settings import NOTICE, Detection, FineTuning, detection_of, members_of
 
 _TUNING, _PRIVACY = "Fine-tuning", "Privacy (docs/guides/privacy.md)"
 Folder = Annotated[Path, typer.Argument(help="What `thinwire skin train --out` wrote.")]
@@ -59,6 +59,22 @@ def train(
         typer.Option(
             metavar="NAME@SIZE",
             help="Your own ensemble; repeat it for each timm name, Hugging Face name or folder.",
+        ),
+    ] = None,
+    detector: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME@SIZE",
+            help="Also train a detector whose boxes have a class and a score, and compare it with "
+            "cropping. Give a timm backbone for FCOS, `torchvision:NAME`, or a DETR.",
+        ),
+    ] = None,
+    detector_epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="The detector makes this many passes over the marked images.",
+            show_default=str(Detection.epochs),
         ),
     ] = None,
     clinic: Annotated[
@@ -114,6 +130,11 @@ def train(
     tuning = {key: value for key, value in tuning.items() if value is not None}
     if tuning and not fine_tune:
         raise InputError(f"--{next(iter(tuning))} has no effect without --fine-tune")
+    if detector_epochs and detector is None:
+        raise InputError("--detector-epochs has no effect without --detector")
+    detection = None
+    if detector is not None:
+        detection = detection_of(detector, detector_epochs or Detection.epochs)
     members = members_of(ensemble, backbone or [])
     fine_tuning = FineTuning(**tuning) if fine_tune else None
     from thinwire.api import skin
@@ -128,16 +149,22 @@ def train(
             columns=chosen(label, image, group),
             clinic=clinic,
             fine_tuning=fine_tuning,
+            detection=detection,
             seed=seed,
             secure=secure,
             epsilon=epsilon,
             delta=delta,
         )
     if results:
-        from thinwire.skin.report import headline
+        from thinwire.skin.report import detector_comparison, headline
 
         print(printing.printable("\n".join([*results["notes"], *skin.closing_lines(results)])))
         printing.page().print(skin.results_table(results))
+        for part in detector_comparison(results):
+            if isinstance(part, str):
+                print(printing.printable(part))
+            else:
+                printing.page().print(part)
         print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
         print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")
 
@@ -176,6 +203,9 @@ def _line(result: dict[str, Any]) -> str:
     why = "" if label == ranked[0] else " (allowing for its rarity)"
     boxes = "".join(f"; box {box}" for box in result["boxes"])
     warning = f"\n  warning: {result['warning']}" if result["warning"] else ""
+    if "detections" in result:
+        found = [f"{b['label']} {b['confidence']:.0%} at {b['box']}" for b in result["detections"]]
+        boxes += f"\n  detector: {'; '.join(found) or 'no box'}"
     return f"{result['image']}: most like {label}{why}\n  {listed}{boxes}{warning}"
 
 

@@ -20,7 +20,7 @@ from thinwire.vision.features import image_key
 _BATCH = 16
 
 
-def _trains_detector(case: Case) -> bool:
+def trains_detector(case: Case) -> bool:
     """The val split is kept back, since test sets often come without masks."""
     return case.fold != TEST and case.record.split != "val" and detector.annotated(case.record)
 
@@ -30,7 +30,7 @@ def census(cases: Sequence[Case]) -> dict[str, Any]:
     return {
         "train": dict(Counter(case.record.label for case in cases if case.fold != TEST)),
         "test": dict(Counter(case.record.label for case in cases if case.fold == TEST)),
-        "annotated": sum(map(_trains_detector, cases)),
+        "annotated": sum(map(trains_detector, cases)),
     }
 
 
@@ -83,7 +83,7 @@ class Clinic:
 
     def detector_sums(self) -> Tensor:
         """This clinic's part of the detector's regression; 0 without boxes or masks."""
-        cases, total = list(filter(_trains_detector, self.cases)), torch.zeros(1)
+        cases, total = list(filter(trains_detector, self.cases)), torch.zeros(1)
         for rows, batch in self._batches("Fitting the lesion detector", cases):
             total = total + detector.sums(self.encoders.detector_features(batch)[1:], cases[rows])
         return total
@@ -112,7 +112,7 @@ class Clinic:
         (boxes, features), rows = self.encoded, self.folds == TEST
         overlaps: dict[str, list[float]] = {"val": [], "test": []}
         for case, found in zip(self.cases, boxes, strict=True):
-            unseen = self.weights is not None and not _trains_detector(case)
+            unseen = self.weights is not None and not trains_detector(case)
             if unseen and (truth := detector.true_boxes(case.record)):
                 split = "test" if case.fold == TEST else "val"
                 overlaps[split].append(detector.box_iou(found, truth))

@@ -18,9 +18,11 @@ from thinwire.errors import InputError
 from thinwire.skin import heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.fitting import Blend, Fit
+from thinwire.skin.object_detector import detections, load_detector, save_detector
 from thinwire.skin.settings import NOTICE, Member
 from thinwire.vision.backbones import load_backbone, read_config, save_backbone
 from thinwire.vision.decode import ImageError, image_size
+from thinwire.vision.task import VisionTask
 
 __all__ = ["SkinModel", "load_model", "save_model"]
 
@@ -31,11 +33,12 @@ _WARNING = "This picture is unlike the training images. Its probabilities are un
 
 @dataclass(frozen=True)
 class SkinModel:
-    """The ensemble, the detector and the novelty check."""
+    """The ensemble, the lesion detector, the novelty check, and the detector of `--detector`."""
 
     classes: Sequence[str]
     encoders: Encoders
     tensors: dict[str, Tensor]
+    object_detector: VisionTask | None = None
 
     def predict(self, images: Sequence[str | Path | bytes]) -> Iterator[dict[str, Any]]:
         """One result per path or file content, in order. An unreadable one has an "error"."""
@@ -47,6 +50,8 @@ class SkinModel:
                 results.append({"image": None if isinstance(source, bytes) else str(source)})
                 try:
                     image, size = open_image(source, self.encoders.levels), image_size(source)
+                    if self.object_detector:
+                        results[-1]["detections"] = detections(self.object_detector, source)
                 except ImageError as error:
                     results[-1]["error"] = error.problem
                     continue
@@ -85,12 +90,19 @@ class SkinModel:
 
 
 def save_model(
-    folder: Path, classes: Sequence[str], encoders: Encoders, detector: Tensor | None, fit: Fit
+    folder: Path,
+    classes: Sequence[str],
+    encoders: Encoders,
+    detector: Tensor | None,
+    fit: Fit,
+    object_detector: VisionTask | None = None,
 ) -> None:
     """skin.json goes first and comes last, so parts of two trainings never load as one model."""
     (folder / "skin.json").unlink(missing_ok=True)
     for i, backbone in enumerate(encoders.distinct):
         save_backbone(backbone, folder / "backbones" / str(i))
+    if object_detector:
+        save_detector(object_detector, folder / "detector")
     tensors = {f"head.{i}": head for i, head in enumerate(fit.heads)}
     tensors |= fit.blends["ensemble"]._asdict()
     tensors["counts"] = fit.counts
@@ -106,6 +118,7 @@ def save_model(
         "members": [member._asdict() for member in encoders.members],
         "backbones": [number(backbone) for backbone in encoders.backbones],
         "detector": None if encoders.for_detector is None else number(encoders.for_detector),
+        "object_detector": object_detector is not None,
     }
     write_whole(folder / "skin.json", json.dumps(config, indent=2).encode())
 
@@ -131,8 +144,11 @@ def load_model(folder: str | Path, device: str = "cpu") -> SkinModel:
         members = [Member(**member) for member in config["members"]]
         if (len(members), len(config["classes"])) != tuple(len(tensors[k]) for k in Blend._fields):
             raise ValueError("skin.json and heads.safetensors differ in members or classes")
+        named = None
+        if config.get("object_detector"):
+            named = load_detector(folder / "detector", config["classes"], device)
     except (OSError, ValueError, KeyError, TypeError, SafetensorError) as error:
         raise InputError(f"{folder} can't be loaded; copy or train it again ({error})") from error
     backbones = [loaded[number] for number in config["backbones"]]
     encoders = Encoders(members, backbones, loaded.get(config["detector"]), device)
-    return SkinModel(config["classes"], encoders, tensors)
+    return SkinModel(config["classes"], encoders, tensors, named)

@@ -49,6 +49,50 @@ def _result(results: dict[str, Any]) -> str:
     )
 
 
+def detector_comparison(results: dict[str, Any]) -> list[str | Table]:
+    """Sentences and a table that set the detector of `--detector` beside cropping; or nothing."""
+    if not (found := results.get("object_detector")):
+        return []
+    other = "crops" if found["beside"] == "crop" else "ensemble"
+    epochs = f"{found['epochs']} epoch{'s' * (found['epochs'] > 1)}"
+    lines = [
+        f"The detector {found['model']} trained for {epochs} at {found['size']} pixels"
+        f"{', on a frozen backbone' * found['frozen']}. It answers with the class of its most "
+        "confident box. Unlike the ensemble's answer, that makes no allowance for rare classes."
+    ]
+    for name, split in found["splits"].items():
+        lines.append(
+            f"On {split['images']:,} {name} images the detector's accuracy is "
+            f"{split['accuracy']:.1%}. It finds no box in {split['no_box']:,} of them."
+        )
+        if iou := split["box_iou"]:
+            lines[-1] += (
+                f" Its mean box IoU on the {iou['images']:,} marked ones is {iou['detector']:.2f}, "
+                f"and that of the cropping boxes {iou['cropping']:.2f}."
+            )
+    table = Table(
+        "class",
+        "AUC, detector",
+        f"AUC, {other}",
+        f"detector − {other}",
+        "sensitivity, detector",
+        f"sensitivity, {other}",
+        "box IoU, detector",
+        "box IoU, cropping",
+    )
+    for name, row in zip(results["classes"], found["by_class"], strict=True):
+        areas, hits, overlaps = (
+            [score_words((row[key] or {}).get(side), form) for side in ("detector", "cropping")]
+            for key, form in (("auc", ".3f"), ("sensitivity", ".0%"), ("box_iou", ".2f"))
+        )
+        table.add_row(name, *areas, score_words(row["auc_gain"], "+.3f"), *hits, *overlaps)
+    lines.append(
+        "In this table, AUC and sensitivity are of the test images, and box IoU is of the marked "
+        "val and test images."
+    )
+    return [*lines, table]
+
+
 def data_url(image: Image.Image, side: int) -> str:
     """A reduced JPEG, without the file's metadata."""
     image, stream = image.copy(), io.BytesIO()
@@ -121,7 +165,7 @@ def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]
     ]
     return render(
         "skin_report.html",
-        r=results,
+        r=results | {"notes": [*detector_comparison(results), *results["notes"]]},
         headline=_result(results),
         yardstick=_yardstick(results),
         classes=classes,

@@ -133,6 +133,41 @@ def evaluate(fit: Fit, replies: Sequence[dict[str, Any]]) -> dict[str, Any]:
     }
 
 
+def beside_detector(
+    fit: Fit, reply: dict[str, Any], confidences: np.ndarray, calls: np.ndarray
+) -> dict[str, Any]:
+    """A detector's classes beside those of the members on crops, or else of the whole ensemble.
+
+    Args:
+        fit: of the members.
+        reply: to `test`.
+        confidences: test images × classes: that of each class's best box, or 0. The AUC ranks the
+            images by a class's share of these, as it ranks them by a member's probability.
+        calls: the detector's answers; -1 where it found no box.
+    """
+    beside, groups = "crop" if "crop" in fit.blends else "ensemble", reply["groups"].numpy()
+    draws = resamples(groups)
+    other = Scores(fit, beside, reply["logits"], reply["labels"], draws)
+    shares = (confidences + 1e-9) / (confidences + 1e-9).sum(1, keepdims=True)
+    by_class = []
+    for c in range(len(fit.counts)):
+        own = other.labels == c
+        with np.errstate(invalid="ignore"):
+            auc = _auc(shares[:, c], own, draws)
+        enough = len(np.unique(groups[own])) >= 5  # as for the gains of `evaluate`
+        by_class.append(
+            {
+                "auc": {"detector": _number(auc[0]), "cropping": _number(other.auc[c, 0])},
+                "auc_gain": interval(auc - other.auc[c]) if enough else None,
+                "sensitivity": {
+                    "detector": _wilson(calls[own] == c, groups[own]),
+                    "cropping": _wilson(other.calls[own] == c, groups[own]),
+                },
+            }
+        )
+    return {"beside": beside, "by_class": by_class}
+
+
 def _of_class(scores: Scores, c: int, groups: np.ndarray) -> dict[str, Any]:
     own, called, auc = scores.labels == c, scores.calls == c, interval(scores.auc[c])
     return {

@@ -63,6 +63,36 @@ def members_of(ensemble: str | None, backbones: Sequence[str]) -> list[Member]:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Detection:
+    """A detector of `thinwire fed`, to be trained beside the ensemble.
+
+    Args:
+        model: as in `ModelSettings`, but no function.
+        size: of its input; by default the model's own.
+        epochs: passes over the marked images.
+    """
+
+    model: str
+    size: int | None = None
+    epochs: int = 20
+
+    def __post_init__(self) -> None:
+        if self.epochs < 1:
+            raise InputError(f"epochs = {self.epochs}: the detector needs at least 1")
+
+
+def detection_of(text: str, epochs: int = Detection.epochs) -> Detection:
+    """The detector that is written NAME[@SIZE].
+
+    >>> detection_of("torchvision:retinanet_resnet50_fpn@256")
+    Detection(model='torchvision:retinanet_resnet50_fpn', size=256, epochs=20)
+    """
+    if not (found := re.fullmatch(r"([^@]+)(?:@([0-9]{1,4}))?", text.strip())):
+        raise InputError(f"detector {text!r}: write NAME[@SIZE], such as resnet18@256")
+    return Detection(model=found[1], size=int(found[2]) if found[2] else None, epochs=epochs)
+
+
+@dataclass(frozen=True, kw_only=True)
 class FineTuning:
     """Training of whole backbones with AdamW. `batch` is per rank; `method` is `distribute`'s."""
 

@@ -23,7 +23,7 @@ from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.settings import Settings
 from thinwire.federated.summed import terms_of
 from thinwire.methods.table import load_method
-from thinwire.skin import private, summed
+from thinwire.skin import object_detector, private, summed
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
 from thinwire.skin.finetune import fine_tune
@@ -35,10 +35,11 @@ from thinwire.skin.private_results import protection, write_private_folder
 from thinwire.skin.progress import Progress, silent
 from thinwire.skin.report import examples_of, headline, report_page
 from thinwire.skin.scores import brief, evaluate
-from thinwire.skin.settings import NOTICE, FineTuning, Member
+from thinwire.skin.settings import NOTICE, Detection, FineTuning, Member
 from thinwire.skin.simulated import SimulatedClinics, size_of
 from thinwire.vision.images import ImageSet
 from thinwire.vision.splits import split_clients
+from thinwire.vision.task import VisionTask
 
 FEW_PATIENTS = 3 * NUM_FOLDS
 """Sums go by fold and class, so a class with fewer patients has under three in some sum."""
@@ -53,6 +54,7 @@ def train(
     *,
     clinic: str | None = None,
     fine_tuning: FineTuning | None = None,
+    detection: Detection | None = None,
     seed: int = 0,
     device: str = "cpu",
     progress: Progress = silent,
@@ -67,7 +69,9 @@ def train(
         clinic: the column that names simulated clinics. By default the data's own, if they have
             one and the backbones are frozen. "none" trains in one place.
         fine_tuning: None keeps the backbones frozen.
-        seed: of the folds and of fine-tuning.
+        detection: a detector with classes to train beside the ensemble, in one place. With
+            `fine_tuning` its backbone trains too.
+        seed: of the folds, of fine-tuning and of that detector.
         device: where backbones compute.
         progress: see `Progress`.
         **privacy: secure, epsilon and delta, as in `federated.Settings`.
@@ -81,6 +85,8 @@ def train(
         raise InputError(
             "--clinic needs frozen backbones. `thinwire fed train` federates a whole network"
         )
+    if detection and (protected.secure or protected.epsilon):
+        raise InputError("--secure and --epsilon don't cover --detector: leave one of them out")
     if loop.size() > 1 and not fine_tuning:
         raise InputError("several ranks help only with --fine-tune; run this without torchrun")
     if fine_tuning:
@@ -94,6 +100,18 @@ def train(
         raise InputError("--secure needs several clinics: name their column with --clinic")
     counts = census(cases)
     classes = classes_of(counts)
+    if detection and parts:
+        raise InputError(
+            "--detector trains in one place, and these images have clinics: give --clinic none. "
+            "`thinwire fed train --task detection` federates a detector"
+        )
+    if detection and not counts["annotated"]:
+        raise InputError(
+            "--detector needs boxes or masks on images outside the val and test splits"
+        )
+    named = detection and object_detector.new_detector(
+        detection, classes, bool(fine_tuning), seed, device
+    )
     encoders = frozen_encoders(members, counts["annotated"] > 0 and not protected.epsilon, device)
     make_folder(out)
     site = Clinic(cases, classes, encoders, progress=progress)
@@ -122,7 +140,11 @@ def train(
             warnings = small_classes((case.record for case in own), FEW_PATIENTS)
             notes += [f"{name}: {line}" for line in warnings]
     replies = [site.test(fit.heads, fit.gaussian)]
-    return write_folder(out, site, fit, replies, about, images.warnings())
+    if detection and named:
+        object_detector.train_detector(named, site, detection.epochs, seed, out / "checkpoints")
+        found = object_detector.figures(named, site, fit, replies[0])
+        about["object_detector"] = asdict(detection) | found
+    return write_folder(out, site, fit, replies, about, images.warnings(), named)
 
 
 def _parts(images: ImageSet, cases: Sequence[Case], column: str | None) -> dict[str, list[Case]]:
@@ -264,10 +286,12 @@ def write_folder(
     replies: Sequence[dict[str, Any]],
     about: dict[str, Any],
     private_notes: Sequence[str] = (),
+    detector: VisionTask | None = None,
 ) -> dict[str, Any]:
     """`write_figures` for the replies to `test`. Examples come from `site`'s test images."""
     examples = examples_of(site, fit, replies[0]) if site.cases else {}
-    return write_figures(out, site, fit, about | evaluate(fit, replies), examples, private_notes)
+    figures = about | evaluate(fit, replies)
+    return write_figures(out, site, fit, figures, examples, private_notes, detector)
 
 
 def write_figures(
@@ -277,11 +301,12 @@ def write_figures(
     figures: dict[str, Any],
     examples: dict[str, Any] | None = None,
     private_notes: Sequence[str] = (),
+    detector: VisionTask | None = None,
 ) -> dict[str, Any]:
     """Write the model, results.json and report.html, and return the results.
 
     Examples and private notes may name files and patients. In the folder only the report has them,
-    and it then says that it is private.
+    and it then says that it is private. `detector` is that of `--detector`.
     """
     results = {"notice": NOTICE, "version": __version__, "classes": list(site.classes), **figures}
     results |= for_small_counts(results)
@@ -295,7 +320,7 @@ def write_figures(
     if site.cases:  # a server has none, and its model scales images as the clinics did
         site.encoders.keep_levels(case.record for case in site.cases)
     try:
-        save_model(out, site.classes, site.encoders, site.weights, fit)
+        save_model(out, site.classes, site.encoders, site.weights, fit, detector)
         write_whole(out / "results.json", json.dumps(results).encode())
         write_whole(out / "report.html", page.encode(errors="replace"))
     except OSError as error:

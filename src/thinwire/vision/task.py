@@ -20,7 +20,7 @@ from thinwire.extras import needs
 from thinwire.seeds import seed_for
 from thinwire.vision.ahead import DecodeAhead, input_image
 from thinwire.vision.backbones import load_network, read_config, save_network, stored_levels
-from thinwire.vision.decode import IGNORE, ImageError, image_size, load_mask
+from thinwire.vision.decode import IGNORE, ImageError, Source, image_size, load_mask
 from thinwire.vision.features import FeatureCache, MemoryCache, image_key, stacked
 from thinwire.vision.images import Levels, Record
 from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_labels
@@ -285,7 +285,7 @@ class VisionTask:
             [self._infer(self.model, self._inputs(c)).softmax(1).cpu() for c in chunks]
         )
 
-    def predict(self, images: Iterable[Record | str | Path | Image.Image]) -> Iterator[Prediction]:
+    def predict(self, images: Iterable[Source | Image.Image]) -> Iterator[Prediction]:
         """A prediction for each image, in its own pixels. Nothing is cached."""
         for image in images:
             if isinstance(image, Image.Image):
