@@ -15,6 +15,7 @@ from thinwire.skin import detector, heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.folds import TEST, Case
 from thinwire.skin.progress import Progress, silent
+from thinwire.vision.ahead import InOrder
 from thinwire.vision.features import image_key
 
 _BATCH = 16
@@ -45,11 +46,13 @@ class Clinic:
     progress: Progress = silent
 
     def _batches(self, stage: str, cases: Sequence[Case]) -> Iterator[tuple[slice, Batch]]:
+        paths = [case.record.path for case in cases]
+        images = InOrder(lambda i: open_image(cases[i].record), paths, _BATCH)
         for start in range(0, len(cases), _BATCH):
             rows = slice(start, start + _BATCH)
             own = [case.record for case in cases[rows]]
             keys = [image_key(record) for record in own]
-            yield rows, Batch(len(own), lambda i, own=own: open_image(own[i]), keys)
+            yield rows, Batch(len(own), lambda i, start=start: images.take(start + i), keys)
             self.progress(stage, start + len(own), len(cases))
 
     @cached_property

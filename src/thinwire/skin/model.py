@@ -20,6 +20,7 @@ from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.fitting import Blend, Fit
 from thinwire.skin.object_detector import detections, load_detector, save_detector
 from thinwire.skin.settings import NOTICE, Member
+from thinwire.vision.ahead import InOrder
 from thinwire.vision.backbones import load_backbone, read_config, save_backbone
 from thinwire.vision.decode import ImageError, image_size
 from thinwire.vision.task import VisionTask
@@ -44,12 +45,14 @@ class SkinModel:
         """One result per path or file content, in order. An unreadable one has an "error"."""
         if isinstance(images, str | Path | bytes):
             raise InputError("predict takes a list of images; put a single one in brackets")
+        paths = ["" if isinstance(source, bytes) else str(source) for source in images]
+        opened = InOrder(lambda i: open_image(images[i], self.encoders.levels), paths, _BATCH)
         for start in range(0, len(images), _BATCH):
             results, readable, decoded, sizes = [], [], [], []
-            for source in images[start : start + _BATCH]:
+            for i, source in enumerate(images[start : start + _BATCH], start):
                 results.append({"image": None if isinstance(source, bytes) else str(source)})
                 try:
-                    image, size = open_image(source, self.encoders.levels), image_size(source)
+                    image, size = opened.take(i), image_size(source)
                     if self.object_detector:
                         results[-1]["detections"] = detections(self.object_detector, source)
                 except ImageError as error:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
+from typing import Generic, TypeVar
 
 from PIL import Image
 from torch import Tensor
@@ -15,6 +16,7 @@ from thinwire.vision.images import Levels, Record
 from thinwire.vision.networks import Spec, input_size, to_pixels
 
 _MAX_WAITING = 1024
+_T = TypeVar("_T")
 
 
 @cache
@@ -28,6 +30,35 @@ def input_image(spec: Spec, source: Source, levels: Levels | None = None) -> Ima
     shaped = input_size(spec, 2, 1) != input_size(spec, 1, 1)  # only then is the header needed
     size = input_size(spec, *image_size(source)) if shaped else spec["size"]
     return load_image(source, size, levels=levels)
+
+
+class InOrder(Generic[_T]):
+    """For images that are mostly needed in order: taking one starts those that follow it.
+
+    Nothing is decoded before the first `take`, so a pass over cached features decodes nothing.
+
+    Args:
+        load: decodes the image with this number.
+        paths: the files; "" for an image that isn't in one.
+        window: how many to decode ahead.
+    """
+
+    def __init__(self, load: Callable[[int], _T], paths: Sequence[str], window: int):
+        self._load, self._paths, self._window = load, paths, window
+        self._started: dict[int, Future[_T]] = {}
+        self._next = 0
+
+    def take(self, i: int) -> _T:
+        """Waits for the image, or decodes it now. Raises what `load` raises for this image."""
+        stop = min(i + 1 + self._window, len(self._paths))
+        for j in range(max(i + 1, self._next), stop):
+            if worth_a_thread(self._paths[j]):
+                self._started[j] = _threads(os.getpid()).submit(self._load, j)
+        self._next = max(self._next, stop)
+        for j in [j for j in self._started if j < i - self._window]:  # they were never needed
+            self._started.pop(j).cancel()
+        started = self._started.pop(i, None)
+        return started.result() if started else self._load(i)
 
 
 class DecodeAhead:
