@@ -31,47 +31,67 @@ if TYPE_CHECKING:
 _PORT = 29700
 _APPS = ("vision", "skin")
 _PERSONAL = "Personalized models"
+_DEVICE = "Compute on cpu, cuda or mps. With auto, a GPU is used if there is one."
+_TASK = "Choose classification, detection or segmentation. By default the labels decide."
 
 _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     "Model": {
         "model": (
             str,
-            "A timm name (default resnet18), a folder, `torchvision:NAME`, `module:function`, "
-            "or small, which needs no download.",
+            "Give a timm name, a Hugging Face name, a folder, `torchvision:NAME`, "
+            "`module:function`, or small, which needs no download. The default is resnet18.",
         ),
-        "size": (int, "Side of the input in pixels; default: the model's own."),
-        "pretrained": (bool, "Start from pretrained weights (the default)."),
-        "frozen": (bool, "Train and send only the head; the default if pretrained."),
-        "augment": (str, "none (default), flip or strong."),
+        "size": (int, "Scale images to this many pixels a side. The default is the model's own."),
+        "pretrained": (bool, "Start from pretrained weights. This is the default."),
+        "frozen": (
+            bool,
+            "Train and send only the head. This is the default for a pretrained model.",
+        ),
+        "augment": (str, "Augment the images: none, flip or strong. The default is none."),
     },
     "Rounds": {
-        "rounds": (int, "Steps of the server; default 20."),
-        "per_round": (int, "Clients that train at a time; default: all."),
+        "rounds": (int, "Train for this many rounds. The default is 20."),
+        "per_round": (int, "This many clients train at a time. By default all do."),
         "min_sites": (
             int,
-            "Stop if a round has fewer. With --secure it is 2, and with --epsilon too it is all.",
+            "Stop if a round has fewer sites than this. The default is 2 with --secure, and all "
+            "sites with both --secure and --epsilon.",
         ),
-        "deadline": (float, "Seconds after which a client is left out of a round."),
-        "up": (str, "Compress uploads: `topk:0.01`, `randk:0.1`, sign, int8, fp16 or bf16."),
-        "down": (str, "Compress downloads, likewise."),
-        "seed": (int, "Of the split, the model and the batches; default 0."),
+        "deadline": (float, "Leave a client out of a round after this many seconds."),
+        "up": (str, "Compress uploads with `topk:0.01`, `randk:0.1`, sign, int8, fp16 or bf16."),
+        "down": (str, "Compress downloads with one of the codecs of --up."),
+        "seed": (int, "This seeds the split, the model and the batches. The default is 0."),
     },
     "Privacy (docs/guides/privacy.md)": {
-        "secure": (bool, "Secure sums: the server sees only the total of the sites' updates."),
+        "secure": (bool, "Use secure sums, so that the server sees only the total of the updates."),
         "epsilon": (
             float,
-            "A budget of differential privacy for each patient, such as 3. It trains a "
-            "classifier's head on a frozen backbone, one step a round.",
+            "Give each patient this budget of differential privacy, such as 3. The run then "
+            "trains a classifier's head on a frozen backbone, one step a round.",
         ),
-        "delta": (float, "Of that budget; default 1e-5."),
+        "delta": (float, "This is the δ of that budget. The default is 1e-5."),
     },
     "Variants of FedAvg": {
-        "proximal": (float, "FedProx: the pull toward the global model, such as 0.01."),
-        "server": (str, "mean (default), momentum (FedAvgM), nesterov or adam (FedAdam)."),
-        "server_lr": (float, "Default 1; 0.7 for nesterov, 0.01 for adam."),
-        "server_momentum": (float, "Default 0.9."),
-        "share": (str, "all (default), no-norm (FedBN) or head."),
-        "buffer": (int, "FedBuff: step after so many updates, without waiting for the rest."),
+        "proximal": (float, "Use FedProx with this pull toward the global model, such as 0.01."),
+        "server": (
+            str,
+            "Choose the server's optimizer: mean, momentum (FedAvgM), nesterov or adam "
+            "(FedAdam). The default is mean.",
+        ),
+        "server_lr": (
+            float,
+            "Set the server's learning rate. The default is 1, but 0.7 for nesterov and 0.01 "
+            "for adam.",
+        ),
+        "server_momentum": (
+            float,
+            "Set the momentum of the server's optimizer. The default is 0.9.",
+        ),
+        "share": (
+            str,
+            "Choose what the clients share: all, no-norm (FedBN) or head. The default is all.",
+        ),
+        "buffer": (int, "Use FedBuff: the server steps after this many updates, without waiting."),
         "astw": (
             bool,
             "Use ASTW: clients upload their deep layers in some rounds only, and the server "
@@ -98,15 +118,18 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
         "personal_lr": (float, "Fine-tune at this learning rate. The default is that of --lr."),
     },
     "Local training (defaults depend on the model)": {
-        "epochs": (int, "Passes over a client's images in a round."),
-        "steps": (int, "Steps in a round, instead of epochs."),
-        "batch": (int, "Images in a step."),
-        "optimizer": (str, "sgd, adam or adamw."),
-        "lr": (float, "Learning rate."),
-        "decay": (str, "Of the learning rate over the rounds: none, cosine or linear."),
-        "momentum": (float, "Of sgd."),
-        "weight_decay": (float, "Weight decay."),
-        "clip": (float, "Largest gradient norm; 0 is no limit."),
+        "epochs": (int, "A client makes this many passes over its images in a round."),
+        "steps": (int, "A client takes this many steps in a round, instead of whole epochs."),
+        "batch": (int, "Each step takes this many images."),
+        "optimizer": (str, "Choose the clients' optimizer: sgd, adam or adamw."),
+        "lr": (float, "Set the clients' learning rate."),
+        "decay": (
+            str,
+            "Choose how the learning rate decays over the rounds: none, cosine or linear.",
+        ),
+        "momentum": (float, "Set the momentum of the clients' sgd."),
+        "weight_decay": (float, "Set the clients' weight decay."),
+        "clip": (float, "Clip gradients to this norm. With 0 they are not clipped."),
     },
 }
 
@@ -144,7 +167,7 @@ def add_to(app: typer.Typer) -> None:
     group = typer.Typer(
         no_args_is_help=True,
         rich_markup_mode="markdown",
-        help="Federated learning on images that stay at their sites.",
+        help="Train one model on images that stay at their sites.",
     )
     for verb in (data, train, server, client, predict):
         group.command()(verb)
@@ -152,19 +175,22 @@ def add_to(app: typer.Typer) -> None:
 
 
 def data(
-    path: Annotated[Path, typer.Argument(help="A folder, or a CSV, COCO or YAML label file.")],
-    task: Annotated[
-        str | None,
-        typer.Option(help="classification, detection or segmentation; default: by the labels."),
-    ] = None,
+    path: Annotated[Path, typer.Argument(help="Give a folder, or a CSV, COCO or YAML label file.")],
+    task: Annotated[str | None, typer.Option(help=_TASK)] = None,
     split: Annotated[
         str | None,
-        typer.Option(metavar="RULE", help="iid, dirichlet:0.5, classes:2, column:NAME or folder."),
+        typer.Option(
+            metavar="RULE",
+            help="Split by iid, `dirichlet:0.5`, `classes:2`, `column:NAME` or folder.",
+        ),
     ] = None,
-    clients: Annotated[int | None, typer.Option(min=1, help="Clients to split among.")] = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of the split.")] = 0,
+    clients: Annotated[
+        int | None, typer.Option(min=1, help="Split the images among this many clients.")
+    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="This seeds the split.")] = 0,
     picture: Annotated[
-        Path | None, typer.Option(metavar="FILE.png", help="Draw samples and the split there.")
+        Path | None,
+        typer.Option(metavar="FILE.png", help="Draw samples and the split in this file."),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON, with every flaw.")] = False,
     label: LabelColumn = None,
@@ -173,10 +199,10 @@ def data(
 ) -> None:
     """Check labelled images: layout, counts, flaws, and the split over clients.
 
-    Reads class folders, images beside masks, CSV, metadata.jsonl, COCO, VOC, YOLO and LabelMe, and
-    names every file and column that it doesn't use. Limit: 250 megapixels.
+    It reads class folders, images beside masks, CSV, metadata.jsonl, COCO, VOC, YOLO and LabelMe.
+    It names every file and column that it doesn't use. An image may have up to 250 megapixels.
 
-    thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png
+    Example: `thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png`
     """
     check_file("--picture", picture, ".png", ".jpg")
     from thinwire.api import fed
@@ -231,31 +257,40 @@ def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
 @_with_training_options
 def train(
     path: Annotated[
-        Path | None, typer.Argument(help="Images in any layout that `thinwire fed data` reads.")
+        Path | None,
+        typer.Argument(help="Give images in any layout that `thinwire fed data` reads."),
     ] = None,
-    task: Annotated[
-        str | None,
-        typer.Option(help="classification, segmentation or detection; default: by the labels."),
-    ] = None,
+    task: Annotated[str | None, typer.Option(help=_TASK)] = None,
     split: Annotated[
         str,
         typer.Option(
-            help="iid, `dirichlet:0.5`, `classes:2`, `column:NAME`, folder or a JSON file. "
-            "auto takes the clients that the data name, or else iid."
+            help="Split over clients by iid, `dirichlet:0.5`, `classes:2`, `column:NAME`, folder "
+            "or a JSON file. With auto, the data's own clients are used, or else iid."
         ),
     ] = "auto",
-    clients: Annotated[int | None, typer.Option(help="How many to draw; default 4.")] = None,
+    clients: Annotated[
+        int | None, typer.Option(help="Draw this many clients. The default is 4.")
+    ] = None,
     cluster: Annotated[
         str | None,
-        typer.Option(help="A cluster file or preset; default: 10 Mbit/s up and 50 down a client."),
+        typer.Option(
+            help="Simulate this cluster file or preset. By default a client has 10 Mbit/s up and "
+            "50 down."
+        ),
     ] = None,
-    baselines: Annotated[str, typer.Option(help="What else to train, or none.")] = "central,alone",
+    baselines: Annotated[
+        str, typer.Option(help="Also train these for comparison, or give none.")
+    ] = "central,alone",
     eval_every: Annotated[
-        int | None, typer.Option(min=0, help="Rounds between tests; default: a tenth of all.")
+        int | None,
+        typer.Option(
+            min=0, help="Test after every so many rounds. By default a run has ten tests."
+        ),
     ] = None,
-    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+    device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
     out: Annotated[
-        Path | None, typer.Option(help="Folder for report and model; a run in it is resumed.")
+        Path | None,
+        typer.Option(help="Write report and model to this folder. A run in it is resumed."),
     ] = None,
     label: LabelColumn = None,
     image: ImageColumn = None,
@@ -267,7 +302,7 @@ def train(
     """Simulate federated training, beside central training and each client alone.
 
     The training is real, and its time comes from the cluster description. It leaves a report and
-    a model that loads without thinwire. Without PATH it trains on the digits that ship with it.
+    a model that loads without thinwire. Without PATH it trains on the digits that thinwire ships.
 
     Example: `thinwire fed train photos --clients 8 --split dirichlet:0.5 --up topk:0.01`
     """
@@ -342,43 +377,58 @@ def _display(console: Console) -> Iterator[Callable[[str, int, int, str], None]]
 def server(
     clients: Annotated[
         int | None,
-        typer.Option(min=1, help="Sites to wait for; default: all that have keys, or 2."),
+        typer.Option(
+            min=1, help="Wait for this many sites. The default is all that have keys, or 2."
+        ),
     ] = None,
     listen: Annotated[
-        str, typer.Option(metavar="HOST[:PORT]", help="Any address but loopback needs --keys.")
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]", help="Listen here. Any address but loopback needs --keys."
+        ),
     ] = f"127.0.0.1:{_PORT}",
     keys: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="server.key: TLS, and only its sites may join."),
+        typer.Option(metavar="FILE", help="Give server.key to use TLS and admit only its sites."),
     ] = None,
     new_keys: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="Write key files for --sites there, and exit."),
+        typer.Option(
+            metavar="FOLDER", help="Write key files for --sites to this folder, and exit."
+        ),
     ] = None,
-    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="With --new-keys.")] = "",
+    sites: Annotated[
+        str, typer.Option(metavar="NAME,NAME", help="With --new-keys, make keys for these sites.")
+    ] = "",
     out: Annotated[
-        Path, typer.Option(metavar="FOLDER", help="For the model. A run that is there resumes.")
+        Path,
+        typer.Option(
+            metavar="FOLDER", help="Write the model to this folder. A run in it is resumed."
+        ),
     ] = Path("runs/fed-server"),
-    task: Annotated[
-        str | None,
-        typer.Option(help="classification, detection or segmentation; default: by the labels."),
-    ] = None,
+    task: Annotated[str | None, typer.Option(help=_TASK)] = None,
     wait: Annotated[
         float,
-        typer.Option(min=1, metavar="SECONDS", help="For sites to connect, prepare and score."),
+        typer.Option(
+            min=1, metavar="SECONDS", help="Wait this long for sites to connect, prepare and score."
+        ),
     ] = 3600,
     grace: Annotated[
         float,
         typer.Option(
-            min=0, metavar="SECONDS", help="For a site that disconnects to return; at most --wait."
+            min=0,
+            metavar="SECONDS",
+            help="Wait this long for a disconnected site to return, but at most --wait.",
         ),
     ] = 60,
     app: Annotated[
-        str, typer.Option(help="vision, or skin for the model of `thinwire skin`.")
+        str, typer.Option(help="Choose vision, or skin for the model of `thinwire skin`.")
     ] = "vision",
     set_: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="With --app skin: ensemble or backbones."),
+        typer.Option(
+            "--set", metavar="KEY=VALUE", help="With --app skin, set ensemble or backbones."
+        ),
     ] = None,
     *,
     model: dict[str, Any],
@@ -386,9 +436,9 @@ def server(
 ) -> None:
     """Coordinate a real federated run over Flower. The server needs no images.
 
-    thinwire fed server --new-keys keys --sites north,south
+    First make the keys: `thinwire fed server --new-keys keys --sites north,south`
 
-    thinwire fed server --listen 0.0.0.0 --keys keys/server.key --up topk:0.01
+    Then start it: `thinwire fed server --listen 0.0.0.0 --keys keys/server.key --up topk:0.01`
     """
     if new_keys or sites:
         return _write_keys(new_keys, sites, alone=not (keys or model or rounds or task or clients))
@@ -428,26 +478,36 @@ def server(
 
 
 def client(
-    address: Annotated[str, typer.Argument(help="The server's HOST or HOST:PORT.")],
-    path: Annotated[Path, typer.Argument(help="This site's images, as for `fed data`.")],
+    address: Annotated[str, typer.Argument(help="Give the server's HOST or HOST:PORT.")],
+    path: Annotated[Path, typer.Argument(help="Give this site's images, as for `fed data`.")],
     keys: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="This site's key file; needed off loopback.")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Give this site's key file. Any server but loopback needs it."
+        ),
     ] = None,
-    name: Annotated[str | None, typer.Option(help="Without --keys; default: PATH's name.")] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(help="Name the site if it has no --keys. The default is PATH's name."),
+    ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="For state and model; default: runs/site-NAME."),
+        typer.Option(
+            metavar="FOLDER",
+            help="Keep state and models in this folder. The default is runs/site-NAME.",
+        ),
     ] = None,
-    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+    device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
     model: Annotated[
         str | None,
         typer.Option(
-            help="A local folder or module:function with the server's model; "
-            "for skin, a folder for each backbone, separated by commas."
+            help="Load the server's model from this local folder or `module:function`. "
+            "For skin, give a folder for each backbone, separated by commas."
         ),
     ] = None,
     wait: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="For a server that is away.")
+        float,
+        typer.Option(min=0, metavar="SECONDS", help="Wait this long for a server that is away."),
     ] = 3600,
     secure: Annotated[
         bool, typer.Option("--secure", help="Take part only in a run with secure sums.")
@@ -456,7 +516,9 @@ def client(
         float | None,
         typer.Option(help="Take part only with a privacy budget, up to this ε over all runs."),
     ] = None,
-    delta: Annotated[float | None, typer.Option(help="Of --epsilon; default 1e-5.")] = None,
+    delta: Annotated[
+        float | None, typer.Option(help="This is the δ of --epsilon. The default is 1e-5.")
+    ] = None,
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
@@ -465,7 +527,7 @@ def client(
 
     It prints what it will send before it sends anything, and logs each reply in sent.jsonl.
 
-    thinwire fed client lab.example.org photos --keys north.key
+    Example: `thinwire fed client lab.example.org photos --keys north.key`
     """
     if keys and name:
         raise InputError("--name has no effect with --keys: the key file names the site")
@@ -491,23 +553,32 @@ def client(
 
 
 def predict(
-    folder: Annotated[Path, typer.Argument(help="The --out of `fed train`, `server` or `client`.")],
-    images: Annotated[list[Path], typer.Argument(help="Image files, or folders of them.")],
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            help="Give the --out of `fed train`, `server` or `client`, or the folder of a "
+            "personalized model."
+        ),
+    ],
+    images: Annotated[list[Path], typer.Argument(help="Give image files, or folders of them.")],
     json_: Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")] = False,
     masks: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="Write a segmenter's masks there, as class numbers."),
+        typer.Option(
+            metavar="FOLDER", help="Write a segmenter's masks to this folder, as class numbers."
+        ),
     ] = None,
     confidence: Annotated[
-        float | None, typer.Option(min=0, max=1, help="The least that a box needs; default 0.5.")
+        float | None,
+        typer.Option(min=0, max=1, help="Show boxes from this confidence on. The default is 0.5."),
     ] = None,
-    device: Annotated[str, typer.Option(help="cpu, cuda, mps or auto.")] = "auto",
+    device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
 ) -> int:
     """Give each image's class, its classes' areas or its boxes, with a model that `fed` trained.
 
-    Exit codes: 0 all were read, 1 some could not be read, 2 bad input.
+    The exit code is 0 if all images were read, 1 if some could not be read, and 2 for bad input.
 
-    thinwire fed predict runs/fed-server new-photos
+    Example: `thinwire fed predict runs/fed-server new-photos`
     """
     from thinwire.api import fed
 

@@ -18,8 +18,13 @@ from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import NOTICE, Detection, FineTuning, detection_of, members_of
 
 _TUNING, _PRIVACY = "Fine-tuning", "Privacy (docs/guides/privacy.md)"
-Folder = Annotated[Path, typer.Argument(help="What `thinwire skin train --out` wrote.")]
-Device = Annotated[str, typer.Option(help="cpu, cuda, cuda:1, mps; auto takes a GPU if it can.")]
+Folder = Annotated[Path, typer.Argument(help="Give the --out folder of `thinwire skin train`.")]
+Device = Annotated[
+    str,
+    typer.Option(
+        help="Compute on cpu, cuda, cuda:1 or mps. With auto, a GPU is used if there is one."
+    ),
+]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -43,22 +48,26 @@ def train(
     data: Annotated[
         Path,
         typer.Argument(
-            help="Class folders, or a CSV with image and label, and optionally split, patient, "
-            "clinic, mask and x0, y0, x1, y1. HAM10000 and ISIC work as they come."
+            help="Give class folders, or a CSV with image and label, and optionally split, "
+            "patient, clinic, mask and x0, y0, x1, y1. HAM10000 and ISIC work as they come."
         ),
     ],
-    out: Annotated[Path, typer.Option(metavar="FOLDER", help="For the model and its report.")],
+    out: Annotated[
+        Path, typer.Option(metavar="FOLDER", help="Write the model and its report to this folder.")
+    ],
     ensemble: Annotated[
         str | None,
         typer.Option(
-            metavar="small|default", help="ResNet-18 alone, or with ResNet-50 and DINOv2."
+            metavar="small|default",
+            help="The small ensemble has ResNet-18. The default adds ResNet-50 and DINOv2.",
         ),
     ] = None,
     backbone: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME@SIZE",
-            help="Your own ensemble; repeat it for each timm name, Hugging Face name or folder.",
+            help="Build your own ensemble: repeat this for each timm name, Hugging Face name or "
+            "folder.",
         ),
     ] = None,
     detector: Annotated[
@@ -85,7 +94,10 @@ def train(
             show_default="the data's clinic column",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Of folds and fine-tuning.")] = 0,
+    seed: Annotated[
+        int,
+        typer.Option(min=0, max=2**32, help="This seeds the folds, fine-tuning and the detector."),
+    ] = 0,
     device: Device = "auto",
     secure: Annotated[
         bool,
@@ -98,12 +110,14 @@ def train(
     epsilon: Annotated[
         float | None,
         typer.Option(
-            help="A budget of differential privacy for each patient, such as 3. It trains one "
-            "linear head, without detector or novelty check.",
+            help="Give each patient this budget of differential privacy, such as 3. The model is "
+            "then one linear head, without detector or novelty check.",
             rich_help_panel=_PRIVACY,
         ),
     ] = None,
-    delta: Annotated[float, typer.Option(help="Of that budget.", rich_help_panel=_PRIVACY)] = 1e-5,
+    delta: Annotated[
+        float, typer.Option(help="This is the δ of that budget.", rich_help_panel=_PRIVACY)
+    ] = 1e-5,
     fine_tune: Annotated[
         bool,
         typer.Option(
@@ -112,10 +126,20 @@ def train(
             rich_help_panel=_TUNING,
         ),
     ] = False,
-    epochs: Annotated[int | None, _tuning_option("epochs", "Passes over the images.")] = None,
-    lr: Annotated[float | None, _tuning_option("lr", "Peak rate; ViTs get a tenth.")] = None,
-    batch: Annotated[int | None, _tuning_option("batch", "Images per step and rank.")] = None,
-    method: Annotated[str | None, _tuning_option("method", "See `thinwire methods`.")] = None,
+    epochs: Annotated[
+        int | None, _tuning_option("epochs", "Make this many passes over the images.")
+    ] = None,
+    lr: Annotated[
+        float | None,
+        _tuning_option("lr", "Set the peak learning rate. Vision transformers get a tenth of it."),
+    ] = None,
+    batch: Annotated[
+        int | None, _tuning_option("batch", "Each rank takes this many images in a step.")
+    ] = None,
+    method: Annotated[
+        str | None,
+        _tuning_option("method", "Synchronize the ranks with this one of `thinwire methods`."),
+    ] = None,
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
@@ -171,7 +195,7 @@ def train(
 
 def predict(
     folder: Folder,
-    images: Annotated[list[Path], typer.Argument(help="Image files, or folders of them.")],
+    images: Annotated[list[Path], typer.Argument(help="Give image files, or folders of them.")],
     json_: Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")] = False,
     device: Device = "auto",
 ) -> int:
@@ -180,7 +204,7 @@ def predict(
     The answer is the most probable class if all were equally common, so a rare class may be named
     although a common one is more probable.
 
-    Exit codes: 0 all were classified, 1 some could not be read, 2 bad input.
+    The exit code is 0 if all images were read, 1 if some could not be read, and 2 for bad input.
     """
     from thinwire.api import skin
 
@@ -211,7 +235,10 @@ def _line(result: dict[str, Any]) -> str:
 
 def page(
     folder: Folder,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="0 takes a free one.")] = 0,
+    port: Annotated[
+        int,
+        typer.Option(min=0, max=65535, help="Listen on this port. With 0, a free one is chosen."),
+    ] = 0,
     device: Device = "auto",
 ) -> None:
     """Serve a page on which you drop a photo and see its box and probabilities.
