@@ -11,7 +11,6 @@ import resource
 import sys
 import tempfile
 import time
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,8 @@ from thinwire.split import split_pretrained
 from thinwire.wire.virtual.remote import session
 
 MARK = "RESULT "
+ALONE, PAUSE = 2.0, 5.0
+"""Seconds for which a host starts batches alone after a step, and until the next step begins."""
 
 
 def status(key: str) -> int:
@@ -38,20 +39,49 @@ def now() -> float:
 
 
 class Clock(transformers.TrainerCallback):
-    def __init__(self) -> None:
-        self.ends: list[float] = []
+    """Times the steps. Between them, it can time what this host does alone with the whole model.
+
+    The speed of a virtual core drifts by half within a minute, so the two have to take turns.
+    """
+
+    def __init__(self, whole: Any, row: torch.Tensor) -> None:
+        self.steps: list[float] = []
+        self.alone: list[float] = []
+        self._whole, self._row, self._began = whole, row, 0.0
+
+    def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+        if self._whole is not None:
+            self._batch()
+        self._began = now()
 
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
-        self.ends.append(now())
+        self.steps.append((ended := now()) - self._began)
+        if self._whole is not None:
+            batches = 0
+            while now() < ended + ALONE:
+                self._batch()
+                batches += 1
+            self.alone.append((now() - ended) / batches)
+            time.sleep(max(0.0, ended + PAUSE - now()))  # so that the hosts go on together
+        self._began = now()
 
-    on_train_begin = on_step_end
+    def _batch(self) -> None:
+        self._whole(input_ids=self._row, labels=self._row, use_cache=False).loss.backward()
 
 
-def train(name: str, length: int, accumulate: int, steps: int, **options: Any) -> dict[str, Any]:
+def with_adapters(model: Any) -> Any:
+    lora = peft.LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
+    return peft.get_peft_model(model, lora)
+
+
+def train(
+    name: str, length: int, accumulate: int, steps: int, beside: bool = False, **options: Any
+) -> dict[str, Any]:
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    whole = with_adapters(load(name, dtype=torch.float32)).train() if beside else None
     transformers.set_seed(0)
     model = split_pretrained(name, dtype=torch.float32, tokens=length, **options)
     split = vars(model).get("_split")
-    lora = peft.LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
     rows = torch.randint(10, 30_000, (accumulate * steps, length))
     with tempfile.TemporaryDirectory() as folder:
         args = transformers.TrainingArguments(
@@ -63,14 +93,15 @@ def train(name: str, length: int, accumulate: int, steps: int, **options: Any) -
             disable_tqdm=True,
             use_cpu=True,
         )
-        data, clock = [{"input_ids": row, "labels": row} for row in rows], Clock()
-        trainer = Trainer(peft.get_peft_model(model, lora), args, train_dataset=data)
+        data, clock = [{"input_ids": row, "labels": row} for row in rows], Clock(whole, rows[:1])
+        trainer = Trainer(with_adapters(model), args, train_dataset=data)
         trainer.add_callback(clock)
         trainer.remove_callback(transformers.PrinterCallback)
         loss = trainer.train().training_loss
     return {
         # The first step warms up. A simulation needs no more than that one.
-        "seconds": [after - before for before, after in pairwise(clock.ends)][steps > 1 :],
+        "seconds": clock.steps[steps > 1 :],
+        "alone": clock.alone,
         "cuts": list(split.stage.cuts) if split else [],
         "bits": (split and split.stage.bits) or "exact",
         "loss": loss,

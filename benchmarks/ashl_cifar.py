@@ -3,9 +3,9 @@
     python benchmarks/ashl_cifar.py --data PATH     makes the trials that are missing
     python benchmarks/ashl_cifar.py                 shows the stored trials, trains nothing
 
-On each cluster, both methods try three lengths of a cycle, and then two more learning rates with the
-best length, on a seed that is not reported. A trial ends when it can no longer win. Each finished trial is added to
-benchmarks/results/ashl_cifar.jsonl and is not made again.
+On each cluster, both methods try three lengths of a cycle, and then three more learning rates with
+the best length, on a seed that is not reported. A trial ends when it can no longer win. Each
+finished trial is added to benchmarks/results/ashl_cifar.jsonl and is not made again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire.reproduce import _ashl_stages as stages
 
 RESULTS = Path(__file__).parent / "results" / "ashl_cifar.jsonl"
-RATES, LENGTHS, SEED = (0.05, 0.1, 0.025), (2, 1, 0), 100
+RATES, LENGTHS, SEED = (0.05, 0.1, 0.025, 0.0125), (2, 1, 0), 100
 
 task_of = cache(stages.memorised)
 

@@ -1,6 +1,6 @@
 """Samples a second of `ashl` over DDP's, in an own loop and in a Trainer, on two unequal hosts.
 
-    sudo python benchmarks/ashl_script.py [--repeats 3] [--steps 300] [--rate 1gbit]
+    sudo python benchmarks/ashl_script.py [--repeats 2] [--steps 120] [--rate 1gbit]
 
 Two hosts of `netns.py` train a small CNN on scikit-learn's digits. Host 1 sleeps twice a step's
 time in each forward pass, so it is three times as slow, and 2 is the best possible ratio. DDP and
@@ -33,6 +33,8 @@ from netns import Lab
 from thinwire.report import read_record
 
 BATCH, LR, SLOWER = 64, 0.05, 3
+FINE_FROM = 1.2
+"""About half of the first loss, so that so short a training has both stages."""
 SCRIPTS = ("own loop", "Trainer")
 
 
@@ -73,7 +75,7 @@ def own_loop(model: Network, way: str, steps: int, x: Any, y: Any, folder: str) 
         net, rounds = nn.parallel.DistributedDataParallel(model), [range(steps)]
     else:
         net, rounds = model, tw.rounds(steps)
-        tw.distribute(model, optimizer, method="ashl", record=folder)
+        tw.distribute(model, optimizer, method="ashl", threshold=FINE_FROM, record=folder)
     for own_steps in rounds:
         for _ in own_steps:
             rows = torch.randint(len(x), (BATCH,), generator=draw)
@@ -93,10 +95,11 @@ def trainer(model: Network, way: str, steps: int, x: Any, y: Any, folder: str) -
         lr_scheduler_type="constant", max_grad_norm=0, save_strategy="no", disable_tqdm=True,
         dataloader_drop_last=True, ddp_find_unused_parameters=False,
     )  # fmt: skip
+    settings = {"method": "ashl", "threshold": FINE_FROM, "record": folder}
     Trainer(
         model, arguments, optimizers=(torch.optim.SGD(model.parameters(), LR), None),
         train_dataset=[{"x": a, "labels": b} for a, b in zip(x, y, strict=True)],
-        callbacks=[ThinwireCallback(method="ashl", record=folder)] if way == "ashl" else [],
+        callbacks=[ThinwireCallback(**settings)] if way == "ashl" else [],
     ).train()  # fmt: skip
 
 
@@ -143,8 +146,8 @@ def host(repeats: int, steps: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=300, help="of a host of average speed")
+    parser.add_argument("--repeats", type=int, default=2)
+    parser.add_argument("--steps", type=int, default=120, help="of a host of average speed")
     parser.add_argument("--rate", default="1gbit", help="of each host's link")
     parser.add_argument("--host", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

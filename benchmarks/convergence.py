@@ -5,11 +5,11 @@
     python benchmarks/convergence.py --plot FILE.svg        shows the finished rows, trains nothing
 
 Four workers with batches of 16 train for 30 epochs on 10,000 images, with random crops and flips.
-The gradients are real. The cluster is virtual: four CPUs of 100 GFLOP/s on 100 Mbit/s, where adaptive
-LAGS can hide more than the least density. The network runs under `torch.compile`, which takes a third
-off the time and needs a C++ compiler; TORCH_COMPILE_DISABLE=1 trains without it. All methods use one recipe, which was fixed
-before any run. OD-SGD's local rate is chosen by short runs with another seed, which are scored on
-training images that no run learns from.
+The gradients are real. The cluster is virtual: four CPUs of 100 GFLOP/s on 20 Mbit/s, where
+adaptive LAGS can hide more than the least density. The network runs under `torch.compile`, which
+takes a quarter off the time and needs a C++ compiler; TORCH_COMPILE_DISABLE=1 trains without it.
+All methods use one recipe, which was fixed before any run. OD-SGD's local rate is chosen by short
+runs with another seed, which are scored on training images that no run learns from.
 
 Each finished run is added to benchmarks/results/convergence.jsonl and is not trained again. A run
 that is interrupted starts anew. The exit code is 1 if a method falls short of its margin.
@@ -69,7 +69,7 @@ ROWS = {
         0,
         1.0,
     ),
-    "gtopk-0.001": ("gtopk:density=0.001:warmup={warmup}", 0, None),
+    "lags-0.001": ("lags:density=0.001:warmup={warmup}:delta_every={often}", 0, None),
 }
 """By name: the method, the seed, and the points by which it may fall short of dense S-SGD."""
 
@@ -143,7 +143,7 @@ def train(settings: Row, data: str) -> Row:
     )
     spec = MethodSpec.parse(settings["method"])
     given = {f"train.{key}": value for key, value in settings["train"].items()}
-    machine = {"flops": 100e9, "memory_rate": 10e9, "egress": 12.5e6, "ingress": 12.5e6}
+    machine = {"flops": 100e9, "memory_rate": 10e9, "egress": 2.5e6, "ingress": 2.5e6}
     nodes = tuple(Node(name=f"w{rank}", **machine) for rank in range(WORKERS))
     cluster = Cluster(name="cpus", nodes=nodes, default_latency=1e-4)
     job = Job.of(spec, assign([spec], given, {})[0], cluster, settings["seed"])

@@ -1,12 +1,12 @@
 """A model split over two hosts of one core each, beside one host, `plan` and `simulate`.
 
-    python benchmarks/split.py speed           7 minutes: step times, on an idle machine
+    python benchmarks/split.py speed           10 minutes: step times, on an idle machine
     python benchmarks/split.py memory          2 minutes: 0.5B parameters under a memory cap
     python benchmarks/split.py example TEXT    2 minutes: the example's adapter, whole and split
     python benchmarks/split.py quality TEXT    20 minutes: held-out loss with 4 bits; it resumes
 
 All but `quality` need root, for network namespaces. Each prints its table of docs/results/split.md.
-`plan` and `simulate` are given the step time of one host, and nothing of the split runs.
+`plan` and `simulate` are given what a batch takes on each host alone, and nothing of the split runs.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -32,6 +33,7 @@ EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MARK = "RESULT "
 DELAY, LINK, THIN = 0.05, "20mbit", "400kbit"
+ROWS = ("equal", "unequal", "thin")
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "LOCAL_WORLD_SIZE": "1"}
 """The hosts reach no hub: they read this machine's cache."""
 CORES = sorted(os.sched_getaffinity(0))[:2]
@@ -122,40 +124,51 @@ def beside(predicted: float, measured: float, unit: float = 1.0) -> str:
     return f"{predicted / unit:.3g} ({predicted / measured - 1:+.0%})"
 
 
-def speed(model: str, length: int, steps: int) -> None:
+def speed(model: str, length: int, steps: int, rows: Sequence[str]) -> None:
     from thinwire.planner import make_workload
 
     run = {"length": length, "accumulate": 16, "steps": steps}
-    thin = [run | {"accumulate": 8, "steps": min(3, steps), "bits": b} for b in ("exact", 4)]
-    [[one]] = real(model, 1, LINK, run)
-    batch_time = median(one["seconds"]) / run["accumulate"]
-    job = make_workload(f"{model}+lora8", batch=1, sequence=length)
-    flops, memory = job.flops / batch_time, 1.1 * job.storage.frozen_bytes
-    print("| hosts | link | batches | cuts | bits | step, s | speed-up | plan, s | simulate, s |")
-    print("|---" * 9 + "|")
-    print(f"| one | | 16 | | | {spread(one['seconds'])} | 1 | | |", flush=True)
-    for name, link, speeds, runs in (
-        ("two", LINK, (1, 1), [run]),
-        ("two, speeds 2:1", LINK, (1, 0.5), [run]),
-        ("two", THIN, (1, 1), thin),
-    ):
-        with halved(CORES[1]) if speeds[1] < 1 else contextlib.nullcontext():
-            found = real(model, 2, link, *runs)[0]
-        # The memory makes `plan` advise a split, and leaves the faster host its share.
-        with cluster_file(link, [flops * each for each in speeds], memory) as cluster:
-            advice = planned(model, cluster, runs[-1], batch_time)
-            virtual = simulated(model, cluster, *(each | {"steps": 1} for each in runs))[0]
-        for each, measured, other in zip(runs, found, virtual, strict=True):
-            seconds = median(measured["seconds"])
-            gains = [each["accumulate"] * batch_time / step for step in measured["seconds"]]
-            as_planned = measured["bits"] == (advice.bits or "exact")
-            plan = beside(advice.step_time, seconds) if as_planned else ""
-            cells = [name, link, each["accumulate"], measured["cuts"], measured["bits"]]
-            cells += [spread(measured["seconds"]), spread(gains), plan]
-            print_row(*cells, beside(other["seconds"][0], seconds))
-        print(f"plan: {advice.line}; simulate: cuts={virtual[-1]['cuts']}", file=sys.stderr)
-    exact, few = (median(each["seconds"]) for each in found)
-    print(f"\nOn {THIN}, {found[1]['bits']} bits are {exact / few:.2f} times as fast as exact.")
+    thin = [{"length": 32, "accumulate": 8, "steps": 3, "bits": bits} for bits in ("exact", 4)]
+    titles = "hosts", "link", "batches", "cuts", "bits", "a batch alone, s", "step, s"
+    print_row(*titles, "over the faster host", "of both hosts' speed", "plan, s", "simulate, s")
+    print("|---" * 11 + "|")
+    cases = {"equal": (LINK, [run]), "unequal": (LINK, [run]), "thin": (THIN, thin)}
+    found = {}
+    for name in rows:
+        link, runs = cases[name]
+        with halved(CORES[1]) if name == "unequal" else contextlib.nullcontext():
+            found[name] = real(model, 2, link, *(each | {"beside": True} for each in runs))
+    print("The timing is over. The predictions follow.", file=sys.stderr)
+    for name, hosts in found.items():
+        link, runs = cases[name]
+        for each, *both in zip(runs, *hosts, strict=True):
+            measured, alone = both[0], [median(host["alone"]) for host in both]
+            # Batches a second, by step and host: the mean of the turns before and after the step.
+            turns = ([2 / sum(pair) for pair in pairwise(host["alone"])] for host in both)
+            speeds = list(zip(*turns, strict=True))
+            split = [each["accumulate"] / step for step in measured["seconds"]]
+            # The memory makes `plan` advise a split, and leaves the faster host its share.
+            job = make_workload(f"{model}+lora8", batch=1, sequence=each["length"])
+            flops, memory = [job.flops / s for s in alone], 1.1 * job.storage.frozen_bytes
+            with cluster_file(link, flops, memory) as cluster:
+                advice = planned(model, cluster, each, alone[0])
+                [[virtual], _] = simulated(model, cluster, each | {"steps": 1})
+            seconds, as_planned = median(measured["seconds"]), advice.bits or "exact"
+            print_row(
+                *(name, link, each["accumulate"], measured["cuts"], measured["bits"]),
+                " and ".join(f"{s:.2f}" for s in alone),
+                spread(measured["seconds"]),
+                *(
+                    spread([ours / of(theirs) for ours, theirs in zip(split, speeds, strict=True)])
+                    for of in (max, sum)
+                ),
+                beside(advice.step_time, seconds) if measured["bits"] == as_planned else "",
+                beside(virtual["seconds"][0], seconds),
+            )
+            print(f"plan: {advice.line}; simulate: cuts={virtual['cuts']}", file=sys.stderr)
+        if name == "thin":
+            exact, few = (median(each["seconds"]) for each in hosts[0])
+            print(f"\nOn {THIN}, 4 bits are {exact / few:.2f} times as fast as exact.")
 
 
 def random_model(folder: Path) -> int:
@@ -237,8 +250,9 @@ def main() -> None:
     parser.add_argument("part", choices=["speed", "memory", "example", "quality"])
     parser.add_argument("text", type=Path, nargs="?", help="for `example` and `quality`")
     parser.add_argument("--model", default=MODEL)
-    parser.add_argument("--length", type=int, default=32, help="tokens of a batch")
+    parser.add_argument("--length", type=int, default=128, help="tokens of a batch")
     parser.add_argument("--steps", type=int, default=4, help="of `speed`; the first isn't timed")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="of `speed`")
     parser.add_argument("--out", type=Path, default=Path("split_quality.json"))
     options, flags = parser.parse_known_args()
     if flags and options.part != "example":
@@ -257,7 +271,7 @@ def main() -> None:
         snapshot_download(options.model, allow_patterns=["*.json", "*.txt", "model*.safetensors"])
     if options.part == "example":
         return example(options.model, options.text, [f"--length={options.length}", *flags])
-    speed(options.model, options.length, options.steps)
+    speed(options.model, options.length, options.steps, options.rows)
 
 
 if __name__ == "__main__":

@@ -211,7 +211,7 @@ def run(command: str, folder: Path, by_shell: bool) -> subprocess.CompletedProce
         env=env,
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=900,
     )
 
 

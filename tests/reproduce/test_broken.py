@@ -153,7 +153,8 @@ def test_ashl_that_diverges(monkeypatch):
 def test_ashl_whose_fine_stage_sends_nothing(monkeypatch):
     task, cluster = Quadratic(noise=0.0, num_samples=512), "the authors' cluster"
     tuned = {"ASHL": stages.Setting(0.1, 0), "ADSP": stages.Setting(0.001, 2)}
-    monkeypatch.setattr(stages, "_VARIANTS", {"ASHL": {"threshold": 1e9}})
+    variants = {"ADSP": stages._VARIANTS["ADSP"], "ASHL": {"threshold": 1e9}}
+    monkeypatch.setattr(stages, "_VARIANTS", variants)
 
     def saves() -> bool | None:
         lines = stages.compare(task, cluster, tuned, seeds=1)

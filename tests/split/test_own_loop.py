@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -184,6 +185,26 @@ def embedding_adapters(root):
     return both(root / "llama tied", run)
 
 
+def little_memory(root):
+    """The first stage has no room to run ahead, and the long way would let the second one."""
+
+    def run(model):
+        if split := vars(model).get("_split"):
+            first, *others = split.pipeline.machines
+            hops = tuple(replace(hop, latency=9.0) for hop in split.pipeline.hops)
+            machines = replace(first, memory=0), *others
+            split.pipeline = replace(split.pipeline, machines=machines, hops=hops)
+            split.use_bits(None)
+        return accumulated(model)
+
+    return both(root / "llama", run)
+
+
+def prompt_tuning(root):
+    config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    peft.get_peft_model(split_pretrained(root / "llama"), config)(**next(batches()))
+
+
 def other_state(root):
     model = split_pretrained(root / "llama")
     optimizer = torch.optim.Adam(model.parameters())
@@ -200,12 +221,12 @@ def other_batches(root):
 
 def program(rank, size, root):
     cases = {family: partial(family_case, family) for family in [*RIGHT, "gemma4_text"]}
-    more = [four_bit_weights, clipping, last_layer_only, tied, inference]
+    more = [four_bit_weights, clipping, last_layer_only, tied, inference, little_memory]
     if size == 2:
         more += [own_loss, overflow, experts_saved, dropout, fewer_bits, own_files]
         cases["wrong cuts"] = lambda root: split_pretrained(root / "llama", cuts=[4])
         cases["other bits"] = lambda root: split_pretrained(root / "llama", bits=(4, 8)[rank])
-        more += [merged, embedding_adapters, other_state, other_batches]
+        more += [merged, embedding_adapters, prompt_tuning, other_state, other_batches]
     return each_case(cases | {case.__name__: case for case in more}, root)
 
 
@@ -242,7 +263,7 @@ def outcomes(runs, size, case):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("family", [*RIGHT, "four_bit_weights"])
+@pytest.mark.parametrize("family", [*RIGHT, "four_bit_weights", "little_memory"])
 def test_the_gradients_are_those_of_one_process(runs, size, family):
     whole, parts = outcomes(runs, size, family)
     assert all(parts)
@@ -344,6 +365,7 @@ def test_mistakes_are_named(runs):
     found = runs[2][0]
     assert "2 ranks need 1 rising layer number from 1 to 3, such as [2]" in found["wrong cuts"]
     assert "the ranks differ in bits: 4 on rank 0, 8 on rank 1" in found["other bits"]
+    assert all("not with prompt or prefix tuning" in rank["prompt_tuning"] for rank in runs[2])
     assert "has the state of another rank's layers" in found["other_state"]
     assert "ranks 0 and 1 have different batches" in found["other_batches"]
 

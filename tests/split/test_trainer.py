@@ -90,22 +90,39 @@ def finished(trainer, resume=None):
     return {"weights": weights(trainer.model), "logs": logs, "loss": loss}
 
 
-def sft(model, folder):
-    from datasets import Dataset
+def tokenizer():
     from tokenizers import Tokenizer, models
-    from trl import SFTConfig, SFTTrainer
 
     words = Tokenizer(models.WordLevel({"p": 0, "b": 1, "e": 2}, "p"))
-    tokenizer = transformers.PreTrainedTokenizerFast(
+    return transformers.PreTrainedTokenizerFast(
         tokenizer_object=words, pad_token="p", bos_token="b", eos_token="e"
     )
+
+
+def dpo(model, folder):
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    DPOTrainer(
+        model,
+        args=DPOConfig(**arguments(folder, bf16=False, eval_strategy="no")),
+        train_dataset=Dataset.from_list([{"prompt": "b", "chosen": "b", "rejected": "p"}] * 8),
+        processing_class=tokenizer(),
+        peft_config=peft.LoraConfig(r=4, target_modules=["q_proj"], task_type="CAUSAL_LM"),
+    ).train()
+
+
+def sft(model, folder):
+    from datasets import Dataset
+    from trl import SFTConfig, SFTTrainer
+
     torch.manual_seed(1)
     trainer = SFTTrainer(
         model,
         SFTConfig(**arguments(folder, max_steps=2, bf16=True, packing=True, max_length=16)),
         train_dataset=Dataset.from_list(rows(30, 0)),
         eval_dataset=Dataset.from_list(rows(6, 1)),
-        processing_class=tokenizer,
+        processing_class=tokenizer(),
         compute_metrics=accuracy,
         peft_config=peft.LoraConfig(
             r=4, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM"
@@ -161,6 +178,10 @@ def program(rank, size, root):
             "other rate": lambda root: train(
                 exact(root / "llama"), root / "no", learning_rate=rank
             ),
+            "other compiler": lambda root: train(
+                exact(root / "llama"), root / "no", torch_compile=True
+            ),
+            "other trainer": lambda root: dpo(exact(root / "llama"), root / "no"),
         }
     else:
         found = {
@@ -253,3 +274,9 @@ def test_a_resumed_run_keeps_the_bits_and_the_dropout_of_its_checkpoint(runs):
 def test_ranks_with_other_arguments_are_refused(runs):
     for outcome in runs(2, "other rate"):
         assert "the ranks differ in learning_rate: 0 on rank 0, 1 on rank 1" in outcome
+
+
+def test_what_a_split_cannot_do_is_refused(runs):
+    for outcome in runs(2, "other compiler"):
+        assert "torch_compile in TrainingArguments doesn't work" in outcome
+    assert "calls the model more than once for a batch" in runs(2, "other trainer")[0]

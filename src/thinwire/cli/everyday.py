@@ -11,8 +11,6 @@ from rich.text import Text
 
 from thinwire._base.printing import NARROW, page, progress
 
-PANEL = "Everyday"
-
 ClusterOption = Annotated[
     str, typer.Option("--cluster", "-c", help="Name the cluster with an option instead of CLUSTER.")
 ]

@@ -13,20 +13,22 @@ from thinwire._base.files import check_file
 from thinwire._base.printing import page
 from thinwire.errors import InputError
 
-PANEL = "Research"
 _MAX_PRINTED = 16
 
 
 def add_to(app: typer.Typer) -> None:
     """Add the verbs to the command line."""
     for verb in (check, cite, reproduce, topology):
-        app.command(rich_help_panel=PANEL)(verb)
+        app.command()(verb)
 
 
 def check(
     name: Annotated[
         str,
-        typer.Argument(help="A method, or module:Class of a method or codec; settings after it."),
+        typer.Argument(
+            help="Name a method, or give module:Class for a method or codec of your own. Settings "
+            "may follow after a colon."
+        ),
     ],
     real: Annotated[
         bool, typer.Option(help="Also run it on three processes of this machine.")
@@ -55,7 +57,7 @@ def check(
 
 
 def cite(
-    name: Annotated[str, typer.Argument(help="A method, or module:Class.")],
+    name: Annotated[str, typer.Argument(help="Name a method, or give its module:Class.")],
 ) -> int:
     """Print where a method was published.
 
@@ -71,21 +73,21 @@ def cite(
 def reproduce(
     name: Annotated[
         str,
-        typer.Argument(metavar="[NAME]", help="As listed by --list, or module:Class."),
+        typer.Argument(metavar="[NAME]", help="Give a name that --list prints, or module:Class."),
     ] = "",
     list_: Annotated[bool, typer.Option("--list", help="Print what can be reproduced.")] = False,
     json_: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write everything there too.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Also write the result there.")
     ] = None,
     data: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help="Published data that can't be shipped, for those that say so."
+            metavar="FOLDER", help="Read a data set from this folder. Some reproductions need one."
         ),
     ] = None,
     plot: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Draw it: FILE.svg, or FILE.html with the tables."),
+        typer.Option(metavar="FILE", help="Draw the result as .svg, or as .html with the tables."),
     ] = None,
 ) -> int:
     """Put a publication's figures beside ours, and say whether its claims hold.
@@ -94,7 +96,7 @@ def reproduce(
 
         thinwire reproduce gtopk --plot gtopk.html
 
-    Exit codes: 0 every judged line holds, 3 one does not, 2 bad input.
+    The exit code is 0 if every judged claim holds, 3 if one does not, and 2 for bad input.
     """
     if list_ and (name or json_ is not None or plot is not None):
         raise InputError(
@@ -122,14 +124,17 @@ def reproduce(
 
 def topology(
     cluster: Annotated[
-        str, typer.Argument(metavar="CLUSTER", help="A preset, a TOML file or a number of workers.")
+        str,
+        typer.Argument(
+            metavar="CLUSTER", help="Give a preset, a TOML file or a number of workers."
+        ),
     ],
     matrix: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Only this topology, with its weights.")
+        str | None, typer.Option(metavar="NAME", help="Show only this topology, with its weights.")
     ] = None,
     json_: Annotated[
         Path | None,
-        typer.Option("--json", metavar="FILE", help="Write figures and matrices there too."),
+        typer.Option("--json", metavar="FILE", help="Also write the figures and matrices there."),
     ] = None,
 ) -> int:
     """Compare the graphs that gossip methods can use: peers, spectral gap, slowest link.

@@ -12,7 +12,6 @@ import typer
 
 from thinwire._base import printing
 from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
-from thinwire.cli.everyday import PANEL
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import NOTICE, Detection, FineTuning, detection_of, members_of
@@ -36,7 +35,7 @@ def add_to(app: typer.Typer) -> None:
     )
     for verb in (train, predict, page):
         group.command(epilog=NOTICE)(verb)
-    app.add_typer(group, name="skin", rich_help_panel=PANEL)
+    app.add_typer(group, name="skin")
 
 
 def _tuning_option(name: str, text: str) -> Any:

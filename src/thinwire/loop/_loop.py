@@ -262,7 +262,7 @@ class Loop:
     def switch(self, method: Method, rules: Rules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""
         self.method, self._rules, self.stride = method, rules, None if method.paced else 1
-        self.cautions = Cautions(method, self.comm.rank, self.comm.size)
+        self.cautions = Cautions(method, self.comm.rank, self.comm.size, guessed=not self.length)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.decisions.follow(method)
         self.runner.switch(method)

@@ -32,10 +32,11 @@ class Cautions:
         method: the training method.
         rank: of this process.
         size: number of workers.
+        guessed: whether `auto` has chosen the method without knowing the training's length.
     """
 
-    def __init__(self, method: Method, rank: int, size: int):
-        self._method, self._rank, self._size = method, rank, size
+    def __init__(self, method: Method, rank: int, size: int, guessed: bool = False):
+        self._method, self._rank, self._size, self._guessed = method, rank, size, guessed
         self._has_length = False
 
     def begin(self, model: nn.Module) -> None:
@@ -68,7 +69,8 @@ class Cautions:
             return
         self._has_length = True
         if text := _too_short(self._method, int(steps)):
-            self._warn(f'{text}, or method="auto"')
+            length = f" with steps={int(steps)}, so that it knows the length" * self._guessed
+            self._warn(f'{text}, or method="auto"{length}')
 
     def _warn(self, text: str) -> None:
         if self._rank == 0:

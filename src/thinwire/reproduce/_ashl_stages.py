@@ -23,14 +23,17 @@ from thinwire.tasks.data import CIFAR10
 from thinwire.tasks.images import AbstractImages
 from thinwire.tasks.models import Normalize
 
-IMAGES, FINE_FROM, LOSS = 2000, 0.6, 0.01
-"""A run ends at the training loss of the authors' code. That code switches stages when the server's
-model has a loss of 0.3. thinwire reads the workers' running losses, which lag behind it."""
+IMAGES, LOSS = 2000, 0.01
+"""A run ends at the training loss of the authors' code."""
 
 CLUSTERS = {
     "the authors' cluster": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
     "slow links": Mix((2, 3, 4), (48, 64, 80)),
 }
+
+FINE_FROM = dict(zip(CLUSTERS.values(), (0.6, 1.1), strict=True))
+"""The authors' code switches stages when the server's model has a loss of 0.3. thinwire reads the
+workers' running losses, which lag behind it, the more so the longer a cycle is."""
 
 ASHL_CYCLES = ((4, 1), (8, 2), (16, 4))
 """Steps of the slowest worker in a coarse and in a fine cycle, by length."""
@@ -39,6 +42,8 @@ ADSP_CYCLES = (2, 8, 16)
 """The same for the cycle at which ADSP's search starts."""
 
 _VARIANTS: dict[str, dict[str, Any]] = {
+    "ADSP": {"target": LOSS},
+    "ADSP, no search": {"rate": "fixed"},
     "ASHL": {},
     "ASHL, coarse stage only": {"threshold": 1e-9},
     "ASHL, fine stage only": {"threshold": 1e9},
@@ -117,17 +122,17 @@ class Outcome(NamedTuple):
 
 
 def _method(name: str, length: int, mix: Mix) -> Method:
-    if name == "ADSP":
+    if name.startswith("ADSP"):
         cycle = ADSP_CYCLES[length] * max(mix.steps) + 2 * max(mix.transfers)
-        return ADSP(check=4 * cycle, commits=4, target=LOSS)
+        return ADSP(check=4 * cycle, commits=4, **_VARIANTS[name])
     coarse, fine = ASHL_CYCLES[length]
-    return ASHL(coarse=coarse, fine=fine, **{"threshold": FINE_FROM, **_VARIANTS[name]})
+    return ASHL(coarse=coarse, fine=fine, **{"threshold": FINE_FROM[mix], **_VARIANTS[name]})
 
 
 def trial(
     task: Task, mix: Mix, name: str, setting: Setting, seed: int, seconds: float = math.inf
 ) -> Outcome:
-    """Train with ADSP or a variant of ASHL until the loss or a time is reached."""
+    """Train with a variant of ADSP or ASHL until the loss or a time is reached."""
     settings = TrainSettings(batch=BATCH, epochs=_MOST_EPOCHS, evals=_MOST_EPOCHS, lr=setting.lr)
     method = _method(name, setting.length, mix)
     run = train(method, task, mix.cluster(task, seed), settings, seed, LOSS, seconds)
@@ -146,13 +151,13 @@ def trial(
 
 
 def compare(task: Task, cluster: str, tuned: Mapping[str, Setting], seeds: int = 3) -> list[Line]:
-    """ADSP and ASHL at their settings on one of `CLUSTERS`. ASHL's variants take one seed."""
+    """ADSP and ASHL at their settings on one of `CLUSTERS`. Their variants take one seed."""
     runs = {
         name: [
-            trial(task, CLUSTERS[cluster], name, tuned.get(name, tuned["ASHL"]), seed)
+            trial(task, CLUSTERS[cluster], name, tuned[name.partition(",")[0]], seed)
             for seed in range(seeds if name in tuned else 1)
         ]
-        for name in ("ADSP", *_VARIANTS)
+        for name in _VARIANTS
     }
     return [*_times(cluster, runs), *_claims(cluster, runs["ASHL"], runs["ADSP"])]
 

@@ -74,14 +74,14 @@ def learns_like_dense(
     """
     run, dense = train_digits(method, 0, epochs), [_accuracy(run) for run in _dense(epochs)]
     least = round(statistics.mean(dense) - margin - (max(dense) - min(dense)), 1)
-    section = "The shipped method trains on the digits"
+    section, dense_bytes = "The shipped method trains on the digits", _sent(_dense(epochs)[0])
     yield Line(section=section, name="test accuracy of dense S-SGD", ours=statistics.mean(dense),
                unit="%", kind="beside", note=f"{min(dense):.1f} to {max(dense):.1f}")  # fmt: skip
     yield Line(section=section, name=f"test accuracy of {name}", unit="%", kind="claim",
                ours=_accuracy(run), at_least=least, basis="trained",
                note=f"it may be {margin:g} lower, plus the gap between the seeds")  # fmt: skip
     yield Line(section=section, name="its bytes over those of dense S-SGD", unit="%", kind="claim",
-               ours=100 * _sent(run) / _sent(_dense(epochs)[0]), at_most=25, basis="trained")  # fmt: skip
+               ours=100 * _sent(run) / dense_bytes, at_most=25, basis="trained")  # fmt: skip
 
 
 def step_time(

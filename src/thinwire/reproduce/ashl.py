@@ -10,16 +10,19 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, cast
 
+from thinwire.errors import InputError
 from thinwire.methods import (
     ADSP,
     ASHL,
     Paper,
 )
+from thinwire.reproduce import _ashl_stages as stages
 from thinwire.reproduce._uneven_bed import BATCH, Mix, Trained, fashion, fine_share, train
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
+from thinwire.tasks.data import CIFAR10
 
 __all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "fine_share", "trial"]
 
@@ -48,7 +51,8 @@ class ASHLPaper:
     """Three workers with the authors' slow-downs, and a server of its own.
 
     Args:
-        data: Fashion-MNIST's folder, if the system's package is not installed.
+        data: a folder with CIFAR-10, for both stages on two clusters, which takes ten minutes.
+            Otherwise the coarse stage learns Fashion-MNIST, from here or from the system's package.
 
     Example:
         >>> ASHLPaper().name
@@ -63,6 +67,24 @@ class ASHLPaper:
 
     def run(self) -> Result:
         """See `Reproduction`."""
+        if self.data is not None and _has_cifar(self.data):
+            return self._both_stages(stages.memorised(self.data))
+        return self._coarse_stage()
+
+    def _both_stages(self, task: Task) -> Result:
+        notes = (
+            f"A CNN with batch norm learns {stages.IMAGES:,} images of CIFAR-10 by plain SGD at a "
+            "constant rate, and is tested on 10,000. The authors' code trains VGG-16 with "
+            "momentum. Times are virtual.",
+            "Steps take 2, 3 and 4 s. Sending the model takes 1.2 to 2.4 s on the authors' "
+            "cluster, and 48 to 80 s on the slow links.",
+            "Figures are medians of three seeds. Variants have their method's settings and seed 0.",
+            "benchmarks/ashl_cifar.py has tried six settings of each method on another seed.",
+        )
+        lines = (x for each in stages.TUNED.items() for x in stages.compare(task, *each))
+        return result_of(self, lines, notes)
+
+    def _coarse_stage(self) -> Result:
         notes = (
             f"A network with one hidden layer learns {SAMPLES:,} images of Fashion-MNIST by plain "
             "SGD at a constant rate. The authors' code trains VGG-16 on CIFAR-10 with momentum.",
@@ -75,9 +97,17 @@ class ASHLPaper:
         lines = compare(task, MIXES["3 workers as published"], _TUNED)
         untested = (
             "the two stages together. These runs end at the loss at which the authors' fine stage "
-            "begins; benchmarks/ashl_cifar.py trains on",
+            "begins; --data with a folder of CIFAR-10 trains on",
         )
         return result_of(self, resting_on("trained", lines), notes, untested)
+
+
+def _has_cifar(folder: Path) -> bool:
+    try:
+        CIFAR10.find(folder)
+    except InputError:
+        return False
+    return True
 
 
 def trial(

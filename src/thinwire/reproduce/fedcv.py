@@ -97,7 +97,7 @@ class FedCVPaper:
         lines = [line for e, data in (found or {_DIGITS: None}).items() for line in _lines(e, data)]
         costs = sorted(_costs(), key=lambda line: line.section, reverse=True)
         absent = (
-            f"Not run: {missing}. Give --data FOLDER that holds them; see docs/reference/vision.md."
+            f"Not run: {missing}. Give --data FOLDER that holds them; see docs/results/images.md."
         )
         notes = [*_NOTES, absent] if missing else _NOTES
         untested = ("non-IID masks and boxes; the splits of these data sets are hardly skewed",)

@@ -165,7 +165,8 @@ def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]
     ]
     return render(
         "skin_report.html",
-        r=results | {"notes": [*detector_comparison(results), *results["notes"]]},
+        r=results,
+        detector=detector_comparison(results),
         headline=_result(results),
         yardstick=_yardstick(results),
         classes=classes,

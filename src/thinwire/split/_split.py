@@ -48,7 +48,18 @@ class Split:
         self._steps = self._stepped_batches = self._settled_batches = 0
         self._mark = 0.0, 0.0
         self._summed: list[nn.Parameter] = []
+        self._passes = 0
         self.use_bits(pipeline.bits)
+        if stage.index:
+            self.model.get_input_embeddings().register_forward_pre_hook(self._refuse_embedding)
+
+    def _refuse_embedding(self, embedding: nn.Module, _: Any) -> None:
+        if not self._passes and any(param.is_meta for param in embedding.parameters()):
+            raise InputError(
+                f"only rank {self.channel.size - 1} has the embedding of the split model, so give "
+                "input_ids to the whole model. It trains with LoRA and its kin, but not with "
+                "prompt or prefix tuning"
+            )
 
     def __deepcopy__(self, memo: Any) -> NoReturn:
         raise InputError(
@@ -89,8 +100,12 @@ class Split:
             for param in self._summed:
                 param.grad = None
             self._summed = []
-        with self.stage.time.counting() if training else contextlib.nullcontext():
-            yield
+        self._passes += 1
+        try:
+            with self.stage.time.counting() if training else contextlib.nullcontext():
+                yield
+        finally:
+            self._passes -= 1
 
     def settle(self) -> None:
         """Make the gradients whole: run the passes that are due, and add up the gradients of
