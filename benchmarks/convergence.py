@@ -271,6 +271,7 @@ def main() -> int:
     parser.add_argument("--plot", type=Path)
     options = parser.parse_args()
     keep_freed_memory()
+    torch.set_flush_denormal(True)
     torch.set_num_threads(options.threads)
     found = {n: result_of(n, options, bool(options.data) and n in options.only) for n in ROWS}
     results = {name: row for name, row in found.items() if row is not None}

@@ -6,7 +6,7 @@
     python benchmarks/split.py quality TEXT    20 minutes: held-out loss with 4 bits; it resumes
 
 All but `quality` need root, for network namespaces. Each prints its table of docs/results/split.md.
-`plan` and `simulate` are given what a batch takes on each host alone, and nothing of the split runs.
+`plan` and `simulate` get what a batch takes on each host alone, and nothing of the split runs.
 """
 
 from __future__ import annotations

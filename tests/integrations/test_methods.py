@@ -325,7 +325,9 @@ def by_speed(folder):
     for resume in (False, True):
         trainer = trainer_for("diloco", folder, {"pace": "speed"}, **more)
         trainer.model.delay = 0.1 * tw.rank()
-        trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
+        with warnings.catch_warnings(record=True, action="always") as told:
+            trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
+        assert not any("has been overridden" in str(each.message) for each in told)
         fast, slow = all_gathered(trainer.model.seen)
         order = torch.randperm(len(X), generator=torch.Generator().manual_seed(42))
         due = X[order[resume * SAVED_AT * PASSES * 2 * BATCH :], 0].tolist()

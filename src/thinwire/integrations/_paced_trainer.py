@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from thinwire._base.torch_internals import tree_map_only
+from thinwire._base.torch_internals import STEP_SCHEDULED, tree_map_only
 from thinwire.errors import InputError
 from thinwire.loop._ddp_loop import LoopHook
 from thinwire.loop._wrappers import replaced
@@ -39,6 +39,13 @@ def pacing_hint(loader: Any) -> str:
     if type(shard).__name__ == "BatchSamplerShard" and not shard.split_batches:
         return ""
     return "use a dataset with a length, without dispatch_batches and split_batches"
+
+
+def _no_step(closure: Any = None) -> None:
+    """In place of the Trainer's own optimizer step."""
+
+
+_no_step.__dict__[STEP_SCHEDULED] = True  # or the scheduler warns that the step was replaced
 
 
 class _AllBatches:
@@ -94,7 +101,7 @@ class PacedTrainer:
         for patch in (
             replaced(trainer, training_step=self._train),
             replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._norm),
-            replaced(trainer.optimizer, step=lambda closure=None: None),
+            replaced(trainer.optimizer, step=_no_step),
         ):
             self._undo.enter_context(patch)
 

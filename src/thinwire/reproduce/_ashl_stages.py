@@ -98,6 +98,13 @@ class Setting(NamedTuple):
     length: int
 
 
+TUNED = {
+    "the authors' cluster": {"ADSP": Setting(0.025, 0), "ASHL": Setting(0.05, 0)},
+    "slow links": {"ADSP": Setting(0.025, 1), "ASHL": Setting(0.0125, 2)},
+}
+"""What benchmarks/ashl_cifar.py has found."""
+
+
 class Outcome(NamedTuple):
     """A run at its last evaluation.
 
