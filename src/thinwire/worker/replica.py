@@ -547,7 +547,7 @@ class Replica:
         """Fit batch norm's statistics to parameters that training has not led to, such as the mean
         of models that differ. Costs no virtual time."""
         if not self.learner.timing_only:
-            with self.comm.phase("evaluate"), self._generators.active():
+            with self._generators.active():
                 self._estimate_statistics()
 
     def _estimate_statistics(self) -> None:
