@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
+import time
 import warnings
 
 import pytest
@@ -16,7 +18,7 @@ import thinwire as tw
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop import _beginning, _loop
-from thinwire.loop._control import Control, disconnect
+from thinwire.loop._control import disconnect
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -31,13 +33,16 @@ def marks(model):
     return [fingerprint(x) for x in model.state_dict().values()]
 
 
-def disconnect_together(comm, error):
-    """The first rank's error could overtake what another still needs to find its own."""
-    Control(comm).share(None, "all have failed")
+def disconnect_together(folder, comm, error):
+    """The first rank's error could overtake what another still needs to find its own. It would
+    overtake a barrier on the same connections too, so this one is made of files."""
+    (folder / str(comm.rank)).touch()
+    while len(list(folder.iterdir())) < comm.size:
+        time.sleep(0.01)
     disconnect(comm, error)
 
 
-def started(rank, size):
+def started(rank, size, folder):
     _beginning._PIECE, found = 16_000, []
     for differs in (False, rank == 2):
         model, said = network(), io.StringIO()
@@ -51,16 +56,17 @@ def started(rank, size):
         assert stats.predicted == stats.sent
         found.append((stats.sent // 10_000, "sent 40 kB of 40 kB" in said.getvalue()))
     model = network(100 + rank // 2)
-    _loop.disconnect = disconnect_together
+    _loop.disconnect = functools.partial(disconnect_together, folder)
     with pytest.raises(InputError, match=r"'0.weight' is .*\(100, 101\) on rank 2"):
         tw.distribute(model, torch.optim.SGD(model[1].parameters()))
     return found
 
 
 @pytest.mark.support("Frameworks", "a frozen base: sent only to ranks that have another", "works")
-def test_a_tensor_goes_only_to_the_rank_that_lacks_it_and_is_counted():
+def test_a_tensor_goes_only_to_the_rank_that_lacks_it_and_is_counted(tmp_path):
     quiet = 0, False
-    assert run_processes(started, 3) == [[quiet, (4, True)], [quiet] * 2, [quiet] * 2]
+    found = run_processes(started, 3, tmp_path)
+    assert found == [[quiet, (4, True)], [quiet] * 2, [quiet] * 2]
 
 
 def kept_from_ddp(rank, size):

@@ -81,6 +81,12 @@ def test_a_process_of_the_start_before_does_not_get_into_the_new_one(launcher):
     assert "another process has already joined as rank 1" in str(stale)
 
 
+def test_a_process_that_comes_after_the_run_has_ended_is_told_who_had_its_place(launcher):
+    assert run_processes(meet, 2, env=launcher) == [2, 2]
+    (late,) = run_processes(meet, 2, 0.0, 1.0, ranks=[1], env=launcher)
+    assert "another process has already joined as rank 1" in str(late)
+
+
 def test_two_runs_on_one_port_are_found_out(launcher):
     first, second = run_processes(meet, 2, 0.0, 4.0, ranks=[0, 0], env=launcher)
     texts = sorted(map(str, (first, second)), key=len)

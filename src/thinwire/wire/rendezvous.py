@@ -344,6 +344,9 @@ class _Rendezvous:
     def _missing(self) -> str:
         """Who keeps this process from going on."""
         rank, size, cards = self._place.rank, self._place.size, self._present()
+        # Rank 0's word counts: the place of a process that has since ended may be this one's now.
+        admitted = self._notes.get(self._generation.key("admitted")) or b"[]"
+        cards |= {card.rank: card for card in msgspec.json.decode(admitted, type=list[Contact])}
         mine = cards.get(rank)
         if mine is not None and (mine.pid, mine.host) != (os.getpid(), host_id()):
             return self._doubled(f"process {mine.pid} at {mine.address}")
