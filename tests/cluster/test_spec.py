@@ -177,3 +177,11 @@ def test_a_selection_of_wrong_nodes_is_refused(indices: list[int]):
 def test_a_cluster_that_makes_no_sense_is_refused(fields: dict[str, Any], said: str):
     with pytest.raises(InputError, match=said):
         cluster_of(NODE, **fields)
+
+
+def test_ranks_share_a_host_on_one_node_or_at_a_site_that_is_a_host():
+    nodes = [replace(NODE, name=f"n{i}", site=site) for i, site in enumerate("sbsb")]
+    cluster = cluster_of(*nodes, sites=(Site(name="s"), Site(name="b", host=True)))
+    assert cluster.hosts() == (0, 1, 2, 1)
+    assert cluster.hosts([2, 0, 2]) == (0, 1, 0)
+    assert cluster.select([0, 1, 2]).hosts() is None

@@ -241,13 +241,14 @@ def _members(sites: tuple[Site, ...], nodes: list[Node]) -> dict[str, list[int]]
 
 
 def _site(table: Table) -> Site:
-    table.only(("name", "uplink", "downlink", "traffic_price"), "a site")
+    table.only(("name", "uplink", "downlink", "traffic_price", "host"), "a site")
     return table.build(
         Site,
         name=table.need("name", text_of, "a site needs a name"),
         uplink=table.get("uplink", parse_rate, None),
         downlink=table.get("downlink", parse_rate, None),
         traffic_price=table.get("traffic_price", _traffic_price, None),
+        host=table.get("host", _flag, False),
     )
 
 

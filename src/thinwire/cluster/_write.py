@@ -54,6 +54,8 @@ def cluster_to_toml(cluster: Cluster) -> str:
                 lines.append(f"{key} = {_quantity(value, 'rate')}")
         if site.traffic_price is not None:
             lines.append(f'traffic_price = "{float(site.traffic_price)!r} /GB"')
+        if site.host:
+            lines.append("host = true")
     for name, count, node in _runs(cluster):
         lines += ["", "[[nodes]]", f"name = {quoted(name)}"]
         lines += [f"count = {count}"] if count else []

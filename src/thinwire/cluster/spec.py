@@ -7,7 +7,7 @@ only (seconds, bytes per second, FLOP/s, watts); `cluster/files.py` reads and wr
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -52,12 +52,15 @@ class Site:
         uplink: bytes per second of all traffic that leaves the site together; None: no limit.
         downlink: the same for traffic that enters it.
         traffic_price: what 10^9 bytes that leave the site cost, in any currency; None: nothing.
+        host: whether the site is one machine, and its nodes are that machine's ranks. Collectives
+            then cross its line once for all of them, as in a real run.
     """
 
     name: str
     uplink: float | None = None
     downlink: float | None = None
     traffic_price: float | None = None
+    host: bool = False
 
     def __post_init__(self) -> None:
         check_name("name", self.name)
@@ -367,6 +370,13 @@ class Cluster:
         leaves, enters = self._site_of[src], self._site_of[dst]
         return (None, None) if leaves is enters else (leaves, enters)
 
+    def hosts(self, placement: Iterable[int] | None = None) -> tuple[int, ...] | None:
+        """`number_hosts` of workers on these nodes; by default, of one on each node."""
+        nodes = range(self.size) if placement is None else placement
+        return number_hosts(
+            site.name if (site := self._site_of[node]) and site.host else node for node in nodes
+        )
+
     def fastest(self) -> int:
         """Index of the node with the highest nominal rate, the first of equals."""
         return max(range(self.size), key=lambda i: self.nodes[i].rate)
@@ -431,6 +441,17 @@ class Cluster:
                 if src in place and dst in place
             },
         )
+
+
+def number_hosts(names: Iterable[Hashable]) -> tuple[int, ...] | None:
+    """For each rank, the lowest rank with the same host; None if no two ranks share a host.
+
+    >>> number_hosts("abba"), number_hosts("ab")
+    ((0, 1, 1, 0), None)
+    """
+    lowest: dict[Hashable, int] = {}
+    hosts = tuple(lowest.setdefault(name, rank) for rank, name in enumerate(names))
+    return hosts if len(lowest) < len(hosts) else None
 
 
 def node_joules(

@@ -23,6 +23,7 @@ from thinwire.collectives._vector import (
     unpacked,
 )
 from thinwire.wire.base import Comm, Tag
+from thinwire.wire.hosts import levels_of
 
 # The ring. Its chunks are `tensor_split`'s: the first `numel % P` have one element more.
 
@@ -136,7 +137,12 @@ def _post_part(comm: Comm, peer: int, part: Vector, tag: Tag, fresh: bool) -> No
 
 
 def reduce_up(comm: Comm, flat: Vector, root: int, tag: Tag) -> Vector | None:
-    """Add up children, the nearest first, then pass on to the parent; the sum at the root."""
+    """Add up children, the nearest first, then pass on to the parent; the sum at the root.
+    It leaves each host once."""
+    if levels := levels_of(comm, root):
+        of_host = reduce_up(levels.inside, flat, 0, tag)
+        mine = flat if of_host is None else of_host
+        return reduce_up(levels.between, mine, 0, tag) if levels.between else None
     size = comm.size
     position = (comm.rank - root) % size
     total = None
@@ -152,13 +158,16 @@ def reduce_up(comm: Comm, flat: Vector, root: int, tag: Tag) -> Vector | None:
 
 
 def broadcast_down(comm: Comm, flat: Vector, value: Vector | None, root: int, tag: Tag) -> None:
-    """The root's value, into everybody's `flat`."""
-    if comm.rank == root:
-        assert value is not None
-        broadcast_packet(comm, packet(value), root, tag)
-        return
-    came = broadcast_packet(comm, None, root, tag)
-    fill(flat, unpacked(comm, root, tag, came, flat, len(flat)))
+    """The root's value, into everybody's `flat`; it enters each host once."""
+    came = None if value is None else packet(value)
+    if levels := levels_of(comm, root):
+        if levels.between:
+            came = broadcast_packet(levels.between, came, 0, tag)
+        came = broadcast_packet(levels.inside, came, 0, tag)
+    else:
+        came = broadcast_packet(comm, came, root, tag)
+    if comm.rank != root:
+        fill(flat, unpacked(comm, root, tag, came, flat, len(flat)))
 
 
 def _tree(comm: Comm, flat: Vector, tag: Tag) -> None:

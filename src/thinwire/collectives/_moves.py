@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from thinwire.collectives._schedule import tree_children
 from thinwire.errors import InputError, PeerFinishedError
+from thinwire.wire.among import Among
 from thinwire.wire.base import Comm, Posted, Tag
 from thinwire.wire.packet import Packet
 
@@ -21,6 +22,11 @@ def take(comm: Comm, src: int, tag: Tag) -> Packet:
             "needs every rank"
         )
     return packet
+
+
+def rank_in_run(comm: Comm, rank: int) -> int:
+    """For messages: the rank by which the user knows a worker of this communicator."""
+    return comm.rank_in_run(rank) if isinstance(comm, Among) else rank
 
 
 def check_root(comm: Comm, root: int) -> None:

@@ -7,7 +7,7 @@ of the `queue` link model, without the virtual cluster. `sent_bytes` adds up wha
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from typing import TypeAlias
 
@@ -50,6 +50,15 @@ def blocks_by_round(num_workers: int) -> list[int]:
     [1, 2, 2]
     """
     return [min(1 << i, num_workers - (1 << i)) for i in range(rounds(num_workers))]
+
+
+def held_by(counts: Sequence[int], first: int, ranks: int) -> int:
+    """Blocks of so many ranks from the first on, round the ring, if each has `counts` of them.
+
+    >>> held_by([1, 2, 4], 2, 2)
+    5
+    """
+    return sum(counts[first : first + ranks]) + sum(counts[: max(0, first + ranks - len(counts))])
 
 
 def packets_of(blocks: int, width: int = 2) -> list[int]:

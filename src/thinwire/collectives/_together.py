@@ -115,6 +115,8 @@ class _Note(Posted):
 class _Notes:
     """As much of a `Comm` as the algorithms use. What is passed on as it came is a whole vector."""
 
+    hosts = None
+
     def __init__(self, rank: int, size: int, whole: Packet):
         self.rank = rank
         self.size = size

@@ -13,7 +13,7 @@ from typing import TypeAlias, cast, overload
 import numpy as np
 import torch
 
-from thinwire.collectives._moves import take
+from thinwire.collectives._moves import rank_in_run, take
 from thinwire.collectives._schedule import dealt
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Tag
@@ -149,7 +149,8 @@ def unpacked(comm: Comm, src: int, tag: Tag, came: Packet, like: Vector, numel: 
     if len(buffers) != 1 or buffers[0].numel() != numel or buffers[0].dtype != dtype:
         sent = ", ".join(f"{b.numel()} x {b.dtype}" for b in buffers) or "nothing"
         raise InputError(
-            f"rank {comm.rank}: rank {src} sent {sent} where {numel} x {dtype} were expected (tag "
-            f"{tag!r}, step {comm.step}); all ranks must call the collective with equal tensors"
+            f"rank {rank_in_run(comm, comm.rank)}: rank {rank_in_run(comm, src)} sent {sent} where "
+            f"{numel} x {dtype} were expected (tag {tag!r}, step {comm.step}); all ranks must call "
+            "the collective with equal tensors"
         )
     return buffers[0].numpy() if isinstance(like, np.ndarray) else buffers[0]

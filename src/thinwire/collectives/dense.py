@@ -8,6 +8,9 @@ Rules that hold for all of them:
   twice the bytes.
 * Each element's sum is formed once, in a fixed order, and then passed on, so all ranks end with the
   same bits, on the virtual and on the real wire.
+* Where hosts have several workers (`Comm.hosts`), `all_reduce`, `reduce` and `broadcast` have two
+  levels: trees inside the hosts, and the usual algorithm between one worker of each. A host's link
+  then carries what it would with one worker.
 * No packet shares memory with a tensor of the caller, nor with anything written later: a packet in
   flight belongs to the wire, and on the virtual cluster the receiver holds the very same tensor.
   What a rank has only received, it may post again as it is.
@@ -33,6 +36,7 @@ from thinwire.collectives._together import all_reduce_together
 from thinwire.collectives._vector import copy, fill, packet, receive, vector
 from thinwire.errors import InputError, nearest
 from thinwire.wire.base import Comm, Tag
+from thinwire.wire.hosts import levels_of
 from thinwire.wire.packet import DTYPES, Packet
 from thinwire.wire.staging import on_accelerator, to_host
 
@@ -88,19 +92,25 @@ def all_reduce(
         comm: this worker's endpoint.
         x: any shape, equal on all ranks; overwritten with the sum.
         algorithm: `ring`, `segmented_ring`, `halving_doubling`, `tree`, or `auto` (see
-            `choose_all_reduce`).
+            `choose_all_reduce`). With two levels, it is the one between the hosts.
         tag: of the packets, equal on all ranks.
 
     Returns:
         `x`.
     """
-    if algorithm == "auto":
-        algorithm = choose_all_reduce(comm.size, x.numel() * x.itemsize)
-    if algorithm not in ALL_REDUCES:
+    if algorithm not in ALL_REDUCES and algorithm != "auto":
         raise InputError(f"algorithm = {algorithm!r}; {nearest(algorithm, [*ALL_REDUCES, 'auto'])}")
     _check_summable(x)
     if comm.size == 1 or not x.numel():
         return x
+    if levels := levels_of(comm):
+        flat = _flat(x)
+        reduce(levels.inside, flat, tag=tag)
+        if levels.between:
+            all_reduce(levels.between, flat, algorithm, tag)
+        return _store(x, broadcast(levels.inside, flat, tag=tag))
+    if algorithm == "auto":
+        algorithm = choose_all_reduce(comm.size, x.numel() * x.itemsize)
     meetings = comm.meetings
     if meetings is None or x.is_meta:
         flat = _flat(x)

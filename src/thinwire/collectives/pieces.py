@@ -9,13 +9,17 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable
+from typing import cast
 
 import torch
 
 from thinwire._base.flat import PIECE
+from thinwire.collectives._moves import broadcast_packet
 from thinwire.collectives._schedule import SEGMENTS, dealt
-from thinwire.collectives._vector import packet, receive
+from thinwire.collectives._vector import packet, receive, unpacked
+from thinwire.collectives.dense import reduce
 from thinwire.wire.base import Comm, Tag
+from thinwire.wire.hosts import levels_of, ranks_by_host
 
 PIECES_ABOVE = SEGMENTS * PIECE
 """Elements per worker above which the segments of `all_reduce` are larger than pieces."""
@@ -33,6 +37,9 @@ def all_reduce_in_pieces(
 ) -> None:
     """Sum over two or more workers, in the order of the ring, so with the same bits.
 
+    Where hosts have several workers, each piece is summed inside its host first, and the ring is
+    one of hosts, as in `all_reduce`.
+
     Args:
         comm: this worker's endpoint.
         like: has the length and dtype of the vector.
@@ -40,7 +47,40 @@ def all_reduce_in_pieces(
         use: is given each piece and its sum once, after `make`; must not write to the sum.
         tag: of the packets, equal on all ranks.
     """
-    rank, size = comm.rank, comm.size
+    levels = levels_of(comm)
+    if levels is None:
+        _ring(comm, comm.rank, comm.size, like, make, use, tag)
+        return
+    inside, between = levels
+    groups = ranks_by_host(comm.hosts)
+    host = next(i for i, ranks in enumerate(groups) if comm.rank in ranks)
+
+    def make_of_host(part: slice) -> torch.Tensor:
+        return reduce(inside, make(part), tag=tag)
+
+    def use_on_host(part: slice, total: torch.Tensor) -> None:
+        if between:
+            broadcast_packet(inside, packet(total), 0, tag)
+        else:
+            came = broadcast_packet(inside, None, 0, tag)
+            total = cast(torch.Tensor, unpacked(inside, 0, tag, came, like, part.stop - part.start))
+        use(part, total)
+
+    _ring(between, host, len(groups), like, make_of_host, use_on_host, tag)
+
+
+def _ring(
+    comm: Comm | None,
+    rank: int,
+    size: int,
+    like: torch.Tensor,
+    make: Callable[[slice], torch.Tensor],
+    use: Callable[[slice, torch.Tensor], object],
+    tag: Tag,
+) -> None:
+    """The turns of one place in the ring. Their order doesn't depend on timing, so a host's other
+    workers can take the same turns without a `comm`. They only `make` and `use`, the latter without
+    the sum, and are never more than the window ahead."""
     count = -(-len(like) // (size * PIECE))
     lengths = (n for chunk in dealt(len(like), size) for n in dealt(chunk, count))
     parts = [slice(*ends) for ends in itertools.pairwise(itertools.accumulate(lengths, initial=0))]
@@ -50,17 +90,19 @@ def all_reduce_in_pieces(
         return parts[(rank - hop) % size * count + lap]
 
     def post(lap: int, hop: int, x: torch.Tensor) -> None:
-        comm.post((rank + 1) % size, packet(x), tag)
+        if comm is not None:
+            comm.post((rank + 1) % size, packet(x), tag)
         due.append((lap, hop + 1))
 
     for lap in range(min(_WINDOW, count)):
         post(lap, 1, make(part_at(lap, 1)))
     while due:
         lap, hop = due.popleft()
-        part = part_at(lap, hop)
-        total = receive(comm, (rank - 1) % size, tag, like, part.stop - part.start)
+        part, total = part_at(lap, hop), like[:0]
+        if comm is not None:
+            total = receive(comm, (rank - 1) % size, tag, like, part.stop - part.start)
         if hop <= size:
-            total = make(part).add_(total)
+            total = make(part) if comm is None else make(part).add_(total)
         if hop < 2 * size - 1:
             post(lap, hop, total)
         elif lap + _WINDOW < count:

@@ -2,7 +2,8 @@
 
 Every function has the name and the arguments of its companion in `costs`, without latency and rate,
 and returns a tuple, by rank, of the bytes that `Meter.sent` counts. A plan may quote their maximum
-or mean; a run quotes its meters.
+or mean; a run quotes its meters. `hosts`, where a function takes it, is `Comm.hosts`; bytes that
+stay inside a host count, too.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from thinwire.collectives import _schedule as schedule
-from thinwire.collectives._schedule import blocks_by_round, check_size, packets_of, rounds
+from thinwire.collectives._schedule import blocks_by_round, check_size, held_by, packets_of, rounds
 from thinwire.collectives.dense import choose_all_reduce
+from thinwire.wire.hosts import ranks_by_host
 from thinwire.wire.packet import header_nbytes
 
 
@@ -34,8 +36,26 @@ def added(each: Iterable[Sequence[int]]) -> list[int]:
     return [sum(of_rank) for of_rank in zip(*each, strict=True)]
 
 
-def all_reduce(num_workers: int, numel: int, *, itemsize: int = 4) -> tuple[int, ...]:
+def _two_levels(
+    groups: Sequence[Sequence[int]],
+    inside: Callable[[int], Sequence[int]],
+    between: Sequence[int],
+) -> tuple[int, ...]:
+    """By rank, from the bytes inside a host of so many ranks, and those of each host to others."""
+    sent: dict[int, int] = {}
+    for ranks, across in zip(groups, between, strict=True):
+        sent.update(zip(ranks, inside(len(ranks)), strict=True))
+        sent[ranks[0]] += across
+    return tuple(sent[rank] for rank in sorted(sent))
+
+
+def all_reduce(
+    num_workers: int, numel: int, *, itemsize: int = 4, hosts: tuple[int, ...] | None = None
+) -> tuple[int, ...]:
     """Of the algorithm that `auto` chooses."""
+    if groups := ranks_by_host(hosts):
+        between = all_reduce(len(groups), numel, itemsize=itemsize)
+        return _two_levels(groups, lambda n: all_reduce_tree(n, numel, itemsize=itemsize), between)
     named = {
         "halving_doubling": all_reduce_halving_doubling,
         "ring": all_reduce_ring,
@@ -151,22 +171,44 @@ def all_gather_doubling(
 
 
 def all_gather_buffers(
-    num_workers: int, nbytes: int, *, num_buffers: int = 2, header: bool = True
+    num_workers: int,
+    nbytes: int,
+    *,
+    num_buffers: int = 2,
+    header: bool = True,
+    hosts: tuple[int, ...] | None = None,
 ) -> tuple[int, ...]:
-    """(P-1)·n each."""
+    """(P-1)·n each, on one level."""
     check_size(num_workers, nbytes)
-    sent = 0
-    for blocks in blocks_by_round(num_workers):
-        for n in packets_of(blocks, num_buffers):
-            sent += _size(nbytes * n, num_buffers * n, header)
-    return (sent,) * num_workers
+
+    def size_of(blocks: int) -> int:
+        counts = packets_of(blocks, num_buffers)
+        return sum(_size(nbytes * n, num_buffers * n, header) for n in counts)
+
+    def inside(size: int) -> list[int]:
+        down = schedule.sent_bytes(schedule.broadcast(size, size_of(num_workers)))
+        return added([down, [0, *[size_of(1)] * (size - 1)]])
+
+    if groups := ranks_by_host(hosts):
+        counts, each_round = [len(ranks) for ranks in groups], blocks_by_round(len(groups))
+        between = [
+            sum(size_of(held_by(counts, host, n)) for n in each_round)
+            for host in range(len(groups))
+        ]
+        return _two_levels(groups, inside, between)
+    return (sum(map(size_of, blocks_by_round(num_workers))),) * num_workers
 
 
 def all_gather_sparse(
-    num_workers: int, k: int, *, itemsize: int = 8, header: bool = True
+    num_workers: int,
+    k: int,
+    *,
+    itemsize: int = 8,
+    header: bool = True,
+    hosts: tuple[int, ...] | None = None,
 ) -> tuple[int, ...]:
-    """(P-1)·8k each. Coded sets are `all_gather_buffers` of their bytes."""
-    return all_gather_buffers(num_workers, k * itemsize, header=header)
+    """(P-1)·8k each, on one level. Coded sets are `all_gather_buffers` of their bytes."""
+    return all_gather_buffers(num_workers, k * itemsize, header=header, hosts=hosts)
 
 
 def oktopk(

@@ -31,12 +31,14 @@ class Contact(Card, kw_only=True):
         port: likewise.
         chosen: whether somebody has asked for that address.
         settings: what must be equal.
+        hosts: of a process that comes late: the host of each rank, as rank 0 knows them then.
     """
 
     address: str
     port: int
     chosen: bool
     settings: dict[str, str]
+    hosts: tuple[str, ...] = ()
 
 
 def connect_all(

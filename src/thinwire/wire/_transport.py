@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire.cluster.spec import number_hosts
 from thinwire.errors import (
     DeadlockError,
     InputError,
@@ -113,6 +114,8 @@ class Transport:
 
     Attributes:
         address: of this machine, that packets leave from; None alone.
+        host_ids: by rank; empty for one that has never been here.
+        hosts: see `Comm`.
         heartbeat: tells the others that this process is alive, and knows it of them.
         gone: endpoints that are not here: "finished", "died" or "absent" so far.
         loss: the first death, under strict losses.
@@ -148,6 +151,7 @@ class Transport:
         self._soon = Soon()
         self._local = {rank: Outbox(self._emit_local, self.loop, self._soon) for rank in here}
         self._names = meeting.names
+        self.set_hosts([meeting.hosts.get(rank, "") for rank in range(self.size)])
         self.channels = {peer: self._open(peer, sock) for peer, sock in meeting.sockets.items()}
         self.away = {
             dst: self.channels[dst if dst < self.size else 0]
@@ -161,6 +165,11 @@ class Transport:
         if self.num_endpoints > 1:
             self.heartbeat.begin()
         _transports.add(self)
+
+    def set_hosts(self, host_ids: Sequence[str]) -> None:
+        """Say where the ranks are, at the start and when a process has come late."""
+        self.host_ids = tuple(host_ids)
+        self.hosts = number_hosts(host or rank for rank, host in enumerate(host_ids))
 
     def attach(self, peer: int, sock: socket.socket) -> None:
         """Take in a process that has come late, in the place of any earlier one of its rank."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from thinwire.cluster.spec import number_hosts
 from thinwire.errors import PeerDiedError
 from thinwire.wire.base import ANY, Arrival, Comm, Posted, Tag, Task, Work
+from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
 
 
@@ -22,10 +24,22 @@ class Among(Comm):
     def __init__(self, comm: Comm, ranks: Sequence[int], number: int | None = None):
         self._comm, self._ranks, self._number = comm, ranks, number
         self.rank, self.size, self.num_servers = ranks.index(comm.rank), len(ranks), 0
-        self.losses, self.meter = "strict", comm.meter
+        self.losses = "strict"
+        if (hosts := comm.hosts) is not None:
+            self.hosts = number_hosts(hosts[rank] for rank in ranks)
         self.simulated, self.phases = comm.simulated, comm.phases
         if number is not None and comm.meetings is not None:
             self.meetings = comm.meetings.setdefault(("among", number), {})
+
+    @property
+    def meter(self) -> Meter:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """See `Comm`. Not kept, because a simulated script's is a copy that costs a request."""
+        return self._comm.meter
+
+    def rank_in_run(self, rank: int) -> int:
+        """The rank of one of these workers in the whole run."""
+        comm, outer = self._comm, self._ranks[rank]
+        return comm.rank_in_run(outer) if isinstance(comm, Among) else outer
 
     @property
     def step(self) -> int:

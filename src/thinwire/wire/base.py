@@ -147,6 +147,8 @@ class Comm(ABC):
         rank: this endpoint.
         size: number of workers.
         num_servers: number of servers; their endpoints follow the workers'.
+        hosts: for each worker, the lowest rank on its host; None if no two workers share a host.
+            Alike on all ranks, since collectives choose their routes by it.
         losses: `strict` or `elastic`.
         meter: what this endpoint sent, received and waited.
         step: where the program is, set by it; errors and injected faults name it.
@@ -162,6 +164,7 @@ class Comm(ABC):
     in_hook: bool = False
     meetings: dict[Any, Any] | None = None
     phases: Phases | None = None
+    hosts: tuple[int, ...] | None = None
     rank: int
     size: int
     num_servers: int

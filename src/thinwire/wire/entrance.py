@@ -7,6 +7,8 @@ import socket
 import time
 from collections.abc import Collection
 
+import msgspec
+
 from thinwire.errors import RendezvousError
 from thinwire.wire._connections import Contact
 from thinwire.wire._late_join import LateJoin
@@ -33,8 +35,12 @@ class Entrance:
         found = None if self._late_join is None else self._late_join.answer(free)
         if found is None:
             return None
-        self._attach(found[0].rank, found[1])
-        return found[0]
+        newcomer, sock = found
+        self._attach(newcomer.rank, sock)
+        hosts = list(self._transport.host_ids)
+        hosts[newcomer.rank] = newcomer.host
+        self._transport.set_hosts(hosts)
+        return msgspec.structs.replace(newcomer, hosts=tuple(hosts))
 
     def meet(self, newcomer: Contact, living: Collection[int], now: float) -> None:
         """All ranks but 0, the newcomer too: connect it with the others. Blocks.
@@ -45,6 +51,7 @@ class Entrance:
             now: rank 0's clock, which the newcomer takes.
         """
         assert self._late_join is not None
+        self._transport.set_hosts(newcomer.hosts)
         if newcomer.rank != self._transport.rank:
             with contextlib.suppress(RendezvousError):  # it misses the call, says so and ends
                 self._attach(newcomer.rank, self._late_join.call(newcomer))

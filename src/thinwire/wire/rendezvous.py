@@ -62,6 +62,7 @@ class Meeting:
         sockets: by process, non-blocking.
         lines: likewise, for signs of life only.
         names: process and host of each rank, for messages.
+        hosts: by rank, equal for processes that share loopback.
         store: the run's key-value store under a prefix of this meeting; None when alone.
         late_join: where processes may come late. One that has is connected to rank 0 only.
     """
@@ -71,6 +72,7 @@ class Meeting:
     sockets: dict[int, socket.socket] = field(default_factory=dict)
     lines: dict[int, socket.socket] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
+    hosts: dict[int, str] = field(default_factory=dict)
     store: Store | None = None
     late_join: LateJoin | None = None
 
@@ -211,6 +213,7 @@ class _Rendezvous:
             sockets=sockets,
             lines=lines,
             names=names,
+            hosts={card.rank: card.host for card in cards},
             late_join=self._late_join,
         )
 

@@ -154,6 +154,11 @@ class SocketComm(Comm):
             self.phases = self.meter.phases = Stopwatch()
 
     @property
+    def hosts(self) -> tuple[int, ...] | None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """See `Comm`; it changes when a process joins late."""
+        return self._transport.hosts
+
+    @property
     def local_address(self) -> str | None:
         """The address of this machine that packets leave from; None alone."""
         return self._transport.address

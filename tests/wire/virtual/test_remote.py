@@ -8,14 +8,14 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
 import torch
 
 from thinwire import collectives
-from thinwire.cluster import Cluster, Node
+from thinwire.cluster import Cluster, Node, Site
 from thinwire.errors import (
     DeadlineError,
     DeadlockError,
@@ -53,6 +53,7 @@ class Ranks:
     results: dict[int, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     release: threading.Event = field(default_factory=threading.Event)
+    described: Cluster | None = None
 
     def run(self) -> ClockServer:
         """Serve them to their ends; raises what the server raises."""
@@ -62,7 +63,7 @@ class Ranks:
             for rank, (_, theirs) in enumerate(pairs)
         ]
         server = ClockServer(
-            cluster(self.size),
+            self.described or cluster(self.size),
             [ours for ours, _ in pairs],
             ended=self.how,
             warn=self.warnings.append,
@@ -102,6 +103,19 @@ def met(program: Callable[[RemoteComm], Any], num_servers: int = 0) -> Callable[
 
 def in_order(ranks: Ranks) -> list[Any]:
     return [ranks.results[rank] for rank in range(ranks.size)]
+
+
+def test_a_script_and_its_tasks_know_the_hosts_of_the_description():
+    plain = cluster(3)
+    nodes = tuple(
+        replace(n, site=site) for n, site in zip(plain.nodes, ("a", "", "a"), strict=True)
+    )
+    program = met(lambda comm: (comm.hosts, comm.start(lambda c: c.hosts, "task").wait()))
+    for host, hosts in ((True, (0, 1, 0)), (False, None)):
+        described = replace(plain, nodes=nodes, sites=(Site(name="a", host=host),))
+        ranks = Ranks(3, program, described=described)
+        ranks.run()
+        assert in_order(ranks) == [(hosts, hosts)] * 3
 
 
 def test_the_remote_comm_keeps_the_promises_of_the_seam():

@@ -608,7 +608,8 @@ class Proxy:
                 f"set up {server.world.num_servers}: call the one with most servers first"
             )
         server.about = about or server.about
-        self._share(key, "meeting", None)
+        hosts, rank = server.world.hosts, self._peer.rank
+        self._share(key, "meeting", rank if hosts is None else hosts[rank])
 
     def _barrier(self) -> None:
         self._share("barrier", "barrier", None)

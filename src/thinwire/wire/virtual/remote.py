@@ -18,6 +18,7 @@ import torch
 
 from thinwire._base.fibers import Fiber, FiberExit, pause, refuse_in_backward
 from thinwire._base.observing import one_line
+from thinwire.cluster.spec import number_hosts
 from thinwire.errors import InputError, PeerDiedError, ThinwireError
 from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
 from thinwire.wire.meter import Meter, PeerMeter
@@ -40,6 +41,7 @@ class Session:
 
     def __init__(self, sock: socket.socket, rank: int, size: int):
         self.rank, self.size = rank, size
+        self.hosts: tuple[int, ...] | None = None
         self.steps: dict[int, int] = {}
         self.lost: ThinwireError | None = None
         self._line = Line(sock)
@@ -61,7 +63,8 @@ class Session:
         number = self._num_meetings
         self._num_meetings += 1
         key = f"meeting {number}" if number else None
-        self.call(None, "meet", num_servers, key, dict(expected), dict(about))
+        (hosts,), _ = self.call(None, "meet", num_servers, key, dict(expected), dict(about))
+        self.hosts = number_hosts(hosts)
         return RemoteComm(self, self.rank, key, num_servers)
 
     def barrier(self) -> None:
@@ -210,6 +213,7 @@ class RemoteComm(Comm):
     def __init__(self, session: Session, rank: int, key: str | None, num_servers: int):
         self.rank = rank
         self.size = session.size
+        self.hosts = session.hosts
         self.num_servers = num_servers
         self.key = key
         self._session = session

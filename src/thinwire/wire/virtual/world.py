@@ -74,6 +74,7 @@ class World:
             compare with formulas that know no headers.
 
     Attributes:
+        hosts: see `Comm`.
         jitter: of the nodes.
         spans: (rank, "compute"|"wait"|"send", start ns, end ns, peer, bytes), if traced.
     """
@@ -97,6 +98,7 @@ class World:
         _check_world(cluster, workers + servers, num_servers, servers, link_model)
         self.cluster = cluster
         self.size = len(workers)
+        self.hosts = cluster.hosts(workers)
         self.num_servers = num_servers
         self.losses: Losses = losses
         self.faults = faults
@@ -397,6 +399,7 @@ class VirtualComm(Comm):
     def __init__(self, world: World, endpoint: Endpoint, key: str | None = None):
         self.rank = endpoint.rank
         self.size = world.size
+        self.hosts = world.hosts
         self.num_servers = world.num_servers
         self.losses = world.losses
         self.meter = endpoint.meter
