@@ -28,13 +28,33 @@ __all__ = [
 
 
 class ThinwireError(Exception):
-    """Base of every error that thinwire raises on purpose."""
+    """The base class of every error that thinwire raises on purpose.
+
+        try:
+            tw.finish()
+        except tw.ThinwireError as error:
+            print(error)
+
+    Attributes:
+        exit_code: the code with which a command exits after this error.
+    """
 
     exit_code = 1
 
 
 class InputError(ThinwireError, ValueError):
-    """Input that the user can correct: names the key, the value and what is allowed."""
+    """An argument, setting or file is wrong. The message names it and says what is allowed.
+
+    It is also a `ValueError`. A command exits with code 2 after it.
+
+    Example:
+        >>> import thinwire as tw
+        >>> try:
+        ...     tw.load_cluster("ofice")
+        ... except tw.InputError as error:
+        ...     print("office" in str(error))
+        True
+    """
 
     exit_code = 2
 

@@ -218,35 +218,40 @@ class Node:
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """Machines and the network between them.
+    """A description of machines and of the network between them, for plans and simulations.
 
-    A message from `src` to `dst` passes src's egress, the uplink of its site and the downlink of
-    dst's (where the sites differ), the pair's own link where it has a rate, and dst's ingress; it
-    arrives `latency(src, dst)` after it has left.
+    `tw.load_cluster` reads one from a file or a preset. A *node* is a machine, and a *site* is a
+    group of nodes that share one link to the other nodes. Rates are in bytes per second.
+
+    A message from `src` to `dst` passes the egress of `src` and the ingress of `dst`. Between two
+    sites it also passes the first site's uplink and the second's downlink. If the pair has a link
+    with a rate of its own, it passes that too. It arrives `latency(src, dst)` after it has left.
 
     Args:
-        name: for titles.
-        description: one line or more.
-        nodes: at least one; a worker's rank is an index into it.
-        sites: each named by at least one node.
-        default_latency: seconds one way between two nodes that no link describes.
-        links: by (index of source, of destination): paths with a latency or rate of their own.
-        message_overhead: seconds of software for each message, added to its latency.
-        latency_jitter: relative standard deviation of a message's latency, 0 or more and below 1.
-        servers: names of the nodes on which methods' servers run, one after the other; empty: all
-            on the first worker's.
-        measured_links: whether rates are measured payload; if not, plans deduct TCP/IP's headers.
+        name: the name in reports.
+        description: a text of one line or more.
+        nodes: the machines, at least one. A worker's rank is its index here.
+        sites: the sites. Each must have at least one node.
+        default_latency: the one-way latency in seconds, for pairs that aren't in `links`.
+        links: the pairs with a latency or a rate of their own, by (source, destination) index.
+        message_overhead: the seconds that software adds to each message's latency.
+        latency_jitter: the relative standard deviation of a latency, at least 0 and below 1.
+        servers: the names of the nodes that run a method's parameter servers, in turn. If it is
+            empty, all servers run on the first worker's node.
+        measured_links: whether the rates are measured payload rates. If they aren't, plans deduct
+            the headers of TCP/IP.
 
-    >>> cluster = Cluster(
-    ...     name="pair",
-    ...     nodes=tuple(
-    ...         Node(name=name, flops=1e10, memory_rate=8e9, egress=12.5e6, ingress=12.5e6)
-    ...         for name in ("old", "new")
-    ...     ),
-    ...     default_latency=0.0003,
-    ... )
-    >>> cluster.uniform()
-    (0.0003, 12500000.0)
+    Example:
+        >>> cluster = Cluster(
+        ...     name="pair",
+        ...     nodes=tuple(
+        ...         Node(name=name, flops=1e10, memory_rate=8e9, egress=12.5e6, ingress=12.5e6)
+        ...         for name in ("old", "new")
+        ...     ),
+        ...     default_latency=0.0003,
+        ... )
+        >>> cluster.uniform()
+        (0.0003, 12500000.0)
     """
 
     name: str
@@ -309,7 +314,7 @@ class Cluster:
 
     @property
     def size(self) -> int:
-        """Number of nodes."""
+        """The number of nodes."""
         return len(self.nodes)
 
     @cached_property
@@ -318,7 +323,7 @@ class Cluster:
         return tuple(sites.get(node.site) for node in self.nodes)
 
     def latency(self, src: int, dst: int) -> float:
-        """Seconds one way from node to node, software overhead included; 0 within a node."""
+        """Return the one-way latency in seconds, with `message_overhead`; 0 within a node."""
         if src == dst:
             return 0.0
         link = self.links.get((src, dst))
@@ -326,12 +331,13 @@ class Cluster:
         return own + self.message_overhead
 
     def pair_rate(self, src: int, dst: int) -> float | None:
-        """Bytes per second of the pair's own path; None: only what it shares limits it."""
+        """Return the rate of this pair's own link, or None if only shared links limit it."""
         link = self.links.get((src, dst))
         return None if link is None else link.rate
 
     def rate(self, src: int, dst: int) -> float:
-        """Bytes per second from node to node, when nobody else sends: of the thinnest part."""
+        """Return the bytes per second between two nodes on an idle network, which is the rate of
+        the slowest link on the path."""
         uplink, downlink = self.path_sites(src, dst)
         parts = (
             self.nodes[src].egress,
@@ -343,7 +349,7 @@ class Cluster:
         return min(part for part in parts if part is not None)
 
     def rates(self, nodes: Iterable[int]) -> tuple[tuple[float, ...], ...]:
-        """`rate` between these nodes, [src][dst]; infinite from a node to itself."""
+        """Return `rate` for all pairs of these nodes, as [src][dst]; the diagonal is infinite."""
         key = tuple(nodes)
         if key not in self._rates:
             self._rates[key] = tuple(
@@ -356,42 +362,45 @@ class Cluster:
         return {}  # a plan asks for every method
 
     def server_nodes(self, count: int) -> tuple[int, ...] | None:
-        """The nodes of so many servers; None: the first worker's."""
+        """Return the node of each of `count` servers, or None if all run on the first worker's."""
         if not self.servers:
             return None
         places = {node.name: i for i, node in enumerate(self.nodes)}
         return tuple(places[self.servers[i % len(self.servers)]] for i in range(count))
 
     def path_sites(self, src: int, dst: int) -> tuple[Site | None, Site | None]:
-        """The site whose uplink and the site whose downlink a message passes.
+        """Return the site whose uplink a message passes, and the site whose downlink it passes.
 
-        Both are None within one site; one is None where that end stands at no site.
+        Both are None within one site. One is None if the node at that end belongs to no site.
         """
         leaves, enters = self._site_of[src], self._site_of[dst]
         return (None, None) if leaves is enters else (leaves, enters)
 
     def hosts(self, placement: Iterable[int] | None = None) -> tuple[int, ...] | None:
-        """`number_hosts` of workers on these nodes; by default, of one on each node."""
+        """Return, for each worker, the lowest rank on its host; None if no workers share a host.
+
+        `placement` gives each worker's node. By default there is one worker on each node.
+        """
         nodes = range(self.size) if placement is None else placement
         return number_hosts(
             site.name if (site := self._site_of[node]) and site.host else node for node in nodes
         )
 
     def fastest(self) -> int:
-        """Index of the node with the highest nominal rate, the first of equals."""
+        """Return the index of the node that computes fastest; the first one if several tie."""
         return max(range(self.size), key=lambda i: self.nodes[i].rate)
 
     def relative_speeds(self) -> tuple[float, ...]:
-        """Every node's nominal rate over the fastest one's, above 0 and up to 1."""
+        """Return each node's nominal compute speed as a fraction of the fastest node's."""
         top = self.nodes[self.fastest()].rate
         return tuple(node.rate / top for node in self.nodes)
 
     def uniform(self) -> tuple[float, float] | None:
-        """Latency (overhead included) and rate when every pair of nodes has just these.
+        """Return the latency and the rate if all pairs of nodes have the same, and otherwise None.
 
-        None when nodes differ in egress or ingress, a link's own rate or latency differs, a site's
-        line is shared, or rate or latency vary with time: closed forms do not hold there. Compute
-        speeds may differ.
+        The latency includes `message_overhead`. The result is also None if a site's link is shared,
+        or if a rate or a latency varies with time, because closed formulas don't hold there.
+        Compute speeds may differ.
         """
         first = self.nodes[0]
         rate = first.egress
@@ -412,14 +421,14 @@ class Cluster:
         return latencies.pop() + self.message_overhead, rate
 
     def always_there(self) -> Cluster:
-        """The same with no node ever away, as plans see it."""
+        """Return a copy in which no node is ever `away`, as plans assume."""
         return replace(self, nodes=tuple(replace(node, away=()) for node in self.nodes))
 
     def select(self, indices: Iterable[int]) -> Cluster:
-        """The cluster of some of the nodes, in the order given, with what joins them.
+        """Return the cluster of only these nodes, in the given order, with their links and sites.
 
         Raises:
-            InputError: an index that does not exist or comes twice, or none at all.
+            InputError: an index doesn't exist or is repeated, or there is none.
         """
         chosen = list(indices)
         place = {old: new for new, old in enumerate(chosen)}

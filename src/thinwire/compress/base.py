@@ -31,35 +31,47 @@ class Traits:
 
 
 class Codec(ABC):
-    """A compression of vectors, with explicit state.
+    """A compression scheme: it encodes a tensor as a `Packet`, and decodes the packet again.
 
-    A codec holds settings only. What it remembers between calls is in the state that `init` makes:
-    one per vector that is compressed, part of a checkpoint, changed by `encode` alone.
+    A codec holds only settings. Whatever it must remember between calls, such as error feedback,
+    is in a separate state, which `init` creates and only `encode` changes. Keep one state for each
+    tensor that you compress, and save it in checkpoints. A subclass defines all four members.
+
+    Example:
+        >>> from thinwire.compress import topk
+        >>> codec, x = topk(0.5), torch.tensor([3.0, -1.0, -4.0, 1.0])
+        >>> state = codec.init(x)
+        >>> codec.decode(codec.encode(x, state))
+        tensor([ 3.,  0., -4.,  0.])
     """
 
     @property
     @abstractmethod
     def traits(self) -> Traits:
-        """What a method may assume."""
+        """What a method may assume of this codec, such as whether it needs error feedback."""
 
     @abstractmethod
     def init(self, like: torch.Tensor) -> Any:
-        """The state before the first call, for vectors of the size, dtype and device of `like`;
-        None where nothing is remembered."""
+        """Return the initial state for tensors with the size, dtype and device of `like`. A codec
+        without state returns None."""
 
     @abstractmethod
     def encode(self, x: torch.Tensor, state: Any) -> Packet:
-        """Compress a vector.
+        """Compress a tensor into a packet.
 
         Args:
-            x: left alone; its shape counts as flat. Meta gives a packet of the nominal size.
-            state: as made by `init`; changed only when the call succeeds.
+            x: a tensor of any shape, which is not changed. A meta tensor gives a packet of the
+                nominal size.
+            state: the result of `init`. It is updated only if the call succeeds.
         """
 
     @abstractmethod
     def decode(self, packet: Packet) -> torch.Tensor:
-        """What a packet stands for: a new 1-D tensor in main memory (or meta, or where the buffers
-        are if the traits say so). Needs no state, so any rank can do it."""
+        """Decompress a packet into a new 1-D tensor. It needs no state, so any rank can do it.
+
+        The tensor is in main memory, or on the meta device for a meta packet. With
+        `traits.decodes_anywhere`, it is on the device of the packet's buffers.
+        """
 
 
 def decoded(codec: Codec, packet: Packet, like: torch.Tensor) -> torch.Tensor:

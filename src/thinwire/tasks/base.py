@@ -18,18 +18,29 @@ Split: TypeAlias = tuple[torch.Tensor, torch.Tensor]
 
 
 class Task(ABC):
-    """What is learned.
+    """A model with its data and its loss, which thinwire trains in its own loop.
 
-    A task of one's own needs the five abstract methods and a `name`, and is then used as
-    `module:Class`. Its settings are the fields of a frozen dataclass; it is created anew in every
-    process, so that everything in it must follow from them.
+        class Line(tw.Task):
+            name = "line"
+            def train_data(self): return X[:1000], Y[:1000]
+            def test_data(self): return X[1000:], Y[1000:]
+            def model(self): return nn.Linear(8, 1)
+            def loss(self, model, x, y): return F.mse_loss(model(x), y)
+            def evaluate(self, model): return 0.0, self.loss(model, *self.test_data()).item()
+
+    A subclass needs a `name` and these five methods. Commands take it as `--task module:Class`.
+    For a classifier, `thinwire.tasks.AbstractClassification` provides `loss` and `evaluate`.
+
+    If a task has settings, make it a frozen dataclass with the settings as fields. Every process
+    builds the task again, so its data and its model must depend on those fields alone.
 
     Attributes:
-        name: for tables and records.
-        uses_rngs: the global random generators that `loss` draws from (dropout, augmentation), of
-            "torch", "numpy" and "random"; virtual workers keep these apart, and swap them at every
-            gradient. `model` may draw from all three.
-        timing_only: the model lies on the meta device and nothing is computed, only timed.
+        name: the task's name in tables and records.
+        uses_rngs: the global random generators that `loss` uses, as for dropout or augmentation.
+            The choices are "torch", "numpy" and "random". A simulation keeps a separate state of
+            these generators for each worker. `model` may use all three.
+        timing_only: whether the model is on the meta device, so that its steps are timed but not
+            computed.
     """
 
     name: ClassVar[str]
@@ -38,41 +49,41 @@ class Task(ABC):
 
     @abstractmethod
     def train_data(self) -> Split:
-        """The training samples, on the CPU; the same two tensors at each call."""
+        """Return the training inputs and targets: the same two CPU tensors at each call."""
 
     @abstractmethod
     def test_data(self) -> Split:
-        """The test samples, likewise."""
+        """Return the test inputs and targets: the same two CPU tensors at each call."""
 
     @abstractmethod
     def model(self) -> nn.Module:
-        """A fresh model, in training mode, that follows from torch's global seed alone."""
+        """Build a new model in training mode, with randomness only from torch's global seed."""
 
     @abstractmethod
     def loss(self, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-        """The mean loss over the samples of a batch, a scalar with gradient.
+        """Return the mean loss of a batch, as a scalar on which `backward` can be called.
 
-        A mean, not a sum: workers with different batches are averaged by their sample counts.
+        It must not be a sum, because thinwire weights each worker's gradient by its batch size.
         """
 
     @abstractmethod
     def evaluate(self, model: nn.Module) -> tuple[float, float]:
-        """Accuracy in 0..1 and mean loss on the test data.
+        """Return the accuracy, from 0 to 1, and the mean loss on the test data.
 
-        Leaves parameters, buffers, the modules' modes and all random generators as they were.
+        It must not change parameters, buffers, the modules' modes or any random generator.
         """
 
     @property
     def num_train(self) -> int:
-        """Number of training samples."""
+        """The number of training samples."""
         return len(self.train_data()[1])
 
     @property
     def flops_per_sample(self) -> float:
-        """Floating-point operations of the forward pass of one sample, two per multiply-add.
+        """The floating-point operations of one sample's forward pass; a multiply-add counts two.
 
-        Counted by torch on meta tensors: matrix products and convolutions only, no arithmetic is
-        done and no random number drawn. A backward pass takes about twice as many.
+        torch counts the matrix products and convolutions on meta tensors, so nothing is computed
+        and no random number is drawn. A backward pass takes about twice as many operations.
         """
         return self._flops_per_sample
 

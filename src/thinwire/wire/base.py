@@ -44,13 +44,19 @@ def as_tag(value: Any) -> Any:
 
 
 class Work(msgspec.Struct, frozen=True):
-    """Computation to be charged to a node; the parts add up.
+    """An amount of computation, for which a simulated machine needs time.
+
+        w.comm.spend(tw.Work(memory_bytes=8 * w.params.numel()))  # read and write each float32
+
+    A method uses it to declare work of its own, such as compression. The times of `flops`,
+    `memory_bytes` and `elapsed` add up.
 
     Args:
-        flops: floating-point operations, run at the node's effective rate.
-        memory_bytes: bytes read and written by memory-bound kernels, run at its memory rate.
-        kind: a key of `passes.KERNELS`: the node may do these bytes at a rate of their own.
-        elapsed: seconds on the node's own clock at its nominal speed, as measured there.
+        flops: floating-point operations, which run at the machine's effective FLOP/s.
+        memory_bytes: bytes that memory-bound kernels read and write, at the machine's memory rate.
+        elapsed: seconds that were measured on that machine at its nominal speed.
+        kind: the kind of memory-bound kernel, such as "select" or "merge". The machine's
+            `kernel_rates` may give that kind its own rate. `passes.KERNELS` lists the kinds.
     """
 
     flops: float = 0.0
@@ -141,23 +147,39 @@ class Task(ABC):
 
 
 class Comm(ABC):
-    """The endpoint of one program.
+    """A communicator: one rank's point-to-point messages, on a real or a simulated network.
+
+    A method finds it as `w.comm`. `post` is a non-blocking send, and `wait` is a blocking receive.
+    An *endpoint* is the address of a worker (0 to `size` - 1) or of a server (`size` and up).
+    Packets between two endpoints with the same tag arrive in the order in which they were sent.
 
     Attributes:
-        rank: this endpoint.
-        size: number of workers.
-        num_servers: number of servers; their endpoints follow the workers'.
+        rank: this endpoint's number.
+        size: the number of workers.
+        num_servers: the number of servers.
         hosts: for each worker, the lowest rank on its host; None if no two workers share a host.
-            Alike on all ranks, since collectives choose their routes by it.
-        losses: `strict` or `elastic`.
-        meter: what this endpoint sent, received and waited.
-        step: where the program is, set by it; errors and injected faults name it.
-        simulated: whether time is virtual, so that computation must be charged by `spend`.
-        in_hook: set while a hook of the backward pass is called after it, on the virtual cluster:
-            a wait raises, as it does on the real wire.
-        meetings: where the workers of one process may leave things for each other, so that a
-            collective's arithmetic is done once; None where they share no memory.
-        phases: where this program's time goes; None where nobody counts.
+            It is equal on all ranks, because collectives choose their routes by it.
+        losses: what happens when a rank dies. With "strict", every wait raises `PeerDiedError`.
+            With "elastic", a wait returns an arrival whose `packet` is None.
+        meter: counts the bytes that this endpoint sent and received, and the time that it waited.
+        step: the current training step, which the program sets. Errors and injected faults use it.
+        simulated: whether time is simulated, so that computation takes time only through `spend`.
+        in_hook: whether a simulation is calling a backward hook. A wait then raises an error, as
+            it does on a real network.
+        meetings: a dict that all workers of one process share, so that they compute the result of
+            a collective only once. It is None if the workers share no memory.
+        phases: the time spent in each phase, or None if that isn't recorded.
+
+    Example:
+        >>> import torch
+        >>> from thinwire.cluster import load_cluster
+        >>> from thinwire.wire.virtual import World
+        >>> def program(comm):
+        ...     other = 1 - comm.rank
+        ...     comm.post(other, Packet.of(torch.tensor([comm.rank])), "hello")
+        ...     return comm.wait(other, "hello").packet.buffers[0].item()
+        >>> World(load_cluster("office").select([0, 1])).run(program)
+        [1, 0]
     """
 
     simulated: bool = False
@@ -174,51 +196,49 @@ class Comm(ABC):
 
     @abstractmethod
     def now(self) -> float:
-        """Seconds since the run began: virtual, or of a monotonic clock."""
+        """Return the seconds since the run began, in simulated time or on a monotonic clock."""
 
     @abstractmethod
     def post(
         self, dst: int, packet: Packet, tag: Tag = 0, *, after: Posted | None = None
     ) -> Posted:
-        """Hand a packet to the wire; never blocks. Its buffers must not be written any more.
+        """Send a packet without blocking. Don't write to its buffers afterwards.
 
-        Packets to different peers share this node's link. A program that wants one to go first
-        (the far half of a tree, the urgent layer) says so with `after`.
+        Packets to different peers share this machine's link. To give one packet priority, pass
+        the result of its `post` as `after` for the others.
 
         Args:
-            dst: endpoint, 0..size+num_servers-1, not this one.
-            packet: what travels.
-            tag: what the receiver waits for.
-            after: this packet starts to leave only when that one has left this node.
+            dst: the receiver's endpoint, which must not be this one.
+            packet: the message.
+            tag: a label that the receiver passes to `wait`.
+            after: an earlier post. This packet starts only when that one has left this machine.
 
         Raises:
-            InputError: a destination that does not exist.
+            InputError: the receiver doesn't exist.
         """
 
     @abstractmethod
     def wait(self, src: int = ANY, tag: Tag = 0, deadline: float | None = None) -> Arrival:
-        """Block until a packet with this tag has come.
+        """Receive a packet with this tag, and return it as `.packet` beside `.src`. Blocks.
 
         Args:
-            src: endpoint or `ANY` (the earliest arrival wins).
-            tag: what the sender gave.
-            deadline: seconds from now; None is the wire's own limit (virtual: none, since a
-                deadlock is detected; real: the run's `deadline`).
+            src: the sender's endpoint, or `ANY` for the packet that arrives first.
+            tag: the tag that the sender gave to `post`.
+            deadline: a timeout in seconds. With None, a real network uses the run's `deadline`. A
+                simulation then has no timeout, because it detects deadlocks.
 
         Raises:
-            DeadlineError: nothing came in time.
-            PeerDiedError: a peer died (strict losses).
-            PeerFinishedError: the awaited peers have finished without sending it.
-            WaitInBackwardError: called inside an autograd hook.
+            DeadlineError: nothing arrived in time.
+            PeerDiedError: a peer died, and `losses` is "strict".
+            PeerFinishedError: the awaited peers have finished without sending the packet.
+            WaitInBackwardError: the call is inside an autograd hook.
         """
 
     def play(self, moves: Sequence[Move], tag: Tag) -> None:
-        """Post and wait as told, dropping what comes: for those who need only the time it takes.
+        """Run a fixed list of sends and receives to time it, and discard what arrives. Blocks.
 
-        Strict losses only, for a departure would be dropped, too.
-
-        Raises:
-            as `wait`.
+        Use it only if `losses` is "strict", because it would discard a peer's departure too. It
+        raises the errors of `wait`.
         """
         posted: dict[int, Posted] = {}
         for i, move in enumerate(moves):
@@ -228,47 +248,56 @@ class Comm(ABC):
                 posted[i] = self.post(move.peer, move.packet, tag, after=posted.get(move.after))
 
     def depend_on(self, ranks: Sequence[int]) -> None:
-        """Under elastic losses: once one of these ranks has left, every wait of this endpoint that
-        finds no packet gives that departure, whomever it waits for. Holds until the next call."""
+        """Interrupt this endpoint's waits if one of `ranks` leaves an elastic run.
+
+        Any wait that finds no packet then returns that departure, whichever peer it waits for.
+        That holds until the next call.
+        """
         raise NotImplementedError
 
     def sleep(self, seconds: float) -> None:
-        """Let time pass without computing."""
+        """Sleep for that many seconds, in simulated or in real time."""
         time.sleep(seconds)
 
     def until(self, done: Callable[[], bool]) -> None:
-        """Block until something has happened that no packet tells of, such as a copy from an
-        accelerator. Other programs of the same thread go on meanwhile; virtual time doesn't."""
+        """Block until `done()` is true, such as when a copy from an accelerator has finished.
+
+        Other programs in the same thread continue meanwhile. No simulated time passes.
+        """
         while not done():
             time.sleep(LOOK)
 
     @abstractmethod
     def spend(self, work: Work) -> None:
-        """Charge computation to this node: virtual time passes, contending with whatever else
-        the node computes; on the real wire nothing happens, for the work itself took the time.
-        Inside an autograd hook it only charges, without suspending."""
+        """Advance simulated time by what `work` takes on this machine; a real run ignores it.
+
+        The work shares the processor with whatever else the machine computes. Inside an autograd
+        hook, the time is charged without suspending the program.
+        """
 
     def phase(self, name: str) -> AbstractContextManager[None]:
-        """A block whose time is counted as a phase's: what is spent in it on the virtual cluster,
-        what it takes on the real wire. Posts and waits in it count as "send" and "wait", and an
-        inner block as its own phase.
+        """Return a `with` block whose time the run's record counts under the phase `name`.
+
+        Posts and waits in the block count as "send" and "wait". An inner block counts as its own
+        phase. A simulation counts the work that is passed to `spend` in the block.
 
         Args:
-            name: a key of `thinwire._base.phases.PHASES`.
+            name: a key of `thinwire._base.phases.PHASES`, such as "select", "encode" or "merge".
 
         Raises:
-            InputError: no such phase.
+            InputError: there is no such phase.
         """
         return within(self.phases, name)
 
     @abstractmethod
     def start(self, program: Callable[[Comm], Any], key: str) -> Task:
-        """Run `program(comm)` beside the caller, on an endpoint of the same rank whose tags live
-        under `key`.
+        """Run `program(comm)` concurrently, and return a handle whose `wait()` gives its result.
+
+        The program gets a communicator with the same rank, and with tags of its own.
 
         Args:
-            program: may block on its comm; runs without gradients; must not draw from global
-                random generators.
-            key: equal on all ranks for tasks that talk to each other; unique among this rank's
-                running tasks.
+            program: a function that may block on its communicator. It runs without gradients, and
+                must not use the global random generators.
+            key: the program's name. Programs that talk to each other must have the same key, and
+                no two running programs of one rank may have the same.
         """

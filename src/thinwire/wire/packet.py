@@ -73,14 +73,21 @@ def header_nbytes(num_buffers: int) -> int:
 
 
 class Packet(msgspec.Struct, frozen=True, eq=False):
-    """Typed buffers under a declared header.
+    """A message between two ranks: flat tensors with a small header.
+
+    Create one with `Packet.of`, and send it with `Comm.post`.
 
     Args:
-        buffers: 1-D contiguous tensors of any dtype in `DTYPES`; meta tensors stand for their
-            size in timing-only runs and never reach a real wire.
-        kind: a name in `KINDS`.
-        step: where the sender is, 0..2^32-1.
-        layer: index into the layer table, or -1 for the whole model.
+        buffers: contiguous 1-D tensors, each of a dtype in `DTYPES`. A simulation that only times
+            a run uses meta tensors, which can't be sent over a real network.
+        kind: a label from `KINDS`, such as "dense", "sparse" or "user".
+        step: the sender's training step, from 0 to 2^32 - 1.
+        layer: the index of the layer that the tensors belong to, or -1 for the whole model.
+
+    Example:
+        >>> packet = Packet.of(torch.ones(2, 3))
+        >>> packet.buffers[0].shape, packet.payload_nbytes, packet.nbytes
+        (torch.Size([6]), 24, 48)
     """
 
     buffers: tuple[torch.Tensor, ...]
@@ -91,15 +98,15 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
 
     @staticmethod
     def of(*tensors: torch.Tensor, kind: str = "user", step: int = 0, layer: int = -1) -> Packet:
-        """A packet of private copies, so that the caller may go on writing into its tensors. Those
-        of tensors on an accelerator are in main memory."""
+        """Make a packet from flattened copies of the tensors, so the caller may keep changing the
+        tensors. Tensors on an accelerator are copied to main memory."""
         flat = [t.detach().reshape(-1) for t in tensors]
         copies = [x if on_accelerator(x) else x.clone() for x in flat]
         return Packet(to_host(*copies), kind, step, layer)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the header and the buffers."""
+        """The packet's size in bytes, with its header. All traffic is counted by this number."""
         if self._nbytes < 0:
             total = _HEAD.size + _BUFFER.size * len(self.buffers)
             for buffer in self.buffers:
@@ -109,16 +116,16 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def payload_nbytes(self) -> int:
-        """Bytes of the buffers alone."""
+        """The size of the buffers in bytes, without the header."""
         return self.nbytes - header_nbytes(len(self.buffers))
 
     @property
     def is_meta(self) -> bool:
-        """Whether the packet stands for its size only."""
+        """Whether a buffer is a meta tensor, so that the packet has a size but no values."""
         return any(buffer.is_meta for buffer in self.buffers)
 
     def header(self) -> bytes:
-        """The header as it travels."""
+        """Serialize the header."""
         if self.kind not in KINDS:
             raise InputError(f"packet kind = {self.kind!r}; valid: {', '.join(KINDS)}")
         kind, buffers = KINDS[self.kind], self.buffers
@@ -135,10 +142,11 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
         return b"".join(parts)
 
     def small(self, limit: int) -> bytes | None:
-        """The one buffer's length in 8 bytes, the header and the buffer in one piece.
+        """Serialize a packet of one small buffer into a single string of bytes.
 
-        None where there are more buffers, or more bytes than `limit`, or something that `frames`
-        must copy or refuse.
+        The string holds the buffer's length in 8 bytes, the header and the buffer. The result is
+        None for several buffers, for more than `limit` bytes, and for a buffer that `frames` would
+        have to copy or refuse.
         """
         if len(self.buffers) != 1:
             return None
@@ -153,7 +161,8 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
         return head + ctypes.string_at(buffer.data_ptr(), nbytes)
 
     def frames(self) -> list[bytes | memoryview]:
-        """Header and buffers as the frames of one message; large CPU buffers are not copied."""
+        """Serialize the packet into one frame for the header and one for each buffer. Large CPU
+        buffers are not copied."""
         frames: list[bytes | memoryview] = [self.header()]
         for buffer in to_host(*self.buffers):
             frames.append(_as_bytes(buffer))
@@ -161,10 +170,10 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
 
     @staticmethod
     def read_small(data: bytearray, start: int, end: int) -> Packet | None:
-        """The packet whose `small` begins at `start`, its buffer copied.
+        """Deserialize the output of `small` from `data[start:end]`, and copy its buffer.
 
-        None where not all of it lies before `end`, or where `from_frames` must say what is wrong
-        with it.
+        The result is None if the packet is incomplete or malformed. `from_frames` says what is
+        wrong with a malformed one.
         """
         nbytes, magic, version, kind, step, layer, num_buffers, code, low, high = (
             _SIZED.unpack_from(data, start)
@@ -182,11 +191,12 @@ class Packet(msgspec.Struct, frozen=True, eq=False):
 
     @staticmethod
     def from_frames(frames: Sequence[bytes | memoryview]) -> Packet:
-        """The packet that `frames` gave; buffers are views of the frames, which must be writable
-        or never written.
+        """Deserialize the output of `frames`.
+
+        The buffers are views of the frames. If the frames are read-only, don't write to them.
 
         Raises:
-            InputError: frames that are not a packet of this version, naming what differs.
+            InputError: the frames are not a packet of this version. The message says what differs.
         """
         dtypes, kind, step, layer = read_header(frames[0], list(map(len, frames[1:])))
         buffers = [

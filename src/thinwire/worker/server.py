@@ -59,14 +59,20 @@ class Taken:
 
 
 class Server(Training):
-    """What `Method.server` is given: a replica that gets its directions from workers.
+    """A parameter server's model, optimizer and messages: the argument of `Method.server`.
+
+        def server(self, s):  # asynchronous SGD; each worker sends a gradient in each step
+            for _ in range(s.plan.steps * s.size):
+                rank, gradient = s.receive(tag="gradient")
+                s.apply(gradient)
+                s.send(rank, s.params, "model")
 
     Attributes:
-        rank: its endpoint, `size` and up.
-        size: number of workers.
-        comm: the seam.
-        plan: how much there is to do.
-        taken: what has come from each worker.
+        rank: the server's endpoint. The first server has the number `size`.
+        size: the number of workers.
+        comm: the communicator.
+        plan: the run's number of steps, batch size and optimizer settings.
+        taken: the number of updates from each worker, and their staleness.
     """
 
     def __init__(self, comm: Comm, replica: Trainee):
@@ -86,17 +92,18 @@ class Server(Training):
         *more: torch.Tensor,
         **numbers: float,
     ) -> None:
-        """See `Training`."""
+        """Send a copy of `x` to a worker or a server, without blocking. Further tensors and named
+        numbers travel in the same message."""
         if x.numel():
             self.taken.gave(endpoint)
         super().send(endpoint, x, tag, *more, **numbers)
 
     def now(self) -> float:
-        """See `Comm.now`."""
+        """Return the seconds since the run began, in simulated time or on a monotonic clock."""
         return self.comm.now()
 
     def spend(self, work: Work) -> None:
-        """See `Comm.spend`."""
+        """Advance simulated time by what `work` takes on this machine; a real run ignores it."""
         self.comm.spend(work)
 
     def _came(self, found: Received) -> None:
@@ -104,11 +111,11 @@ class Server(Training):
             self.taken.took(found[0])
 
     def evaluate(self, samples: int, *, final: bool = False) -> None:
-        """Test the server's model if an evaluation is due.
+        """Evaluate the server's model, if an evaluation is due.
 
         Args:
-            samples: training samples of all workers that the model has learnt from.
-            final: it is due anyway.
+            samples: how many samples of all workers the model has been trained on.
+            final: evaluate in any case, as at the end of the training.
         """
         steps = samples // self.plan.global_batch
         self.comm.step = self.replica.done = steps

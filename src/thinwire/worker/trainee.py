@@ -94,21 +94,21 @@ class Training:
 
     @property
     def lr(self) -> float:
-        """The learning rate of the next step; in somebody's own loop their optimizer's."""
+        """The learning rate of the next step. In a user's loop, it is that of their optimizer."""
         return self.replica.lr
 
     @property
     def params(self) -> torch.Tensor:
-        """All parameters as one vector (P,), shared with the model; written in place."""
+        """All trained parameters as one flat tensor. Writing to it changes the model."""
         return self.replica.params
 
     def apply(self, direction: torch.Tensor) -> None:
-        """See `Replica.apply`: one step of the run's optimizer."""
+        """Take one step of the run's optimizer, with the flat tensor `direction` as gradient."""
         self.replica.apply(direction)
 
     @property
     def parts(self) -> tuple[slice, ...]:
-        """Where each server's part of the parameters lies, for methods that divide them."""
+        """The slice of `params` that each server holds, for methods that shard the model."""
         count, numel = max(1, self.comm.num_servers), self.params.numel()
         ends = [numel * i // count for i in range(count + 1)]
         return tuple(slice(a, b) for a, b in itertools.pairwise(ends))
@@ -124,23 +124,23 @@ class Training:
         name: str = "momentum",
         ranks: OverRanks | None = None,
     ) -> OwnOptimizer:
-        """SGD for a vector of the method's own, beside the run's optimizer: for outer steps, or for
-        a local model. Called before the first batch.
+        """Create a second SGD optimizer for a flat tensor of the method, such as an outer
+        optimizer. Call it before the first batch.
 
             outer = w.optimizer(start, lr=0.7, momentum=0.9, nesterov=True)
             outer.apply(start - mean)  # steps `start`
 
         Args:
-            params: (P,), stepped in place.
-            lr: its learning rate; None follows the run's.
-            momentum: 0 <= momentum < 1; one more vector of memory.
-            nesterov: whether it looks ahead.
+            params: the flat tensor, which is updated in place.
+            lr: the learning rate. None follows the run's learning rate.
+            momentum: at least 0 and below 1. A momentum needs memory for one more such tensor.
+            nesterov: whether to use Nesterov momentum.
             weight_decay: at least 0.
-            name: under which `state` keeps the momentum; another for each optimizer that has one.
-            ranks: see `Worker.remember`.
+            name: the momentum's name in `state`. Each optimizer with momentum needs its own name.
+            ranks: how the momentum resumes on another number of ranks; see `Worker.remember`.
 
         Raises:
-            InputError: a value out of its range.
+            InputError: a value is out of its range.
         """
         Optimizer(lr=1.0 if lr is None else lr, momentum=momentum, weight_decay=weight_decay)
         if nesterov and not momentum:
@@ -154,24 +154,25 @@ class Training:
     def remember(
         self, name: str, tensor: torch.Tensor, ranks: OverRanks | None = None
     ) -> torch.Tensor:
-        """Keep a tensor in `state`."""
+        """Store a tensor in `state` under `name`, and return it."""
         setattr(self.state, name, tensor)
         return tensor
 
     def remember_zeros(
         self, name: str, like: torch.Tensor, ranks: OverRanks | None = None
     ) -> torch.Tensor:
-        """Keep zeros in `state`."""
+        """Store `torch.zeros_like(like)` in `state` under `name`, and return it."""
         return self.remember(name, torch.zeros_like(like), ranks)
 
     def log(self, **values: float) -> None:
-        """Put numbers into the run record: the report draws them, by worker and server."""
+        """Write numbers to the run's record. The report plots them for each worker and server."""
         self.replica.log({key: float(value) for key, value in values.items()})
 
     def phase(self, name: str) -> contextlib.AbstractContextManager[None]:
-        """A block whose time the record counts as a phase's ("select", "encode", "merge" ...), see
-        `Comm.phase`. Gradients, collectives, sending, waiting and `apply` are counted by
-        themselves."""
+        """Return a `with` block whose time counts under a phase, such as "select" or "encode".
+
+        Gradients, collectives, sending, waiting and `apply` are counted without such a block.
+        """
         return self.comm.phase(name)
 
     def send(
@@ -182,7 +183,8 @@ class Training:
         *more: torch.Tensor,
         **numbers: float,
     ) -> None:
-        """Post a copy of a tensor, of more tensors and of numbers, in one message; never blocks."""
+        """Send a copy of `x` to a worker or a server, without blocking. Further tensors and named
+        numbers travel in the same message."""
         with self.phase("send"):
             self.comm.post(endpoint, _message(self.comm.step, (x, *more), numbers), tag)
 
@@ -197,14 +199,17 @@ class Training:
     def receive(
         self, endpoint: int = ANY, tag: Tag = "send", *, until: float | None = None
     ) -> Received | None:
-        """Who has sent the next message with this tag, and its tensor (1-D). Blocks.
+        """Receive the next message with this tag, and return its sender and its flat tensor.
+        Blocks.
 
             rank, gradient = s.receive(tag="gradient")
 
+        The result also has all of the message's `.tensors` and `.numbers`.
+
         Args:
-            endpoint: from whom; `ANY` for whoever comes first.
-            tag: that it was sent with.
-            until: a moment of `comm.now()` at which the wait ends, with None.
+            endpoint: the sender, or `ANY` for the message that arrives first.
+            tag: the tag that the sender gave to `send`.
+            until: a time of `comm.now()`. If nothing has arrived by then, the result is None.
         """
         try:
             left = None if until is None else max(0.0, until - self.comm.now())

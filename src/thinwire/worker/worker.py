@@ -86,21 +86,29 @@ class _HasModel(Protocol):
 
 
 class Worker(Training):
-    """What `Method.worker` is given.
+    """One rank's model, batches and collectives: the argument of `Method.worker`.
+
+        def worker(self, w):  # synchronous SGD
+            for batch in w.batches():
+                gradient = w.gradient(batch) * batch.weight
+                w.apply(w.all_reduce(gradient))
+
+    Parameters and gradients are flat tensors. The same code trains a task or a user's script, on
+    real or on simulated machines.
 
     Attributes:
-        rank: 0..size-1.
-        size: number of workers.
-        comm: the seam; most methods need only the thin forwards below.
-        rng: this rank's generator (torch, CPU).
-        shared_rng: a generator in the same state on every rank.
-        state: where a method keeps what must outlive a step.
-        over_ranks: what the method has said of each tensor that it remembers.
-        models: names in `state` of what `remember_model` has made.
-        begun: batches that it has been given.
-        ahead: see `keep_pace`.
-        before_step: called on all workers with the steps of the plan that are done, wherever a
-            run could be resumed; may block.
+        rank: this worker's number, from 0 to `size` - 1.
+        size: the number of workers.
+        comm: the communicator. Most methods need only the worker's own functions.
+        rng: a torch generator on the CPU that differs between the ranks.
+        shared_rng: a torch generator that is seeded equally on all ranks.
+        state: a namespace for what the method keeps between steps.
+        over_ranks: the argument `ranks` of each remembered tensor, by name.
+        models: the names of the tensors that `remember_model` has put into `state`.
+        begun: how many batches this worker has been given.
+        ahead: the argument `ahead` of the last call of `keep_pace`.
+        before_step: a function that is called on all workers wherever a checkpoint is possible,
+            with the number of finished steps. It may block.
     """
 
     before_step: Callable[[int], None] | None = None
@@ -133,28 +141,28 @@ class Worker(Training):
 
     @property
     def loss(self) -> float:
-        """Of the batch whose gradient was taken last; in somebody's own loop what they have given
-        to `thinwire.log`, NaN without."""
+        """The loss of the last batch. In a user's loop, it is what they passed to `tw.log`, or NaN
+        if they passed none."""
         return self.replica.loss
 
     @property
     def plan(self) -> Plan:
-        """How much there is to do."""
+        """The run's number of steps, batch sizes and optimizer settings, equal on all workers."""
         return self.replica.plan
 
     @property
     def layers(self) -> tuple[Layer, ...]:
-        """The layer table of `params`."""
+        """Each parameter's name, shape and position in `params`."""
         return self.replica.layers
 
     @property
     def model(self) -> torch.nn.Module | None:
-        """The module that is trained; None where only a vector is."""
+        """The module that is trained, or None if only a flat tensor is trained."""
         return self.replica.flat.model if isinstance(self.replica, _HasModel) else None
 
     @property
     def stream(self) -> Samples | None:
-        """The order of a task's samples; None in a user's loop."""
+        """The order of a task's samples, or None in a user's loop."""
         return self._stream
 
     @property
@@ -167,23 +175,23 @@ class Worker(Training):
 
     @property
     def steps(self) -> int:
-        """Steps done; not from zero where a run is gone on with."""
+        """The number of finished steps, including those before a resume."""
         return self._steps
 
     def remember(
         self, name: str, tensor: torch.Tensor, ranks: OverRanks | None = None
     ) -> torch.Tensor:
-        """Keep a tensor in `state`, where checkpoints look; called before the first batch.
+        """Add a tensor to `state` and to checkpoints. Call it before the first batch.
 
         Args:
-            name: of the attribute.
-            tensor: as it is at the beginning; to be written in place from then on.
-            ranks: how a run is gone on with on another number of ranks: a "sum" stays the same (an
-                error memory), what is "alike" is taken over, and what is a rank's "own" begins
-                anew. None: not at all.
+            name: the tensor's name in `state`.
+            tensor: its initial values. Update it only in place from then on.
+            ranks: how to resume on another number of ranks. "sum" preserves the sum over the ranks,
+                as error feedback needs. "alike" copies a tensor that is equal on all ranks. "own"
+                starts from the initial values again. With None, the number of ranks can't change.
 
         Returns:
-            The tensor, with the values that it had where a run is gone on with.
+            The same tensor. In a resumed run it holds the saved values.
         """
         self.over_ranks[name] = ranks
         before = getattr(self.state, name, None)
@@ -195,13 +203,13 @@ class Worker(Training):
     def remember_by_layer(
         self, name: str, tensor: torch.Tensor, sizes: Mapping[str, int], ranks: OverRanks | None
     ) -> torch.Tensor:
-        """As `remember`, for a vector that isn't laid out like the parameters.
+        """Like `remember`, for a tensor that has a piece of any size for each of some layers.
 
         Args:
-            name: of the attribute.
-            tensor: one piece for each of some layers. The piece of a layer that is unfrozen later
-                starts with its values here.
-            sizes: of the pieces in their order, by the layer's name.
+            name: the tensor's name in `state`.
+            tensor: the pieces, concatenated. The piece of a layer that is unfrozen later starts
+                with its values here.
+            sizes: each piece's number of elements by its layer's name, in the order of the pieces.
             ranks: see `remember`.
         """
         self.by_layer[name] = sizes
@@ -214,20 +222,20 @@ class Worker(Training):
     def remember_zeros(
         self, name: str, like: torch.Tensor, ranks: OverRanks | None = None
     ) -> torch.Tensor:
-        """As `remember` of `torch.zeros_like(like)`; a restart in place allocates nothing."""
+        """Like `remember`, for `torch.zeros_like(like)`. A restart in place reuses the memory."""
         kept = self._reusable.get(name)
         return self.remember(name, torch.zeros_like(like) if kept is None else kept, ranks)
 
     def remember_model(self, name: str, *, on_host: bool = False) -> torch.Tensor:
-        """Remember a copy of the parameters that the method keeps alike on all ranks, such as the
-        global model of an outer optimizer; in float32 for a model of half precision.
+        """Remember a copy of the parameters that the method keeps equal on all ranks, such as the
+        global model of an outer optimizer. A model in half precision is copied to float32.
 
-        Unlike a clone it gets the weights that a user's loop loads before its first step, and those
-        of layers that are unfrozen later.
+        Unlike a clone, the copy gets the weights that a user's loop loads before its first step,
+        and those of layers that are unfrozen later.
 
         Args:
-            name: of the attribute in `state`.
-            on_host: keep it in host memory, also where the parameters are on an accelerator.
+            name: the copy's name in `state`.
+            on_host: keep the copy in main memory, even if the parameters are on an accelerator.
         """
         self.models.append(name)
         if name in self._reusable:
@@ -239,27 +247,28 @@ class Worker(Training):
     def resume(
         self, steps: int, state: Mapping[str, torch.Tensor], *, in_place: bool = False
     ) -> None:
-        """Begin where another run was; called before the program.
+        """Restore a saved state. thinwire calls this before it starts `Method.worker`.
 
         Args:
-            steps: that it had done.
-            state: what it remembered.
-            in_place: the tensors are those of this rank's ended program, and need no copy.
+            steps: the number of finished steps.
+            state: the remembered tensors, by name.
+            in_place: reuse the tensors without a copy, because they belong to this rank's previous
+                run of the method.
         """
         self._reusable = state if in_place else {}
         self._steps = steps
         self.state = SimpleNamespace(**state)
 
     def batches(self, steps: float | None = None) -> Iterator[Batch]:
-        """This worker's part of each step, then the end.
+        """Iterate over this worker's batches, one for each step.
 
-        The parts of one step are, over all workers, exactly the next global batch of the seeded
-        data order, whatever the number of workers. In somebody's own loop they are what that loop
-        makes of them, and may end sooner than asked.
+        In a task, the workers' batches of one step make up the next global batch, which doesn't
+        depend on the number of workers. In a user's loop, a batch stands for one iteration of that
+        loop, so the batches may end sooner than asked.
 
         Args:
-            steps: how many more; by default the rest of the plan's. `math.inf` for a worker that
-                is told when to stop.
+            steps: how many more batches to yield; by default the rest of the training. Pass
+                `math.inf` if a server tells the worker when to stop.
         """
         plan = self.plan
         own = plan.evaluate_at == "batch" and self.rank == 0
@@ -284,21 +293,22 @@ class Worker(Training):
             self._steps += 1
 
     def keep_pace(self, done: int, own: int, ahead: tuple[int, int]) -> None:
-        """Mark a point for checkpoints, in a method whose workers take unlike numbers of steps.
-        All call it alike, first before their first batch. A resumed program begins with `steps`
-        equal to `done`. May block.
+        """Mark a point where a checkpoint is possible, if workers take unequal numbers of steps.
+
+        All workers must call it at the same points, and first before their first batch. A resumed
+        method begins with `steps` equal to `done`. It may block.
 
         Args:
-            done: steps of the plan.
-            own: steps that this worker has taken by then.
-            ahead: the same two until the next such point.
+            done: how many global steps are finished.
+            own: how many steps this worker has taken.
+            ahead: the global steps and this worker's steps from here to the next such point.
         """
         self.ahead, self._steps, self._said = ahead, own, (done, own)
         if self.before_step is not None:
             self.before_step(done)
 
     def batch_of(self, rank: int, step: int) -> Batch:
-        """Any worker's part of any step, counted from 0: for methods that compute parts twice.
+        """Return any worker's batch of any step, counted from 0, as gradient coding needs.
 
         Raises:
             InputError: each worker has data of its own.
@@ -311,8 +321,8 @@ class Worker(Training):
         return self.replica.batch_of(rank, step, self._stream)
 
     def finish(self) -> None:
-        """Called when the method has returned: test the model as it left it, where `batches` did
-        the testing. Not at the last batch, since a method may apply a last direction after it."""
+        """Do the final evaluation, unless the method evaluates by itself. thinwire calls this
+        after `Method.worker` returns, since a method may update the model after its last batch."""
         if self.plan.evaluate_at == "batch" and self.rank == 0:
             steps = self._steps
             self.replica.evaluate(steps, steps * self.plan.global_batch, final=True)
@@ -323,24 +333,32 @@ class Worker(Training):
         before_layer: Callable[[int], None] | None = None,
         on_layer: Callable[[int, torch.Tensor], None] | None = None,
     ) -> torch.Tensor:
-        """See `Replica.gradient`."""
+        """Compute a batch's mean gradient as a flat tensor, which the next call overwrites.
+
+        Args:
+            batch: a batch from `batches`.
+            before_layer: called with a layer's index before the forward pass uses that layer. It
+                may block.
+            on_layer: called during the backward pass with a layer's index and a flat view of its
+                gradient. It may call `post`, `start` and `spend` of `comm`, but must not block.
+        """
         return self.replica.gradient(batch, before_layer, on_layer)
 
     def wait_and_apply(self, direction: torch.Tensor, wait: Callable[[int], None]) -> None:
-        """As `apply`, while parts of the direction are still on their way. May block.
+        """Like `apply`, for a gradient whose layers are still arriving. It may block.
 
-        A replica waits for each layer's part, and steps that layer, only when the next forward pass
-        comes to it, so that what arrives late is hidden behind the layers before it. Whoever reads
-        `params` or tests the model before that waits, too. In somebody's own loop the optimizer
-        steps as a whole, so all of it is waited for here.
+        In a task, each layer is waited for and updated only when the next forward pass reaches it,
+        so the transfer overlaps with that pass. Reading `params` or evaluating waits for all
+        layers. A user's optimizer updates all layers at once, so in a user's loop this call waits
+        for all of them.
 
         Args:
-            direction: gradient-like vector (P,); belongs to the update until that is done. The next
+            direction: the flat gradient. Don't change it until the update is done. The next
                 gradient may be written into it.
-            wait: blocks until a layer's part, given by its index, is there.
+            wait: takes a layer's index, and blocks until that layer's part has arrived.
 
         Raises:
-            InputError: a vector of another size, or `apply` was used before.
+            InputError: the tensor has the wrong size, or the method has already used `apply`.
         """
         if isinstance(self.replica, Layered):
             self.replica.apply_late(direction, wait)
@@ -350,25 +368,25 @@ class Worker(Training):
         self.apply(direction)
 
     def wait_applied(self) -> None:
-        """Block until every update has been taken: at the end of a program that has used
-        `wait_and_apply`."""
+        """Block until all updates of `wait_and_apply` are done. Call it at the method's end."""
         if isinstance(self.replica, Layered):
             self.replica.wait_applied()
 
     def progress(self, samples: float) -> None:
-        """Say how many samples all workers have used together, for methods whose workers take
-        unlike numbers of steps: the learning rate falls by it."""
+        """Advance the learning-rate schedule to `samples`, the total of all workers. Call it if
+        the workers take unequal numbers of steps."""
         self.replica.done = int(samples // self.plan.global_batch)
         self._said = self.replica.done, self._steps
 
     def evaluate(self, steps: int, *, of: Literal["rank 0", "mean"] = "rank 0") -> None:
-        """Test the model if an evaluation is due; for methods with `evaluate_at = "call"`.
+        """Evaluate the model if an evaluation is due, in a method with `evaluate_at="call"`.
 
         Args:
-            steps: steps of the plan that are done; at its end an evaluation is always due.
-            of: rank 0's model, or the mean of all replicas' parameters. For the mean all workers
-                call alike. It costs no virtual time; on real processes it travels to rank 0, and is
-                left out of the traffic. Batch norm's statistics are estimated for it.
+            steps: how many global steps are finished. After the last, an evaluation is always due.
+            of: evaluate rank 0's model, or the mean of all workers' parameters. For the mean, all
+                workers must make the same call, and batch-norm statistics are estimated anew. A
+                real run sends the models to rank 0 without counting that traffic. A simulation
+                takes no time for it.
         """
         self.replica.done = steps
         self._said = steps, self._steps
@@ -407,11 +425,11 @@ class Worker(Training):
             replica.evaluate(steps, samples, final=True, of=mean_P)
 
     def all_reduce(self, x: torch.Tensor) -> torch.Tensor:
-        """The sum over all workers, bit for bit alike on each; `x` is left alone. Blocks."""
+        """Return the sum of `x` over all workers as a new tensor, bitwise equal on all. Blocks."""
         return self.all_reduce_(x.clone())
 
     def all_reduce_(self, x: torch.Tensor) -> torch.Tensor:
-        """As `all_reduce`, in place; returns `x`."""
+        """Sum `x` over all workers in place, and return it. Blocks."""
         if self.size == 1:
             return x
         if self._group is not None:
@@ -426,13 +444,15 @@ class Worker(Training):
         make: Callable[[slice], torch.Tensor],
         use: Callable[[slice, torch.Tensor], object],
     ) -> None:
-        """As `all_reduce`, of a vector that is computed and used piece by piece while other pieces
-        travel. A small vector is one piece. Blocks.
+        """Sum a large flat tensor over all workers in pieces, without ever storing all of it.
+        Blocks.
+
+        Pieces are computed and used while other pieces travel. A small tensor is one piece.
 
         Args:
-            like: has the length and dtype of the vector.
-            make: returns this worker's values of a piece, as a new tensor in host memory.
-            use: is given each piece and its sum once, after `make`; must not write to the sum.
+            like: a tensor with the same length and dtype.
+            make: takes a slice, and returns this worker's values as a new tensor in main memory.
+            use: takes each slice and its sum once, after `make`. It must not write to the sum.
         """
         whole = slice(0, len(like))
         with self.phase("apply"):
@@ -447,12 +467,13 @@ class Worker(Training):
                 all_reduce_in_pieces(self.comm, like, make, use)
 
     def all_gather(self, x: torch.Tensor) -> list[torch.Tensor]:
-        """Every worker's `x`, by rank; all must have one size. Blocks."""
+        """Return a list of every worker's `x`, by rank. All must have the same size. Blocks."""
         with self.phase("merge"):
             return collectives.all_gather(self.comm, x)
 
     def exchange(self, rank: int, x: torch.Tensor) -> torch.Tensor:
-        """Swap tensors of one shape with a peer that does the same. Blocks."""
+        """Send `x` to `rank`, and return the tensor of the same shape that it sends back by the
+        same call. Blocks."""
         self.send(rank, x, "exchange")
         return self.receive(rank, "exchange")[1].view(x.shape)
 
