@@ -25,6 +25,7 @@ TRAIN = TrainSettings(batch=4, epochs=10, lr=0.1, momentum=0.5, evals=4, decay="
 SPECS = [
     *("ssgd", "ssgd:accumulate=3", "topk:density=0.3", "gtopk:density=0.3", "localsgd:every=3"),
     *("localsgd:every=4:pace=speed", "diloco:every=4:outer_momentum=0.3"),
+    *("ssgd:compress=bf16", "localsgd:every=4:pace=speed:up=int8:down=int8"),
     *("sparseloco:every=2:density=0.5", "saps:density=0.5", "saps:density=0.5:measure=3"),
 ]
 

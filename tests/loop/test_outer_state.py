@@ -20,6 +20,7 @@ STREAMING = "streaming:every=2:fragments=2"
 EQUAL = [
     "diloco:every=2",
     "diloco:every=2:site_every=1:site_size=2",
+    "localsgd:every=2:up=int8",
     "sparseloco:every=2",
     "slowmo:every=2",
     STREAMING,

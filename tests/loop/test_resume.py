@@ -22,6 +22,7 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     ("gtopk", {"density": 0.2}),
     ("gtopk", {"density": 0.2, "losses": "kept"}),
     ("localsgd", {"every": 4}),
+    ("diloco", {"every": 2, "outer_momentum": 0.5, "up": "int8", "down": "int8"}),
     ("wfbp", {"groups": "buckets", "bucket_bytes": 100}),
     ("bytescheduler", {"partition": 100, "credit": 200}),
     ("lags", {"density": 0.05, "dense_below": 20, "warmup": 8}),

@@ -23,6 +23,9 @@ SCAN_PASSES = 6
 """Over the 4-byte vector: look at the gradient 1, add it to the memory 3, collect what passes a
 known threshold 2."""
 
+ROUND_PASSES = {"none": (3, 5), "bf16": (3, 4), "fp16": (6, 5), "int8": (10, 5)}
+"""Over the 4-byte vector, by form: rounding it to the nearest, and widening and adding it."""
+
 _MOMENTUM_PASSES = 4
 """Over the 4-byte velocity: scale it, add the gradient."""
 
@@ -71,6 +74,16 @@ def quantise_work(numel: int) -> Work:
 def dequantise_work(numel: int) -> Work:
     """Quantised vectors of this many elements together, back to numbers and summed."""
     return Work(memory_bytes=float(DEQUANTISE_PASSES * _VALUE * numel), kind="dequantise")
+
+
+def round_work(numel: int, form: str) -> Work:
+    """Rounding a vector to the nearest values of a form."""
+    return Work(memory_bytes=float(ROUND_PASSES[form][0] * _VALUE * numel))
+
+
+def widen_work(numel: int, form: str) -> Work:
+    """Values of a form back to numbers, and added to a vector."""
+    return Work(memory_bytes=float(ROUND_PASSES[form][1] * _VALUE * numel))
 
 
 def factor_work(numel: int, rank: int) -> Work:

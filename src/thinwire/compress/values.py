@@ -67,7 +67,7 @@ def narrow(value: torch.Tensor, form: str) -> tuple[torch.Tensor, ...]:
     """
     if form == "int8":
         scaled, scale = _scaled(value)
-        return scaled.round().to(torch.int8), scale
+        return scaled.round_().to(torch.int8), scale
     return (_within(value, _DTYPES[form]).to(_DTYPES[form]),)
 
 
@@ -122,7 +122,9 @@ def widen(buffers: tuple[torch.Tensor, ...], form: str) -> torch.Tensor:
                 f"{value.numel()} x {value.dtype} with {scale.numel()} scales are not int8 values "
                 f"with a scale for every {BUCKET}"
             )
-        return value.float() * _spread(scale, value.numel())
+        if value.is_meta:
+            return value.float()
+        return _in_buckets(value).float().mul_(scale[:, None]).view(-1)[: value.numel()]
     if value.dtype != _DTYPES[form] and not (form == "fp32" and value.dtype == torch.float64):
         raise InputError(f"values of {value.dtype} are not of form {form}")
     return value.float() if form != "fp32" else value
@@ -138,16 +140,15 @@ def _scaled(value: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     num, buckets = value.numel(), -(-value.numel() // BUCKET)
     if value.is_meta:
         return torch.empty_like(value), torch.empty(buckets, device="meta")
-    padded = value.new_zeros(buckets * BUCKET)
-    padded[:num] = value
-    largest = padded.view(buckets, BUCKET).abs().amax(1) if num else value.new_zeros(0)
-    scale = (largest / _LEVELS).clamp_(max=_MAX_SCALE)
+    rows = _in_buckets(value)
+    scaled = rows.abs()
+    scale = (scaled.amax(1) / _LEVELS).clamp_(max=_MAX_SCALE)
     # Of a bucket of zeros, or of values too small for a scale, nothing is sent.
-    scaled = value / _spread(torch.where(scale == 0, torch.inf, scale), num)
-    return scaled.clamp_(-_LEVELS, _LEVELS), scale
+    torch.div(rows, torch.where(scale == 0, torch.inf, scale)[:, None], out=scaled)
+    return scaled.clamp_(-_LEVELS, _LEVELS).view(-1)[:num], scale
 
 
-def _spread(scale: torch.Tensor, num: int) -> torch.Tensor:
-    if scale.is_meta:
-        return torch.empty(num, device="meta")
-    return scale.repeat_interleave(BUCKET)[:num]
+def _in_buckets(value: torch.Tensor) -> torch.Tensor:
+    """A row for each bucket, the last filled with zeros; a view where none are needed."""
+    missing = -value.numel() % BUCKET
+    return (torch.cat([value, value.new_zeros(missing)]) if missing else value).reshape(-1, BUCKET)

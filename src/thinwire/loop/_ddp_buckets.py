@@ -27,6 +27,7 @@ from thinwire._base.torch_internals import DDP_HOOKS, patch, queue_callback
 from thinwire.collectives import Sparse, all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.cost import selection_work
+from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop._beginning import compare_models, send_missing
@@ -227,10 +228,10 @@ class DDPHook(AbstractHook):
         """Read a bucket now. Returns its exchange, which returns how to write the result."""
         method, size = self.method, self.comm.size
         if not isinstance(method, TopK | GTopK):
-            mean = HostCopy(buffer / size)
-            return lambda comm: partial(
-                buffer.copy_, collectives.all_reduce(comm, mean.wait(comm)[0])
-            )
+            mean, add_up = HostCopy(buffer / size), collectives.all_reduce
+            if isinstance(method, SSGD) and method.compress != "none":
+                add_up = partial(sum_in_16_bits, form=method.compress)
+            return lambda comm: partial(buffer.copy_, add_up(comm, mean.wait(comm)[0]))
         k = num_warmed(method.density, self._step - 1, method.warmup, buffer.numel())
         memory = self._memories.of(bucket.parameters(), buffer)
         own, scale = None, self._scale

@@ -168,8 +168,10 @@ class HookSettings:
         launch = current_launch()
         chosen, passes = choose_method(*launch.method_for(method or "gtopk", arguments))
         idle = [key for key in options if key not in ("deadline", "interface")]
-        if chosen == DDP() and passes == 1 and not idle:
-            chosen = SSGD()  # DDP's own buckets and all-reduce, so whatever DDP takes works
+        as_buckets = passes == 1 and not idle
+        if as_buckets and isinstance(chosen, DDP) and chosen == DDP(compress=chosen.compress):
+            # DDP's own buckets and all-reduce, so whatever DDP takes works.
+            chosen = SSGD(compress=chosen.compress)
         if launch.method is not None and by_buckets(chosen):  # they were for the script's method
             options = {key: value for key, value in options.items() if key not in idle}
         elif idle and by_buckets(chosen):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Literal, TypeAlias
 
 from thinwire.errors import check_choices
@@ -241,3 +241,13 @@ class Method(ABC):
             Bytes by rank; None, where a method does not say.
         """
         return None
+
+
+def repr_without_defaults(method: Method, *later: str) -> str:
+    """A dataclass's repr that names the `later` settings only where they aren't the defaults.
+
+    Checkpoints know their method by its repr, and those from before a setting must still fit.
+    """
+    values = ((each, getattr(method, each.name)) for each in fields(method))
+    shown = (f"{f.name}={x!r}" for f, x in values if f.name not in later or x != f.default)
+    return f"{type(method).__qualname__}({', '.join(shown)})"

@@ -10,8 +10,16 @@ from typing import ClassVar, TypeAlias
 import torch
 
 from thinwire.errors import InputError, check_choices
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
-from thinwire.methods.ps import Via, repr_with_via, sum_via
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
+from thinwire.methods.ps import Via, sum_via
 from thinwire.schedule import BYTESCHEDULER_CREDIT, BYTESCHEDULER_PARTITION
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.packet import Packet
@@ -205,7 +213,7 @@ class ByteScheduler(Method):
         return "ddp"
 
     def __repr__(self) -> str:
-        return repr_with_via(self)
+        return repr_without_defaults(self, "via")
 
     def __post_init__(self) -> None:
         check_choices(self)

@@ -6,8 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+import torch
+
+from thinwire._base.flat import Layer
+from thinwire.compress.rounding import Half
+from thinwire.errors import InputError, check_choices
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, repr_without_defaults
+from thinwire.methods.sending import Program, all_reduce_layers
 from thinwire.methods.wfbp import WFBP
 from thinwire.schedule import DDP_FIRST, DDP_LIMIT, Groups, buckets
 from thinwire.worker import Worker
@@ -29,6 +34,8 @@ class DDP(Method):
 
     Args:
         bucket_bytes: of a bucket, at least 1; the first one is smaller, as in PyTorch.
+        compress: "bf16" or "fp16" sends the gradients in 16 bits, which halves the traffic. Sums
+            are formed in float32. "fp16" is scaled, so it can't overflow.
 
     Example:
         >>> DDP(bucket_bytes=2**20).exact
@@ -36,6 +43,7 @@ class DDP(Method):
     """
 
     bucket_bytes: int = DDP_LIMIT
+    compress: Half = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Li, Zhao, Varma, Salpekar, Noordhuis, Li, Paszke, Smith, Vaughan, Damania and "
@@ -52,6 +60,10 @@ class DDP(Method):
     def __post_init__(self) -> None:
         if self.bucket_bytes < 1:
             raise InputError(f"bucket_bytes = {self.bucket_bytes}: at least 1 is needed")
+        check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "compress")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -66,15 +78,27 @@ class DDP(Method):
     @property
     def form(self) -> str:
         """See `Method`."""
-        return "ddp"
+        return "ddp" if self.compress == "none" else ""
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        _Buckets(groups="buckets", bucket_bytes=self.bucket_bytes, at_once=_AT_ONCE).worker(w)
+        _Buckets(
+            groups="buckets",
+            bucket_bytes=self.bucket_bytes,
+            at_once=_AT_ONCE,
+            compress=self.compress,
+        ).worker(w)
 
 
+@dataclass(frozen=True, kw_only=True)
 class _Buckets(WFBP):
     """With a first one that leaves early."""
+
+    compress: Half = "none"
+
+    def message_of(self, layers: Sequence[Layer], parts: Sequence[torch.Tensor]) -> Program:
+        """See `WFBP`."""
+        return all_reduce_layers(layers, parts, compress=self.compress)
 
     def buckets_of(self, w: Worker, order: Sequence[int]) -> Groups:
         """See `WFBP`."""

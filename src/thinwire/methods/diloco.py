@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
-import torch
-
 from thinwire._base.flat import widened
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
-from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
-from thinwire.methods.outer import GlobalModel, outside
+from thinwire.compress.rounding import Narrow
+from thinwire.errors import InputError, check_choices
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, repr_without_defaults
+from thinwire.methods.narrow import UNSENT, NarrowChanges, forget, sent_in_rounds
+from thinwire.methods.outer import GlobalModel, outside, to_mean
 from thinwire.methods.rounds import (
     ELASTIC,
     Pace,
@@ -30,10 +30,10 @@ from thinwire.worker import Worker, step_work
 class DiLoCo(Method):
     """Each worker steps by itself; their mean change in a round is an outer optimizer's gradient.
 
-    Traffic as Local SGD's, and it loses less by long rounds. Two more vectors in host memory.
-    Tolerates slow links, with `pace="speed"` slow machines, and with `site_every` it uses fast
-    links inside the sites. The inner optimizer is the run's, AdamW in the paper; its state stays
-    local.
+    Traffic as Local SGD's, and it loses less by long rounds. Two more vectors in host memory,
+    three with `up` or `down`. Tolerates slow links, with `pace="speed"` slow machines, and with
+    `site_every` it uses fast links inside the sites. The inner optimizer is the run's, AdamW in the
+    paper; its state stays local.
 
     Update rule: H_r inner steps from θ to x_r; `Δ = Σ_r s_r · (θ − x_r)`, s_r the worker's share
     of the samples; `u ← μ·u + Δ`; `θ ← θ − η · (Δ + μ·u)`.
@@ -48,6 +48,8 @@ class DiLoCo(Method):
         site_every: steps after which the workers of a site average their models, a divisor of
             `every`; 0: never.
         site_size: consecutive ranks that make a site; 0: as the cluster's description says.
+        up: "int8", "fp16" or "bf16" rounds the change that a worker sends, with error feedback.
+        down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
 
     Example:
         >>> DiLoCo(every=100, site_every=5).period
@@ -60,6 +62,8 @@ class DiLoCo(Method):
     pace: Pace = "equal"
     site_every: int = 0
     site_size: int = 0
+    up: Narrow = "none"
+    down: Narrow = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard, Feng, Rusu, Chhaparia, Donchev, Kuncoro, Ranzato, Szlam and Shen",
@@ -82,6 +86,10 @@ class DiLoCo(Method):
             raise InputError(f"site_size = {self.site_size}: at least 0 is needed")
         if self.site_size and not self.site_every:
             raise InputError(f"site_size = {self.site_size} has no effect without site_every")
+        check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "up", "down")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -98,24 +106,40 @@ class DiLoCo(Method):
         """See `Method`."""
         return self.pace == "equal"
 
+    @property
+    def narrow(self) -> bool:
+        """Whether rounds travel in fewer bits."""
+        return (self.up, self.down) != ("none", "none")
+
+    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+        """See `Method`: known for rounds in fewer bits, without sites."""
+        if not self.narrow or self.site_every:
+            return None
+        return sent_in_rounds(numel, size, -(-steps // self.every), self.up, self.down)
+
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         theta, mu = w.remember_model("theta", on_host=True), self.outer_momentum
         outer = w.optimizer(theta, lr=self.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike")
-
-        def to_mean(delta: torch.Tensor, part: slice, x: torch.Tensor) -> None:
-            x.copy_(theta[part].sub_(delta))
-
+        changes = None
+        if self.narrow and w.size > 1:
+            changes = NarrowChanges(w, theta, self.up, self.down)
+        elif self.narrow:
+            forget(w, UNSENT)
         for done, share in self._two_levels(w) if self.site_every else self._one_level(w):
-            model, short = GlobalModel(w, theta), done % self.every
-            update = partial(model.update, to_mean if short else outer.step_and_copy)
-            if self.site_every:
-                whole = slice(0, len(theta))
+            short, sites = done % self.every, self._sites(w) if self.site_every else None
+            step = partial(to_mean, theta) if short else outer.step_and_copy
+            if changes is not None:
+                changes.exchange(share, step, sites)
+            elif sites is not None:
+                model, whole = GlobalModel(w, theta), slice(0, len(theta))
                 with w.phase("merge"):
-                    delta = all_reduce_by_sites(w.comm, model.delta(share, whole), self._sites(w))
-                    update(whole, delta)
+                    delta = all_reduce_by_sites(w.comm, model.delta(share, whole), sites)
+                    model.update(step, whole, delta)
                 del delta
             else:
+                model = GlobalModel(w, theta)
+                update = partial(model.update, step)
                 w.all_reduce_in_pieces(theta, partial(model.delta, share), update)
             if not short:
                 with w.phase("apply"):

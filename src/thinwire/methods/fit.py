@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from thinwire.errors import InputError
 from thinwire.methods.base import Method
+from thinwire.methods.diloco import DiLoCo
+from thinwire.methods.localsgd import LocalSGD
+from thinwire.methods.ssgd import SSGD
 
 
 def check_optimizer(method: Method, optimizer: str, momentum: float) -> None:
@@ -43,8 +46,10 @@ def check_collectives(method: Method, collectives: str) -> None:
     Raises:
         InputError: naming the setting.
     """
+    narrow = isinstance(method, DiLoCo | LocalSGD) and method.narrow
+    half = isinstance(method, SSGD) and method.compress != "none"
     if collectives != "written" and (
-        method.traits.packets_only or method.traits.workers == "fastest"
+        narrow or half or method.traits.packets_only or method.traits.workers == "fastest"
     ):
         raise InputError(
             f"wire.collectives = {collectives!r} has no effect with {type(method).__name__}, which "

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
+from thinwire.compress.rounding import Narrow
+from thinwire.errors import check_choices
+from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, repr_without_defaults
+from thinwire.methods.narrow import UNSENT, NarrowChanges, forget, sent_in_rounds
+from thinwire.methods.outer import to_mean
 from thinwire.methods.rounds import (
     ELASTIC,
     Pace,
@@ -29,9 +34,14 @@ class LocalSGD(Method):
     Update rule: H_r times `x_r ← x_r − lr · g_r(x_r)`, then `x_r ← Σ_i s_i · x_i`, s_i the share
     of the round's samples that worker i has seen. Momentum stays local.
 
+    With `up` or `down` the workers send their change since the last common model. That model and
+    the error memory are two more vectors in host memory.
+
     Args:
         every: mean number of steps in a round over the workers, at least 1.
         pace: "equal": H_r = every; "speed": H_r in proportion to the worker's speed.
+        up: "int8", "fp16" or "bf16" rounds the change that a worker sends, with error feedback.
+        down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
 
     Example:
         >>> LocalSGD(every=16, pace="speed").every
@@ -40,6 +50,8 @@ class LocalSGD(Method):
 
     every: int = 8
     pace: Pace = "equal"
+    up: Narrow = "none"
+    down: Narrow = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Stich",
@@ -69,12 +81,34 @@ class LocalSGD(Method):
     @property
     def form(self) -> str:
         """See `Method`."""
-        return "localsgd"
+        return "" if self.narrow else "localsgd"
+
+    @property
+    def narrow(self) -> bool:
+        """Whether rounds travel in fewer bits."""
+        return (self.up, self.down) != ("none", "none")
 
     def __post_init__(self) -> None:
         check_rounds(self.every, self.pace)
+        check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "up", "down")
+
+    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+        """See `Method`: known for rounds in fewer bits."""
+        rounds = -(-steps // self.every)
+        return sent_in_rounds(numel, size, rounds, self.up, self.down) if self.narrow else None
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
+        if self.narrow and w.size > 1:
+            theta = w.remember_model("theta", on_host=True)
+            changes = NarrowChanges(w, theta, self.up, self.down)
+            for ended in local_rounds(w, self.every, self.pace):
+                changes.exchange(ended.shares[w.rank], partial(to_mean, theta))
+            return
+        if self.narrow:  # they would be out of date when other workers come back
+            forget(w, "theta", UNSENT)
         for ended in local_rounds(w, self.every, self.pace):
             average_models(w, ended)

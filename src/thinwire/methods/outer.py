@@ -61,6 +61,11 @@ class GlobalModel:
             step(delta[within(part, span)], span, self._params[span])
 
 
+def to_mean(theta: torch.Tensor, delta: torch.Tensor, part: slice, x: torch.Tensor) -> None:
+    """The outer step that ends at the workers' mean; with θ given, a `step` of `GlobalModel`."""
+    x.copy_(theta[part].sub_(delta))
+
+
 def within(part: slice, span: slice | Layer) -> slice:
     """Where a span of a vector lies in a part of that vector; selects nothing if it doesn't."""
     return slice(max(span.start - part.start, 0), max(span.stop - part.start, 0))

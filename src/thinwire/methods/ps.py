@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import ClassVar, Literal, TypeAlias
 
 import torch
@@ -78,16 +78,6 @@ def sum_via(via: Via, comm: Comm, x: torch.Tensor, algorithm: str = "auto") -> N
         sum_on_servers(comm, x, min(comm.size, max(1, len(x))))
     else:
         collectives.all_reduce(comm, x, algorithm)
-
-
-def repr_with_via(method: Method) -> str:
-    """A dataclass's repr that leaves out the default of `via`.
-
-    Checkpoints know their method by its repr, and those from before this setting must still fit.
-    """
-    values = ((field.name, getattr(method, field.name)) for field in fields(method))
-    shown = (f"{key}={value!r}" for key, value in values if (key, value) != ("via", "all-reduce"))
-    return f"{type(method).__qualname__}({', '.join(shown)})"
 
 
 def sum_on_servers(comm: Comm, x: torch.Tensor, shards: int) -> torch.Tensor:

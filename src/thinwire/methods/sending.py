@@ -16,6 +16,7 @@ import torch
 
 from thinwire import collectives
 from thinwire._base.flat import Layer
+from thinwire.compress.rounding import Half, sum_in_16_bits
 from thinwire.methods.ps import Via, sum_via
 from thinwire.schedule.groups import Groups
 from thinwire.wire.base import Comm, Task
@@ -110,6 +111,7 @@ def all_reduce_layers(
     parts: Sequence[torch.Tensor],
     algorithm: str = "auto",
     via: Via = "all-reduce",
+    compress: Half = "none",
 ) -> Program:
     """A program that sums some layers of a flat vector over the workers, in place. Those of an
     accelerator begin to be copied to the host at once.
@@ -119,6 +121,7 @@ def all_reduce_layers(
         parts: their parts of the vector (1-D views), written by nobody else until its end.
         algorithm: see `collectives.all_reduce`.
         via: see `sum_via`.
+        compress: see `sum_in_16_bits`, which then takes the place of both.
     """
     pairs = sorted(zip(layers, parts, strict=True), key=lambda pair: pair[0].start)
     places, views = [layer for layer, _ in pairs], [part for _, part in pairs]
@@ -129,7 +132,10 @@ def all_reduce_layers(
 
     def program(comm: Comm) -> Rest:
         (total,) = copy.wait(comm)
-        sum_via(via, comm, total, algorithm)
+        if compress == "none":
+            sum_via(via, comm, total, algorithm)
+        else:
+            sum_in_16_bits(comm, total, compress)
         return written(whole, lambda: bring_back(total))
 
     def bring_back(total: torch.Tensor) -> None:

@@ -9,8 +9,10 @@ from typing import ClassVar
 import torch
 
 from thinwire.collectives import traffic
+from thinwire.collectives.rounded import sent_rounded
 from thinwire.compress import memory_for
-from thinwire.errors import InputError
+from thinwire.compress.rounding import Half, Rounded, sum_in_16_bits
+from thinwire.errors import InputError, check_choices
 from thinwire.methods.base import (
     LONGER,
     Look,
@@ -20,6 +22,7 @@ from thinwire.methods.base import (
     Tuned,
     Wishes,
     lockstep_traits,
+    repr_without_defaults,
 )
 from thinwire.worker import Worker
 
@@ -37,6 +40,8 @@ class SSGD(Method):
     Args:
         accumulate: steps whose gradients are summed before they are exchanged, at least 1; the
             last exchange takes what is left.
+        compress: "bf16" or "fp16" sends the gradients in 16 bits, which halves the traffic. Sums
+            are formed in float32. "fp16" is scaled, so it can't overflow.
 
     Example:
         >>> SSGD(accumulate=8).accumulate
@@ -44,6 +49,7 @@ class SSGD(Method):
     """
 
     accumulate: int = 1
+    compress: Half = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Chen, Pan, Monga, Bengio and Jozefowicz",
@@ -72,11 +78,17 @@ class SSGD(Method):
     @property
     def form(self) -> str:
         """See `Method`."""
+        if self.compress != "none":
+            return ""
         return "accumulate" if self.accumulate > 1 else "ddp"
 
     def __post_init__(self) -> None:
         if self.accumulate < 1:
             raise InputError(f"accumulate = {self.accumulate}: at least 1 is needed")
+        check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "compress")
 
     @property
     def exact(self) -> bool:
@@ -86,13 +98,16 @@ class SSGD(Method):
     def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int]:
         """See `Method`."""
         rounds = -(-steps // self.accumulate)
+        if self.compress != "none":
+            form = Rounded(self.compress)
+            return [rounds * n for n in sent_rounded(size, numel, form, form)]
         return [rounds * n for n in traffic.all_reduce(size, numel)]
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         if self.accumulate == 1:  # nothing to add up here, so no copies
             for batch in w.batches():
-                w.apply(_mean_of_one(w, w.gradient(batch), batch.weight))
+                w.apply(_mean_of_one(w, w.gradient(batch), batch.weight, self.compress))
             return
         total = w.remember("total", memory_for(w.params), ranks="sum")
         pending = w.steps % self.accumulate
@@ -105,22 +120,29 @@ class SSGD(Method):
                     torch.mul(gradient, batch.weight, out=total)
             pending += 1
             if pending == self.accumulate:
-                w.apply(_mean(w, total, pending))
+                w.apply(_mean(w, total, pending, self.compress))
                 pending = 0
         if pending:
-            w.apply(_mean(w, total, pending))
+            w.apply(_mean(w, total, pending, self.compress))
 
 
-def _mean_of_one(w: Worker, gradient: torch.Tensor, weight: float) -> torch.Tensor:
+def _mean_of_one(w: Worker, gradient: torch.Tensor, weight: float, compress: Half) -> torch.Tensor:
     """Over the workers, in the place of the gradient."""
     if w.size == 1:
         return gradient
     with w.phase("encode"):
         gradient.mul_(weight)
-    return w.all_reduce_(gradient)
+    return _sum(w, gradient, compress)
 
 
-def _mean(w: Worker, total: torch.Tensor, steps: int) -> torch.Tensor:
+def _mean(w: Worker, total: torch.Tensor, steps: int, compress: Half) -> torch.Tensor:
     """Over the workers and over the steps in the total, which it replaces."""
-    mean = w.all_reduce_(total.to(w.params.dtype))
+    mean = _sum(w, total.to(w.params.dtype), compress)
     return mean if steps == 1 else mean.div_(steps)
+
+
+def _sum(w: Worker, x: torch.Tensor, compress: Half) -> torch.Tensor:
+    if compress == "none":
+        return w.all_reduce_(x)
+    with w.phase("merge"):
+        return sum_in_16_bits(w.comm, x, compress)

@@ -10,10 +10,19 @@ from typing import ClassVar, Literal
 import torch
 
 from thinwire import collectives
+from thinwire._base.flat import Layer
 from thinwire.collectives import traffic
 from thinwire.errors import InputError, check_choices
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
-from thinwire.methods.ps import Via, repr_with_via, sum_via
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
+from thinwire.methods.ps import Via, sum_via
 from thinwire.methods.sending import (
     Program,
     Sending,
@@ -106,7 +115,7 @@ class WFBP(Method):
         return "ddp"
 
     def __repr__(self) -> str:
-        return repr_with_via(self)
+        return repr_without_defaults(self, "via")
 
     def __post_init__(self) -> None:
         valid = ("tensor", "buckets", "merged", "optimal", "one")
@@ -152,7 +161,7 @@ class WFBP(Method):
         def message(number: int) -> Program:
             group = groups[number]
             layers = [w.layers[tensor] for tensor in group]
-            return all_reduce_layers(layers, [parts[t] for t in group], via=self.via)
+            return self.message_of(layers, [parts[t] for t in group])
 
         def on_layer(tensor: int, gradient: torch.Tensor) -> None:
             order.append(tensor)
@@ -167,6 +176,10 @@ class WFBP(Method):
         summed = w.comm.now()
         w.apply(direction)
         return order, (complete, summed)
+
+    def message_of(self, layers: Sequence[Layer], parts: Sequence[torch.Tensor]) -> Program:
+        """What sums these layers' gradients."""
+        return all_reduce_layers(layers, parts, via=self.via)
 
     # Which messages.
 
