@@ -20,13 +20,16 @@ Split: TypeAlias = tuple[torch.Tensor, torch.Tensor]
 class Task(ABC):
     """A model with its data and its loss, which thinwire trains in its own loop.
 
-        class Line(tw.Task):
-            name = "line"
+        class Signs(tw.Task):
+            name = "signs"
             def train_data(self): return X[:1000], Y[:1000]
             def test_data(self): return X[1000:], Y[1000:]
-            def model(self): return nn.Linear(8, 1)
-            def loss(self, model, x, y): return F.mse_loss(model(x), y)
-            def evaluate(self, model): return 0.0, self.loss(model, *self.test_data()).item()
+            def model(self): return nn.Linear(8, 2)
+            def loss(self, model, x, y): return F.cross_entropy(model(x), y)
+            def evaluate(self, model):
+                x, y = self.test_data()
+                accuracy = (model(x).argmax(1) == y).float().mean()
+                return accuracy.item(), self.loss(model, x, y).item()
 
     A subclass needs a `name` and these five methods. Commands take it as `--task module:Class`.
     For a classifier, `thinwire.tasks.AbstractClassification` provides `loss` and `evaluate`.
