@@ -35,6 +35,12 @@ FOR_SCRIPTS = (
 )
 """The modules that a training script imports."""
 
+CONSTANTS = {
+    "tw.__version__": "The version of thinwire, as text.",
+    "tw.ANY": "Pass it as the sender to `w.receive` or `Comm.wait`, to take a message from anyone.",
+}
+"""What the constants of those modules mean; a value can't have a docstring."""
+
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):$")
 _ENTRY = re.compile(r"^(\*{0,2}[\w.]+(?:, \w+)*): ", re.MULTILINE)
 
@@ -146,18 +152,24 @@ def _page(parts: list[str]) -> str:
 
 
 def _described(name: str, value: Any) -> list[str]:
+    heading = "### " + name.replace("__", r"\_\_")  # or Markdown makes `__version__` bold
     if not _has_docstring(value):
-        return [f"### {name}", _constant(value)]
+        return [heading, CONSTANTS.get(name) or _constant(value)]
     call = textwrap.fill(f"{name}{_signature(value)}", 100, subsequent_indent="    ")
-    parts = [f"### {name}", f"```py\n{call}\n```", *_markdown(inspect.getdoc(value) or "", "py")]
-    members = vars(value).items() if inspect.isclass(value) else ()
-    public = [(key, x) for key, x in members if key[0] != "_" and _is_documented_member(x)]
-    rows = [f"* `{key}{_signature(x)}`: {_summary(x)}" for key, x in public]
+    parts = [heading, f"```py\n{call}\n```", *_markdown(inspect.getdoc(value) or "", "py")]
+    rows = [f"* `{key}{_signature(x)}`: {_summary(x)}" for key, x in _members(value).items()]
     return [*parts, *(["Members:", "\n".join(rows)] if rows else [])]
 
 
+def _members(value: Any) -> dict[str, Any]:
+    """A class's documented public functions and properties, also those of our base classes."""
+    ours = filter(_has_docstring, reversed(value.__mro__)) if inspect.isclass(value) else ()
+    found = {key: getattr(value, key) for cls in ours for key in vars(cls) if key[0] != "_"}
+    return {key: x for key, x in found.items() if _is_documented_member(x)}
+
+
 def _is_documented_member(value: Any) -> bool:
-    return (inspect.isfunction(value) or isinstance(value, property)) and bool(value.__doc__)
+    return (_has_docstring(value) or isinstance(value, property)) and bool(value.__doc__)
 
 
 def _has_docstring(value: Any) -> bool:

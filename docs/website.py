@@ -20,6 +20,9 @@ HOUSE = Path(__file__).parents[1]
 BUILD = HOUSE / "build"
 SOURCE = BUILD / "site-source"
 
+SEARCH_WEIGHTS = {"guides": 3, "tutorials": 3, "decisions": 0.3}
+"""By folder: a search finds the guide to a subject before a table that mentions it."""
+
 _LINK = re.compile(r'\]\(([^)\s#:]+)(?:#[^)]*)?\)|src="([^":]+)"')
 
 
@@ -32,20 +35,27 @@ def copy_pages() -> None:
             copy = SOURCE / file.relative_to(HOUSE)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, copy)
+    shutil.copyfile(HOUSE / "docs/site.css", SOURCE / "site.css")
+    for folder, weight in SEARCH_WEIGHTS.items():
+        for copy in (SOURCE / "docs" / folder).glob("*.md"):
+            copy.write_text(f"---\nsearch:\n  boost: {weight}\n---\n{copy.read_text()}")
 
 
 def menu() -> list[Any]:
-    """A section for each heading of the index, with the pages that it links to first."""
+    """A section for each heading of the index, with the pages that it links to first.
+
+    The menu shows the pages' titles, because the index's links are parts of sentences.
+    """
     found: list[Any] = [{"Home": "README.md"}, {"Contents": "docs/index.md"}]
     seen = {"README.md"}
     for section in (HOUSE / "docs/index.md").read_text().split("\n## ")[1:]:
         title, _, text = section.partition("\n")
         pages = []
-        for label, target in re.findall(r"\[([^\]]+)\]\(([^)#]+\.md)\)", text):
+        for target in re.findall(r"\]\(([^)#]+\.md)\)", text):
             path = (HOUSE / "docs" / target).resolve().relative_to(HOUSE).as_posix()
             if path not in seen:
                 seen.add(path)
-                pages.append({label.replace("`", ""): path})
+                pages.append(path)
         found.append({title: pages})
     return found
 
@@ -57,8 +67,12 @@ def build() -> int:
         "docs_dir": SOURCE.name,
         "site_dir": "site",
         "use_directory_urls": False,  # so that <img src> and the files themselves work
-        # Without web fonts, a reader's browser calls no other server.
-        "theme": {"name": "material", "font": False, "features": ["content.code.copy"]},
+        "theme": {
+            "name": "material",
+            "font": False,  # so that a reader's browser calls no other server
+            "features": ["content.code.copy", "toc.integrate"],
+        },
+        "extra_css": ["site.css"],
         "markdown_extensions": ["tables", "pymdownx.superfences", "pymdownx.highlight"],
         "validation": {"omitted_files": "warn", "anchors": "warn", "unrecognized_links": "warn"},
         "nav": menu(),
