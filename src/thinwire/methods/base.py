@@ -19,14 +19,19 @@ Tuned: TypeAlias = Mapping[str, Mapping[str, Mapping[str, Any]]]
 
 @dataclass(frozen=True, kw_only=True)
 class Paper:
-    """Where a method was published.
+    """The publication that describes a method. `thinwire cite` prints it.
 
     Args:
-        authors: family names, "and" before the last.
-        title: as printed.
-        venue: conference or journal.
-        year: of publication.
+        authors: the family names, with "and" before the last.
+        title: the paper's title.
+        venue: the conference or journal.
+        year: the year of publication.
         url: a stable address, or "".
+
+    Example:
+        >>> title = "Local SGD Converges Fast and Communicates Little"
+        >>> Paper(authors="Stich", title=title, venue="ICLR", year=2019).cite()
+        'Stich. Local SGD Converges Fast and Communicates Little. ICLR, 2019.'
     """
 
     authors: str
@@ -36,39 +41,42 @@ class Paper:
     url: str = ""
 
     def cite(self) -> str:
-        """One line for a bibliography."""
+        """Format the paper as one line of a bibliography."""
         text = f"{self.authors}. {self.title}. {self.venue}, {self.year}."
         return f"{text} {self.url}" if self.url else text
 
 
 @dataclass(frozen=True, kw_only=True)
 class Traits:
-    """What a user chooses a method by.
+    """The properties that a method declares. They tell thinwire how the method may be run.
+
+        traits = tw.Traits(traffic="8·m / every", staleness="none", synchronous=True)
 
     Args:
-        traffic: bytes that a worker sends per step, in words; P workers, m parameters of 4 bytes,
-            k kept entries.
-        staleness: how old the parameters are that a gradient was taken at.
-        kind: "at-step" (talks between backward and the optimizer) or "overlapped" (during
-            backward).
-        synchronous: whether who talks to whom, and in which order it is taken in, doesn't depend
-            on timing: then real runs repeat bit for bit, and equal the virtual one.
-        agree: whether all replicas end with equal parameters.
-        workers: "all", or "fastest": only the fastest node works.
-        evaluate_at: see `thinwire.worker.Plan`.
-        momentum: whose it is: "optimizer", or "method": the optimizer must then be plain SGD, or
-            momentum would be applied twice.
-        packets_only: nothing that it exchanges is a dense all-reduce or all-gather of the worker's,
-            so that another's collectives (`wire.collectives`) could do nothing for it.
-        resumable: whether all that its program must remember from step to step is what it keeps by
-            `Worker.remember`, the number of steps done and the generators, so that a run can be
-            gone on with from a checkpoint. A server's program may keep nothing but its replica.
+        traffic: the bytes that a worker sends in a step, as text for tables. P stands for the
+            number of workers, m for the number of float32 parameters and k for the entries sent.
+        staleness: how old the parameters are from which a gradient is computed, as text.
+        kind: "at-step" communicates between the backward pass and the optimizer's step.
+            "overlapped" communicates during the backward pass.
+        synchronous: whether the messages and their order are independent of timing. Real runs then
+            repeat bit for bit, and equal the simulated run.
+        agree: whether all workers end with equal parameters.
+        workers: "all", or "fastest" if only the fastest machine trains.
+        evaluate_at: with "batch", thinwire evaluates rank 0's model between batches. With "call",
+            the method calls `evaluate` itself.
+        momentum: who applies momentum, the "optimizer" or the "method". With "method", the
+            optimizer must be plain SGD, or momentum would be applied twice.
+        packets_only: whether the method never calls the worker's dense all-reduce or all-gather.
+            torch's collectives (`wire.collectives`) would then have no effect.
+        resumable: whether a run can resume from a checkpoint. All of the method's state must then
+            be in `Worker.remember`, the step count and the worker's generators. A server may keep
+            no state but its model and optimizer.
         lockstep: whether parameters and optimizers are equal on all ranks after every step, so that
-            a checkpoint needs them once.
-        elastic: whether it can go on when a worker has died (`wire.losses=elastic`). A server's
-            program sees the departure. Without servers the program is resumed among the others
-            after a whole period: it must be resumable, have nothing under way there, and give
-            `ranks` to all that it remembers.
+            a checkpoint needs only one copy of them.
+        elastic: whether the training can continue after a worker dies (`wire.losses=elastic`). A
+            server is told of the departure. Without servers, the other workers restart the method
+            from the end of a `period`. The method must then be resumable, have no message in flight
+            at that point, and pass `ranks` for every tensor that it remembers.
     """
 
     traffic: str
@@ -142,18 +150,30 @@ class Look:
 
 @dataclass(frozen=True, kw_only=True)
 class Method(ABC):
-    """A training method. Subclasses are frozen dataclasses whose fields are its settings.
+    """A distributed training algorithm, written as the loop that every worker runs.
+
+        @dataclass(frozen=True, kw_only=True)
+        class Average(tw.Method):
+            every: int = 8
+            def worker(self, w):
+                for step, batch in enumerate(w.batches(), start=1):
+                    w.apply(w.gradient(batch))
+                    if step % self.every == 0:
+                        w.all_reduce_(w.params).div_(w.size)
+
+    A subclass is a frozen dataclass whose fields are the method's settings. It must define only
+    `worker`. Pass an instance as `method=`, or name the class as `module:Class` in a command.
 
     Attributes:
-        paper: where it was published.
-        traits: what a user chooses it by.
-        num_servers: servers it needs.
-        proposed: whether `thinwire plan` may propose it, unless `looks` is overridden.
-        takes_loss: whether a script's loop gives it the loss of each backward pass as `w.loss`.
-        weighs_by_data: whether a script's loop gives it `Plan.data_sizes`.
-        tuned: training settings with which it learns best, by task and by its own settings, such as
-            {"digits": {"": {"lr": 0.2}, "every=8": {"lr": 0.1}}}; "method.KEY" is a setting of
-            its own. The task "*" stands for all that aren't named.
+        paper: where the method was published.
+        traits: the method's properties, such as whether it is synchronous or can resume.
+        num_servers: how many parameter servers the method needs.
+        proposed: whether `thinwire plan` may propose the method, unless `looks` is overridden.
+        takes_loss: whether, in a script, `w.loss` is the loss of each backward pass.
+        weighs_by_data: whether, in a script, `w.plan.data_sizes` has the ranks' numbers of samples.
+        tuned: the best training settings for each task and for each choice of the method's own
+            settings, such as {"digits": {"": {"lr": 0.2}, "every=8": {"lr": 0.1}}}. The key
+            "method.KEY" sets one of the method's own settings. The task "*" stands for all others.
     """
 
     paper: ClassVar[Paper | None] = None
@@ -166,79 +186,79 @@ class Method(ABC):
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
-        """The settings that `thinwire plan` simulates, the simplest first; none for a method that
-        it is not to propose."""
+        """Return the settings that `thinwire plan` simulates, the simplest first. An empty result
+        keeps the method out of its proposals."""
         return (Look(),) if cls.proposed else ()
 
     @property
     def period(self) -> int:
-        """Steps after which it does the same again."""
+        """The number of steps after which the method's pattern of messages repeats."""
         return 1
 
     @property
     def alike_after(self) -> int:
-        """Steps of a run until the others take as long as each other."""
+        """The number of start-up steps, after which the time of a step is steady."""
         if not self.traits.synchronous:
             return 8  # workers begin together: it takes a while until they come one by one
         return 2 if self.traits.kind == "overlapped" else 1
 
     @property
     def sample_steps(self) -> int:
-        """Steps that a plan must average because they differ in length, as with changing peers;
-        0 where one period is like the next."""
+        """The number of steps over which a plan averages the time, if steps differ in length as
+        with changing peers. It is 0 if every period takes equally long."""
         return 0
 
     @property
     def exact(self) -> bool:
-        """Whether each step applies the mean of all workers' gradients, to rounding, and nothing
-        else. A loop of somebody's own that clips gradients then clips that mean."""
+        """Whether each step applies just the mean of all workers' gradients, up to rounding. A
+        user's loop that clips gradients then clips that mean."""
         return False
 
     @property
     def equal_steps(self) -> bool:
-        """Whether all workers have taken as many steps whenever they exchange."""
+        """Whether all workers have taken equally many steps at each exchange."""
         return not self.num_servers
 
     @property
     def paced(self) -> bool:
-        """Whether all workers meet after rounds in which faster ones take more steps."""
+        """Whether the workers synchronize after rounds in which faster ones take more steps."""
         return self.traits.synchronous and not (self.num_servers or self.equal_steps)
 
     @property
     def follows_speed(self) -> bool:
         """Whether `tw.rounds` and a Trainer give faster ranks more steps. A `paced` method needs
-        that; another one may only gain from it."""
+        that, and other methods may ask for it."""
         return self.paced
 
     @property
     def form(self) -> str:
-        """The closed form of `thinwire.planner.predict` that prices it before it is simulated; ""
-        for none. Density and period are its own."""
+        """The name of the formula in `thinwire.planner.predict` that estimates the method's time
+        without a simulation, or "" if there is none. It uses the method's density and period."""
         return ""
 
     @abstractmethod
     def worker(self, w: Worker) -> None:
-        """The program of a worker."""
+        """Train on one worker. Every worker runs this function once, for the whole training."""
 
     def servers(self, size: int) -> int:
-        """How many servers it needs for so many workers: `num_servers`, unless overridden."""
+        """Return the number of servers for `size` workers, which is `num_servers` by default."""
         return self.num_servers
 
     def server(self, s: Server) -> None:  # noqa: B027 - only methods with servers have one
-        """The program of a server."""
+        """Run one parameter server for the whole training. Only methods with servers define it."""
 
     def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
-        """What each worker sends in so many steps with equal batches, headers included.
+        """Predict the bytes that each worker sends, with headers, if all batches are equal.
 
-        For those who can say: `thinwire check` then counts, and holds them to it.
+        It is optional. If a method defines it, `thinwire check` compares it with the real count.
 
         Args:
-            numel: parameters, float32.
-            size: workers.
-            steps: steps of each.
+            numel: the number of float32 parameters.
+            size: the number of workers.
+            steps: the number of steps that each worker takes.
 
         Returns:
-            Bytes by rank; None, where a method does not say.
+            The bytes of each rank, or None if the method makes no prediction.
         """
         return None
 
