@@ -46,6 +46,7 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("postlocal", {"after": 2, "every": 3}),
     ("demo", {"density": 0.2}),
     ("localsgd", {"every": 4}),
+    ("localsgd", {"every": 3, "up": "int8", "down": "int8"}),
     ("wfbp", {"groups": "buckets", "bucket_bytes": 100}),
     ("bytescheduler", {"partition": 100, "credit": 200}),
     ("lags", {"density": 0.05, "dense_below": 20, "warmup": 8}),
@@ -164,7 +165,8 @@ def test_on_another_number_of_ranks_memories_keep_their_sum(
         were, (are, begun, ended) = by_rank[:before], zip(*by_rank[before:], strict=True)
         assert begun == (begun[0],) * after, method
         assert ended == (ended[0],) * after, method
-        for name in [n for n in ("memory", "velocity", "total") if n in were[0]]:
+        kept = ["memory", "velocity", "total", *["unsent"] * (after > 1)]  # one rank drops it
+        for name in [n for n in kept if n in were[0]]:
             sums = [torch.tensor([each[name] for each in ranks]).sum(0) for ranks in (were, are)]
             assert sums[0].abs().sum() > 0, (method, name)
             torch.testing.assert_close(*sums, rtol=1e-6, atol=1e-8, msg=f"{method} {name}")

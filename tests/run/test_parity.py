@@ -65,6 +65,8 @@ CASES = [
     Case("localsgd", {"every": 3, "pace": "equal"}),
     Case("localsgd", {"every": 3, "pace": "speed"}, DropoutMoons),
     Case("diloco", {"every": 3}),
+    Case("diloco", {"every": 3, "pace": "speed", "up": "int8", "down": "bf16"}),
+    Case("ddp", {"bucket_bytes": 300, "compress": "fp16"}),
     Case("diloco", {"every": 4, "pace": "speed", "site_every": 2, "site_size": 2}),
     Case("streaming", {"every": 4, "fragments": 2, "delay": 2}),
     Case("streaming", {"every": 4, "fragments": 2, "bits": 32}),
