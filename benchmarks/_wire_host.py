@@ -331,8 +331,13 @@ def _backward(ddp: nn.parallel.DistributedDataParallel, accumulate: int, real: b
 
 
 def _register(ddp: nn.parallel.DistributedDataParallel, hook: str) -> None:
-    from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
+    if hook == "bf16":  # DDP refuses this hook by its name without NCCL, although gloo can run it
+        ddp.register_comm_hook(
+            None, lambda state, bucket: default_hooks.bf16_compress_hook(state, bucket)
+        )
+        return
     assert hook == "powersgd"
     state = powerSGD_hook.PowerSGDState(
         process_group=None, matrix_approximation_rank=4, start_powerSGD_iter=2

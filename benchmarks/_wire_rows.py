@@ -8,9 +8,11 @@ from dataclasses import dataclass
 
 from thinwire.methods import METHODS
 
-__all__ = ["EXCHANGES", "GROUPS", "Row", "rows_of"]
+__all__ = ["EXCHANGES", "GROUPS", "HALF", "Row", "rows_of"]
 
 EXCHANGES = ("topk plain", "gtopk plain", "topk coded", "gtopk coded")
+
+HALF = "ddp:compress=bf16"
 
 NUMEL, KEPT = 25_600_000, 25_600
 """Of the exchanges alone: a density of 0.001."""
@@ -134,6 +136,16 @@ def _dense() -> Iterator[Row]:
             yield dataclasses.replace(base, method=method)
 
 
+def _half() -> Iterator[Row]:
+    """Dense gradients in bfloat16 beside `ddp` and PyTorch's hook."""
+    for hosts, model in ((2, "resnet50"), (4, "mlp")):
+        base = Row(group="half", kind="ours", method="", hosts=hosts, rate="100mbit", model=model,
+                   compute=0.2, steps=3, warmup=1)  # fmt: skip
+        for method in ("ddp", HALF):
+            yield dataclasses.replace(base, method=method)
+        yield dataclasses.replace(base, kind="ddp", hook="bf16")
+
+
 def _hosts() -> Iterator[Row]:
     """Two and eight hosts."""
     for hosts in (2, 8):
@@ -196,6 +208,7 @@ GROUPS = {
     "small": _small,
     "gigabit": _gigabit,
     "dense": _dense,
+    "half": _half,
     "hosts": _hosts,
     "latency": _latency,
     "large": _large,

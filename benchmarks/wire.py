@@ -14,6 +14,7 @@ they share this machine's cores. Groups of rows:
     small      ResNet-20, 4 hosts, 100 Mbit/s: real gradients
     gigabit    25.6M parameters, 4 hosts, 1 Gbit/s
     dense      the same, exact methods and DistributedDataParallel by turns, also at 100 Mbit/s
+    half       gradients in bfloat16 beside ddp and PyTorch's hook, 2 and 4 hosts, 100 Mbit/s
     hosts      5.8M parameters (a perceptron), 2 and 8 hosts, 100 Mbit/s
     latency    the same with 4 hosts and 20 ms one way, added by relay.py
     large      66M parameters (LSTM-PTB), 4 hosts, 1 Gbit/s
@@ -42,7 +43,7 @@ from pathlib import Path
 from typing import Any
 
 from _wire_lab import Found, run_rows
-from _wire_rows import GROUPS, Row, rows_of
+from _wire_rows import GROUPS, HALF, Row, rows_of
 from _wire_tables import crossover, predict_exchanges, simulate_exchanges, table
 from netns import why_not
 
@@ -173,11 +174,24 @@ def against_ddp(some: list[dict[str, Any]]) -> Iterator[str]:
         if figures["kind"] == "ddp":
             before = figures["step_time"]
         elif before:
-            own = figures["step_time"]
-            least, most = before["least"] / own["most"], before["most"] / own["least"]
-            ratio = before["median"] / own["median"]
-            yield (f"{figures['method']} at {figures['rate']}: {ratio:.2f} x DDP's speed "
-                   f"({least:.2f} to {most:.2f})")  # fmt: skip
+            ratio = _times(before, figures["step_time"], "DDP's")
+            yield f"{figures['method']} at {figures['rate']}: {ratio}"
+
+
+def half_against_others(some: list[dict[str, Any]]) -> Iterator[str]:
+    """The speed of bfloat16 over `ddp`'s (target: at least 1.8) and the hook's (at least 1)."""
+    timed = [figures for figures in some if "failed" not in figures]
+    for ours in (figures for figures in timed if figures["method"] == HALF):
+        for other in timed:
+            if other is not ours and other["hosts"] == ours["hosts"]:
+                whose = "the hook's" if other["hook"] else "ddp's"
+                ratio = _times(other["step_time"], ours["step_time"], whose)
+                yield f"{HALF} on {ours['hosts']} hosts: {ratio}"
+
+
+def _times(theirs: dict[str, float], own: dict[str, float], whose: str) -> str:
+    least, most = theirs["least"] / own["most"], theirs["most"] / own["least"]
+    return f"{theirs['median'] / own['median']:.2f} x {whose} speed ({least:.2f} to {most:.2f})"
 
 
 def show(results: list[dict[str, Any]], groups: list[str]) -> None:
@@ -190,6 +204,8 @@ def show(results: list[dict[str, Any]], groups: list[str]) -> None:
         print(crossover(some) if group == "crossover" else table(some))
         if group == "dense":
             print("\n" + "\n".join(against_ddp(some)))
+        if group == "half":
+            print("\n" + "\n".join(half_against_others(some)))
     met = target_met(results)
     if met is not None:
         print(f"\ntarget (gtopk, 25.6M, 4 hosts, 100 Mbit/s: beyond ≤ {TARGET} s): "
