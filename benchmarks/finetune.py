@@ -11,14 +11,27 @@ target. PyTorch's DDP is spared its first broadcast.
     python benchmarks/finetune.py TEXT --out finetune.jsonl --also auto --untuned 4.22
 
 times only the example and the methods of --also, with the example's rate, to that loss.
+
+    python benchmarks/finetune.py TEXT --out finetune.jsonl --scenario unequal
+
+times `auto` beside tuned peers, with 50 ms each way. "unequal" is LoRA at 20 Mbit/s, where the
+second host sleeps as long as it computes. "full" trains all weights on equal hosts at 100 Mbit/s,
+and needs torchft as torchft_diloco.py does. `auto` gets the example's rate and no setting.
+
+Every peer has five trials on seed 0 and a fast link. One host tries five rates, and its best loss
+is the target. The others try three rates, and then two more periods at the best of them. A trial
+counts by the time that it would take on the slow link, where a step with an exchange is measured
+once. Only the winners are timed. A run that has missed the target after twice the samples of one
+host's trials has taken "inf" seconds. To time `auto` again, delete its lines from --out.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
 import math
-import subprocess
+import statistics
 import sys
 import tempfile
 from itertools import pairwise
@@ -60,40 +73,115 @@ WAYS = {
 }
 
 
-def train(options: argparse.Namespace, way: Way, lr: float, seed: int, target: float) -> Any:
-    """One run, or what --out has of it. Without a target it is a tuning run, on a fast link."""
-    link = options.link if target else "10gbit"
-    key = [options.text.name, link, *way, lr, seed, target]
+class Peer(NamedTuple):
+    how: str
+    periods: tuple[int, ...]
+    """Batches of a host between two exchanges. The rates are tried with the first."""
+
+
+class Scenario(NamedTuple):
+    link: str
+    slowdown: float
+    flags: tuple[str, ...]
+    rate: float
+    """The example's own, which is the middle of the peers' trials."""
+    samples: int
+    """Of a trial of one host."""
+    peers: dict[str, Peer]
+    targets: tuple[float, float]
+    """How many times sooner `auto` is to be than one host, and than the best other peer."""
+
+
+DDP, ACCELERATE, TORCHFT = (
+    "DDP, accumulating, bf16 hook",
+    "Accelerate's LocalSGD",
+    "torchft's DiLoCo",
+)
+SCENARIOS = {
+    "unequal": Scenario(
+        link="20mbit",
+        slowdown=2.0,
+        flags=(),
+        rate=1e-3,
+        samples=SAMPLES,
+        peers={DDP: Peer("bf16", (4, 2, 8)), ACCELERATE: Peer("accelerate", (40, 20, 80))},
+        targets=(1.2, 1.25),
+    ),
+    "full": Scenario(
+        link="100mbit",
+        slowdown=1.0,
+        flags=("--full",),
+        rate=5e-5,
+        samples=2 * SAMPLES,
+        peers={
+            DDP: Peer("bf16", (16, 8, 32)),
+            ACCELERATE: Peer("accelerate", (80, 40, 160)),
+            TORCHFT: Peer("torchft", (80, 40, 160)),
+        },
+        targets=(1.4, 1.2),
+    ),
+}
+DELAY = 0.05
+"""Seconds one way, in both scenarios."""
+FAST = "10gbit"
+NEVER = 1e-9
+"""The target of a timed run that is to take all its steps."""
+
+
+def run(
+    options: argparse.Namespace,
+    key: list[Any],
+    way: Way,
+    target: float,
+    words: list[str],
+    link: str,
+    delay: float = 0.0,
+) -> Any:
+    """One run with these further words for its hosts, or what --out has under its key."""
     options.out.touch()
     for line in map(json.loads, options.out.read_text().splitlines()):
         if line["key"] == key:
             return line
-    per_step = way.hosts * way.accumulate
-    with Lab(way.hosts, link) as lab, tempfile.TemporaryDirectory() as folder:
-        flags = {
-            "output_dir": folder,
-            "seed": seed,
-            "learning_rate": lr,
-            "gradient_accumulation_steps": way.accumulate,
-            "max_steps": (MAX_SAMPLES if target else SAMPLES) // per_step,
-            "eval_steps": (EVALUATE_EVERY if target else SAMPLES) // per_step,
-            "eval_delay": SAMPLES // 3 // per_step,
-            "save_strategy": "no",
-            "disable_tqdm": True,
-            "use_cpu": True,
-        }
-        command = [sys.executable, str(HOST), way.how, str(target), str(options.text)]
-        command += [f"--{name}={value}" for name, value in flags.items()]
-        hosts = lab.start(command, env=OFFLINE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        output, errors = hosts[0].communicate()
-    if hosts[0].returncode:
-        sys.exit(errors.decode())
-    print(*(x for x in errors.decode().splitlines() if "auto chose" in x), file=sys.stderr)
-    line = {"key": key, **json.loads(output.splitlines()[-1])}
+    with Lab(way.hosts, link, delay=delay) as lab, tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, str(HOST), way.how, str(target), str(options.text), *words]
+        command += flags_of(
+            output_dir=folder,
+            gradient_accumulation_steps=way.accumulate,
+            save_strategy="no",
+            disable_tqdm=True,
+            use_cpu=True,
+        )
+        # Into files: a host whose pipe nobody reads would stop when that is full.
+        with open(Path(folder, "out"), "w") as output, open(Path(folder, "errors"), "w") as errors:
+            hosts = lab.start(command, env=OFFLINE, stdout=output.fileno(), stderr=errors.fileno())
+            failed = hosts[0].wait()
+        printed, said = (Path(folder, name).read_text().splitlines() for name in ("out", "errors"))
+    if failed:
+        sys.exit("\n".join(said))
+    told = [x for x in said if x.startswith("thinwire: auto") or "auto chose" in x]
+    result = json.loads([x for x in printed if x.startswith('{"curve"')][-1])
+    line = {"key": key, **result, "told": told}
     with options.out.open("a") as file:
         print(json.dumps(line), file=file)
-    print(key, line["curve"][-1], file=sys.stderr)
+    print(*told, key, line["curve"][-1:], file=sys.stderr)
     return line
+
+
+def flags_of(**values: Any) -> list[str]:
+    return [f"--{name}={value}" for name, value in values.items()]
+
+
+def train(options: argparse.Namespace, way: Way, lr: float, seed: int, target: float) -> Any:
+    """One run, or what --out has of it. Without a target it is a tuning run, on a fast link."""
+    link, per_step = (options.link or "20mbit") if target else FAST, way.hosts * way.accumulate
+    words = flags_of(
+        seed=seed,
+        learning_rate=lr,
+        max_steps=(MAX_SAMPLES if target else SAMPLES) // per_step,
+        eval_steps=(EVALUATE_EVERY if target else SAMPLES) // per_step,
+        eval_delay=SAMPLES // 3 // per_step,
+    )
+    return run(options, [options.text.name, link, *way, lr, seed, target], way, target, words, link)
 
 
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "LOCAL_WORLD_SIZE": "1"}
@@ -112,22 +200,145 @@ def at_target(curve: list[list[float]], target: float) -> tuple[float, float]:
     return math.inf, math.inf
 
 
+class Setting(NamedTuple):
+    """How a scenario is trained. Without `lr` it has the example's rate."""
+
+    how: str
+    hosts: int = 2
+    period: int = 1
+    lr: float | None = None
+
+    @property
+    def way(self) -> Way:
+        return Way(self.how, self.hosts, self.period if self.how == "bf16" else 1)
+
+    def __str__(self) -> str:
+        rate = "the example's" if self.lr is None else f"{self.lr:.3g}"
+        return rate + f", every {self.period} batches" * (self.period > 1)
+
+
+class Contest:
+    """The trials and the timed runs of a scenario."""
+
+    def __init__(self, options: argparse.Namespace):
+        scenario = SCENARIOS[options.scenario]
+        self.options = options
+        self.scenario = scenario._replace(
+            link=options.link or scenario.link, samples=options.samples or scenario.samples
+        )
+
+    def train(
+        self, setting: Setting, seed: int, target: float, samples: float, timed: bool = True
+    ) -> Any:
+        """Whole rounds until the target or so many samples; a trial on a fast link if not timed."""
+        scenario, way = self.scenario, setting.way
+        per_step, every = way.hosts * way.accumulate, setting.period // way.accumulate
+        steps = every * math.ceil(samples / per_step / every)
+        link, delay = (scenario.link, DELAY) if timed and way.hosts > 1 else (FAST, 0.0)
+        words = [*scenario.flags, *flags_of(seed=seed, max_steps=steps, every=every)]
+        words += flags_of(eval_strategy="no", slowdown=scenario.slowdown if timed else 1.0)
+        if setting.lr is not None:
+            words += flags_of(learning_rate=setting.lr)
+        if target != NEVER:
+            first, between = (scenario.samples // parts // per_step for parts in (3, 6))
+            words += ["--evaluate", str(first), str(between)]
+        key = [self.options.text.name, link, delay, *way, target, *words]
+        return run(self.options, key, way, target, words, link, delay)
+
+    def step_seconds(self, how: str, hosts: int) -> float:
+        """Of a step of one batch that ends with an exchange, on the scenario's link and hosts."""
+        steps = 3 if hosts > 1 else 12
+        ends = self.train(Setting(how, hosts), 0, NEVER, steps * hosts)["ends"]
+        return statistics.median(after - before for before, after in pairwise(ends))
+
+    def tune_one_host(self) -> tuple[Setting, float]:
+        """Its best rate, and the target."""
+        scenario = self.scenario
+        tried = [Setting("plain", 1, lr=scenario.rate * 2.0**power) for power in range(-2, 3)]
+        curves = {x: self.train(x, 0, 0, scenario.samples, timed=False)["curve"] for x in tried}
+        best = min(tried, key=lambda each: curves[each][-1][3])
+        return best, math.ceil(100 * curves[best][-1][3]) / 100
+
+    def tune(self, peer: Peer, target: float) -> Setting:
+        """The trial that would reach the target first; where none does, the lowest loss."""
+        scenario = self.scenario
+        batch = scenario.slowdown * self.step_seconds("plain", 1)
+        exchange = max(0.0, self.step_seconds(peer.how, 2) - batch)
+        scores: dict[tuple[int, float], tuple[float, float]] = {}
+
+        def setting_of(period: int, factor: float) -> Setting:
+            setting = Setting(peer.how, period=period)
+            return setting._replace(lr=factor * scenario.rate * setting.way.accumulate**0.5)
+
+        def try_out(period: int, factor: float) -> None:
+            setting, seconds = setting_of(period, factor), batch + exchange / period
+            best = min((score[0] for score in scores.values()), default=math.inf)
+            samples = min(2 * scenario.samples, 2 * best / seconds)  # with more it can't win
+            curve = self.train(setting, 0, target, samples, timed=False)["curve"]
+            slow = [[x[0], x[0] * setting.way.accumulate * seconds, *x[2:]] for x in curve]
+            scores[period, factor] = at_target(slow, target)[0], curve[-1][3]
+
+        for factor in (1.0, 0.5, 2.0):
+            try_out(peer.periods[0], factor)
+        _, factor = min(scores, key=scores.__getitem__)
+        for period in peer.periods[1:]:
+            try_out(period, factor)
+        return setting_of(*min(scores, key=scores.__getitem__))
+
+    def hold(self) -> None:
+        """Tune the peers, time them and `auto` by turns, and print the tables."""
+        options, scenario = self.options, self.scenario
+        peers = {name: peer for name, peer in scenario.peers.items() if name not in options.skip}
+        if TORCHFT in peers and not importlib.util.find_spec("torchft"):
+            sys.exit(f'install torchft as torchft_diloco.py says, or give --skip "{TORCHFT}"')
+        alone, target = self.tune_one_host()
+        settings = {"auto": Setting("auto"), "one host": alone}
+        settings |= {name: self.tune(peer, target) for name, peer in peers.items()}
+        settings |= {method: Setting(method) for method in options.also}
+        runs = [
+            {k: self.train(x, seed, target, 2 * scenario.samples) for k, x in settings.items()}
+            for seed in range(1, options.seeds + 1)
+        ]
+        if not runs:
+            print(f"target {target}", *(f"{name}: {x}" for name, x in settings.items()), sep="\n")
+            return
+        for loss in (target, round(target + 0.03, 2)):
+            show(runs, settings, loss, "auto")
+        medians = {
+            name: statistics.median(at_target(each[name]["curve"], target)[0] for each in runs)
+            for name in peers
+        }
+        rivals = ["one host", *sorted(medians, key=medians.__getitem__)[:1]]
+        print()
+        for name, least in zip(rivals, scenario.targets, strict=False):
+            ratio = spread(ratios_of(runs, name, "auto", target))
+            print(f"auto is {ratio} times sooner than {name}; the target is {least}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("text", type=Path)
     parser.add_argument("--out", type=Path, required=True, help="keeps the runs")
-    parser.add_argument("--link", default="20mbit")
+    parser.add_argument("--scenario", choices=SCENARIOS, help="see above")
+    parser.add_argument("--samples", type=int, help="of a scenario's trials of one host")
+    parser.add_argument("--link", help="as tc writes it; 20mbit, or the scenario's")
     parser.add_argument("--seeds", type=int, default=3, help="0: only tune")
-    parser.add_argument("--skip", nargs="*", default=[], choices=list(WAYS)[2:], metavar="WAY")
+    skippable = [*list(WAYS)[2:], DDP, TORCHFT]
+    parser.add_argument("--skip", nargs="*", default=[], choices=skippable, metavar="WAY")
     parser.add_argument("--also", nargs="*", default=[], help="further methods: auto, NAME:K=V")
     parser.add_argument("--untuned", type=float, metavar="LOSS", help="see above")
     options = parser.parse_args()
+    if options.untuned if options.scenario else options.samples:
+        parser.error("--samples needs --scenario, and --untuned can't be combined with it")
     if reason := why_not():
         sys.exit(reason)
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     for kind in (AutoTokenizer, AutoModelForCausalLM):
         kind.from_pretrained("distilbert/distilgpt2")
+    if options.scenario:
+        Contest(options).hold()
+        return
     ways = {name: way for name, way in WAYS.items() if name not in options.skip}
     also = {method: Way(method) for method in options.also}
     if target := options.untuned:
@@ -148,18 +359,27 @@ def main() -> None:
         show(runs, {name: rate for name, (_, rate) in tuned.items()}, loss)
 
 
-def show(runs: list[dict[str, Any]], rates: dict[str, float], target: float) -> None:
+def ratios_of(runs: list[dict[str, Any]], name: str, ours: str, target: float) -> list[float]:
+    """By seed, the seconds of one way over those of another."""
+    return [
+        at_target(each[name]["curve"], target)[0] / at_target(each[ours]["curve"], target)[0]
+        for each in runs
+    ]
+
+
+def show(
+    runs: list[dict[str, Any]], rates: dict[str, Any], target: float, ours: str = "thinwire"
+) -> None:
     """Print a table of the seeds' medians and ranges."""
     print()
     print(
-        f"| to a loss of {target} | rate | seconds | over thinwire's | MB sent | kB before step 1 |"
+        f"| to a loss of {target} | rate | seconds | over {ours}'s | MB sent | kB before step 1 |"
     )
     print("|---|---|---|---|---|---|")
     for name, rate in rates.items():
-        seconds, sent = zip(*(at_target(run[name]["curve"], target) for run in runs), strict=True)
-        ours = [at_target(run["thinwire"]["curve"], target)[0] for run in runs]
-        ratios = [theirs / own for theirs, own in zip(seconds, ours, strict=True)]
-        first = max(run[name]["first_bytes"] for run in runs) / 1e3
+        seconds, sent = zip(*(at_target(each[name]["curve"], target) for each in runs), strict=True)
+        ratios = ratios_of(runs, name, ours, target)
+        first = max(each[name]["first_bytes"] for each in runs) / 1e3
         cells = spread(seconds), spread(ratios), spread([each / 1e6 for each in sent])
         print(f"| {name} | {rate} | {' | '.join(cells)} | {first:.0f} |")
 
