@@ -9,17 +9,20 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable
-from typing import cast
+from typing import TypeAlias, cast
 
 import torch
 
 from thinwire._base.flat import PIECE
+from thinwire.collectives._all_reduce import reduce_up
 from thinwire.collectives._moves import broadcast_packet
 from thinwire.collectives._schedule import SEGMENTS, dealt
-from thinwire.collectives._vector import packet, receive, unpacked
-from thinwire.collectives.dense import reduce
+from thinwire.collectives._vector import packet, receive
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.hosts import levels_of, ranks_by_host
+
+_Make: TypeAlias = Callable[[slice], torch.Tensor]
+_Use: TypeAlias = Callable[[slice, torch.Tensor], object]
 
 PIECES_ABOVE = SEGMENTS * PIECE
 """Elements per worker above which the segments of `all_reduce` are larger than pieces."""
@@ -31,8 +34,8 @@ _WINDOW = 4
 def all_reduce_in_pieces(
     comm: Comm,
     like: torch.Tensor,
-    make: Callable[[slice], torch.Tensor],
-    use: Callable[[slice, torch.Tensor], object],
+    make: _Make,
+    use: _Use,
     tag: Tag = "pieces",
 ) -> None:
     """Sum over two or more workers, in the order of the ring, so with the same bits.
@@ -51,22 +54,34 @@ def all_reduce_in_pieces(
     if levels is None:
         _ring(comm, comm.rank, comm.size, like, make, use, tag)
         return
-    inside, between = levels
+    host, hosts = place_among_hosts(comm)
+    _ring(levels.between, host, hosts, like, *for_host(levels.inside, make, use, tag), tag)
+
+
+def place_among_hosts(comm: Comm) -> tuple[int, int]:
+    """With two levels: the rank of this worker's host between the hosts, and their number."""
     groups = ranks_by_host(comm.hosts)
-    host = next(i for i, ranks in enumerate(groups) if comm.rank in ranks)
+    return next(i for i, ranks in enumerate(groups) if comm.rank in ranks), len(groups)
+
+
+def for_host(inside: Comm, make: _Make, use: _Use, tag: Tag) -> tuple[_Make, _Use]:
+    """`make` and `use` for a whole host, whose workers must all call them in one order.
+
+    At the first worker, the one returns the host's sum, and the other passes the total on. At the
+    others, what the one returns and the total given to the other mean nothing.
+    """
 
     def make_of_host(part: slice) -> torch.Tensor:
-        return reduce(inside, make(part), tag=tag)
+        own = make(part)
+        total = reduce_up(inside, own, 0, tag) if len(own) else None
+        return own if total is None else cast(torch.Tensor, total)
 
     def use_on_host(part: slice, total: torch.Tensor) -> None:
-        if between:
-            broadcast_packet(inside, packet(total), 0, tag)
-        else:
-            came = broadcast_packet(inside, None, 0, tag)
-            total = cast(torch.Tensor, unpacked(inside, 0, tag, came, like, part.stop - part.start))
+        if part.start < part.stop:
+            (total,) = broadcast_packet(inside, packet(total), 0, tag).buffers
         use(part, total)
 
-    _ring(between, host, len(groups), like, make_of_host, use_on_host, tag)
+    return make_of_host, use_on_host
 
 
 def _ring(
@@ -74,8 +89,8 @@ def _ring(
     rank: int,
     size: int,
     like: torch.Tensor,
-    make: Callable[[slice], torch.Tensor],
-    use: Callable[[slice, torch.Tensor], object],
+    make: _Make,
+    use: _Use,
     tag: Tag,
 ) -> None:
     """The turns of one place in the ring. Their order doesn't depend on timing, so a host's other

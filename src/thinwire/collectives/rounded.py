@@ -8,6 +8,7 @@ With error feedback every worker keeps what its own roundings have left out, in 
 One vector is enough for that, and the result plus all new memories is all values plus all old ones.
 
 As in `pieces`, the vector never exists as a whole, and rounding overlaps with the transfer.
+Where hosts have several workers, each host is summed in full precision, and counts as one worker.
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ from typing import Protocol, TypeAlias
 
 import torch
 
-from thinwire.collectives._moves import take
+from thinwire.collectives import traffic
+from thinwire.collectives._moves import rank_in_run, take
 from thinwire.collectives._schedule import dealt
+from thinwire.collectives.pieces import for_host, place_among_hosts
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Tag, Work
+from thinwire.wire.hosts import levels_of, ranks_by_host
 from thinwire.wire.packet import Packet
 
 Buffers: TypeAlias = tuple[torch.Tensor, ...]
@@ -88,23 +92,54 @@ def all_reduce_rounded(
         like: has the length of the vector.
         make: returns this worker's values of a piece, in host memory and in float32 or wider. They
             are only read, and not after `use` of that piece.
-        use: is given each piece and its sum once, after `make`.
+        use: is given each piece and its sum once, after `make`; must not write to the sum.
         up: of values and partial sums.
         down: of complete sums.
         memory: the error memory, as long as the vector; written in place.
         tag: of the packets, equal on all ranks.
     """
-    link = _Link(comm, make, memory, tag)
-    if _swaps(comm.size, up, down):
+    link: _Link | _Inside
+    if (levels := levels_of(comm)) is None:
+        link = _Link(comm, make, memory, tag)
+    elif levels.between:
+        make, use = for_host(levels.inside, make, use, tag)
+        link = _Link(levels.between, make, memory, tag)
+    else:
+        make, use = for_host(levels.inside, _with_memory(make, memory), use, tag)
+        link = _Inside(*place_among_hosts(comm), make)
+    if _swaps(link.size, up, down):
         _swap(link, _parts(len(like), 1, like.is_meta)[0], use, up)
     else:
-        _ring(link, _parts(len(like), comm.size, like.is_meta), use, up, down)
+        _ring(link, _parts(len(like), link.size, like.is_meta), use, up, down)
 
 
-def sent_rounded(size: int, numel: int, up: Rounding, down: Rounding) -> list[int]:
-    """Bytes that each rank sends in `all_reduce_rounded`, headers included."""
+def _with_memory(make: _Make, memory: torch.Tensor | None) -> _Make:
+    """For a worker that rounds nothing. It may have a memory from a run with other hosts."""
+    if memory is None:
+        return make
+
+    def emptying(part: slice) -> torch.Tensor:
+        x = make(part) + memory[part]
+        memory[part].zero_()
+        return x
+
+    return emptying
+
+
+def sent_rounded(
+    size: int, numel: int, up: Rounding, down: Rounding, hosts: tuple[int, ...] | None = None
+) -> list[int]:
+    """Bytes that each rank sends in `all_reduce_rounded` of float32, headers included."""
     if size == 1:
         return [0]
+    if groups := ranks_by_host(hosts):
+        chunks = _parts(numel, 1 if _swaps(len(groups), up, down) else len(groups))
+
+        def inside(ranks: int) -> list[int]:
+            lengths = (part.stop - part.start for chunk in chunks for part in chunk)
+            return traffic.added(traffic.all_reduce_tree(ranks, n) for n in lengths)
+
+        return list(traffic.two_levels(groups, inside, sent_rounded(len(groups), numel, up, down)))
 
     def nbytes(form: Rounding, chunks: int) -> list[int]:
         return [sum(form.nbytes(p.stop - p.start) for p in c) for c in _parts(numel, chunks)]
@@ -137,6 +172,7 @@ class _Link:
 
     def __init__(self, comm: Comm, make: _Make, memory: torch.Tensor | None, tag: Tag):
         self.comm, self._make, self._memory, self._tag = comm, make, memory, tag
+        self.rank, self.size = comm.rank, comm.size
 
     def send(self, form: Rounding, part: slice, came: torch.Tensor | None = None) -> Buffers:
         """Round and post this worker's values of a piece, added to the sum that came."""
@@ -163,9 +199,10 @@ class _Link:
         buffers = take(comm, source, self._tag).buffers
         if not buffers or len(buffers[0]) != numel:
             raise InputError(
-                f"rank {comm.rank}: rank {source} sent {len(buffers[0]) if buffers else 0} values "
-                f"where {numel} were expected (tag {self._tag!r}, step {comm.step}); all ranks "
-                "must call the collective with equal tensors"
+                f"rank {rank_in_run(comm, comm.rank)}: rank {rank_in_run(comm, source)} sent "
+                f"{len(buffers[0]) if buffers else 0} values where {numel} were expected (tag "
+                f"{self._tag!r}, step {comm.step}); all ranks must call the collective with equal "
+                "tensors"
             )
         return buffers
 
@@ -174,7 +211,28 @@ class _Link:
         return form.decode(buffers)
 
 
-def _swap(link: _Link, parts: Sequence[slice], use: _Use, up: Rounding) -> None:
+class _Inside:
+    """In place of a `_Link`, for a worker that isn't the first of its host. It takes the same turns
+    as the first, but only to hand in its values."""
+
+    def __init__(self, rank: int, size: int, make: _Make):
+        self.rank, self.size, self._make = rank, size, make
+
+    def send(self, form: Rounding, part: slice, came: torch.Tensor | None = None) -> Buffers:
+        self._make(part)
+        return ()
+
+    def post(self, buffers: Buffers) -> None:
+        pass
+
+    def receive(self, part: slice) -> Buffers:
+        return ()
+
+    def decode(self, form: Rounding, buffers: Buffers) -> torch.Tensor:
+        return torch.empty(0, device="cpu")
+
+
+def _swap(link: _Link | _Inside, parts: Sequence[slice], use: _Use, up: Rounding) -> None:
     sent = deque(link.send(up, part) for part in parts[:_WINDOW])
     for ahead, part in enumerate(parts, _WINDOW):
         came = link.receive(part)
@@ -184,9 +242,13 @@ def _swap(link: _Link, parts: Sequence[slice], use: _Use, up: Rounding) -> None:
 
 
 def _ring(
-    link: _Link, chunks: Sequence[Sequence[slice]], use: _Use, up: Rounding, down: Rounding
+    link: _Link | _Inside,
+    chunks: Sequence[Sequence[slice]],
+    use: _Use,
+    up: Rounding,
+    down: Rounding,
 ) -> None:
-    rank, size, count = link.comm.rank, link.comm.size, len(chunks[0])
+    rank, size, count = link.rank, link.size, len(chunks[0])
     due: deque[tuple[int, int]] = deque()
 
     def begin(lap: int) -> None:

@@ -36,7 +36,7 @@ def added(each: Iterable[Sequence[int]]) -> list[int]:
     return [sum(of_rank) for of_rank in zip(*each, strict=True)]
 
 
-def _two_levels(
+def two_levels(
     groups: Sequence[Sequence[int]],
     inside: Callable[[int], Sequence[int]],
     between: Sequence[int],
@@ -55,7 +55,7 @@ def all_reduce(
     """Of the algorithm that `auto` chooses."""
     if groups := ranks_by_host(hosts):
         between = all_reduce(len(groups), numel, itemsize=itemsize)
-        return _two_levels(groups, lambda n: all_reduce_tree(n, numel, itemsize=itemsize), between)
+        return two_levels(groups, lambda n: all_reduce_tree(n, numel, itemsize=itemsize), between)
     named = {
         "halving_doubling": all_reduce_halving_doubling,
         "ring": all_reduce_ring,
@@ -195,7 +195,7 @@ def all_gather_buffers(
             sum(size_of(held_by(counts, host, n)) for n in each_round)
             for host in range(len(groups))
         ]
-        return _two_levels(groups, inside, between)
+        return two_levels(groups, inside, between)
     return (sum(map(size_of, blocks_by_round(num_workers))),) * num_workers
 
 

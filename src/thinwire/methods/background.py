@@ -8,10 +8,11 @@ from typing import TypeAlias
 import torch
 
 from thinwire._base.flat import pieces
-from thinwire.collectives import all_gather_buffers, all_reduce
+from thinwire.collectives import all_gather_buffers, all_reduce, reduce
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.wire.base import Comm
+from thinwire.wire.hosts import levels_of, ranks_by_host
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
@@ -25,6 +26,7 @@ def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Call
 
     With 4 bits each worker gets one part of all vectors, adds them in float32, and sends the sum to
     all in 4 bits again: an eighth of a ring's bytes at any number of workers, and two roundings.
+    A host with several workers adds their vectors before it rounds, and then counts as one.
 
     Args:
         w: the worker.
@@ -43,13 +45,18 @@ def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Call
         (own,) = Packet.of(x).buffers
         dense = w.comm.start(lambda comm: all_reduce(comm, own), key)
         return lambda: dense.wait().to(x.device).__getitem__
-    parts = x.tensor_split(w.size)
+    num_hosts = len(ranks_by_host(w.comm.hosts))
+    parts = x.tensor_split(num_hosts or w.size)
     counts = [len(part) for part in parts]
-    with w.phase("encode"):
-        coded = [to_host(*to_e3m0(part)) for part in parts]
-        w.comm.spend(quantise_work(len(x)))
-    mine = pieces(parts[w.rank]) or [slice(0, 0)]
-    task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
+    if num_hosts:
+        (own,) = to_host(*Packet.of(x).buffers)
+        task = w.comm.start(lambda comm: _sum_by_hosts(comm, own, num_hosts), key)
+    else:
+        with w.phase("encode"):
+            coded = [to_host(*to_e3m0(part)) for part in parts]
+            w.comm.spend(quantise_work(len(x)))
+        mine = pieces(parts[w.rank]) or [slice(0, 0)]
+        task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
 
     def wait() -> Reader:
         sums = task.wait()
@@ -73,6 +80,25 @@ def _decode(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:
     (codes, scales), start, stop = coded, piece.start - piece.start % BLOCK, piece.stop
     codes, scales = codes[start // 2 : -(-stop // 2)], scales[start // BLOCK : -(-stop // BLOCK)]
     return from_e3m0(codes, scales, stop - start)[piece.start - start :]
+
+
+def _sum_by_hosts(comm: Comm, own: torch.Tensor, num_hosts: int) -> list[tuple[torch.Tensor, ...]]:
+    """As `_sum_of_parts`, with a part for each host; `own` is overwritten."""
+    levels = levels_of(comm)
+    assert levels is not None
+    inside, between = levels
+    reduce(inside, own)
+    if between is None:
+        came = [inside.wait(0, "sums").packet for _ in range(num_hosts)]
+        return [packet.buffers for packet in came if packet is not None]
+    parts = own.tensor_split(num_hosts)
+    comm.spend(quantise_work(len(own)))
+    mine = pieces(parts[between.rank]) or [slice(0, 0)]
+    sums = _sum_of_parts(between, [to_e3m0(part) for part in parts], mine)
+    for rank in range(1, inside.size):
+        for buffers in sums:
+            inside.post(rank, Packet(buffers, "gradient"), "sums")
+    return sums
 
 
 def _sum_of_parts(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Literal, TypeAlias
 
 from thinwire.errors import check_choices
+from thinwire.wire.base import Comm
+from thinwire.wire.hosts import ranks_by_host
 from thinwire.worker import Server, Worker
 
 LONGER = 4
@@ -251,6 +254,7 @@ class Method(ABC):
         """Predict the bytes that each worker sends, with headers, if all batches are equal.
 
         It is optional. If a method defines it, `thinwire check` compares it with the real count.
+        To predict for hosts with several workers too, take `Comm.hosts` as an argument `hosts`.
 
         Args:
             numel: the number of float32 parameters.
@@ -261,6 +265,15 @@ class Method(ABC):
             The bytes of each rank, or None if the method makes no prediction.
         """
         return None
+
+
+def predicted_bytes(method: Method, numel: int, comm: Comm, steps: int) -> Sequence[int] | None:
+    """The method's `sent_bytes` on this communicator's hosts; None where it doesn't know them."""
+    told: Callable[..., Sequence[int] | None] = method.sent_bytes
+    if not ranks_by_host(comm.hosts):
+        return told(numel, comm.size, steps)
+    knows_hosts = "hosts" in inspect.signature(told).parameters
+    return told(numel, comm.size, steps, hosts=comm.hosts) if knows_hosts else None
 
 
 def repr_without_defaults(method: Method, *later: str) -> str:

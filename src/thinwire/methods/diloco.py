@@ -22,6 +22,7 @@ from thinwire.methods.rounds import (
     local_rounds,
     long_look,
 )
+from thinwire.wire.among import Among
 from thinwire.wire.staging import on_accelerator
 from thinwire.worker import Worker, step_work
 
@@ -32,8 +33,8 @@ class DiLoCo(Method):
 
     Traffic as Local SGD's, and it loses less by long rounds. Two more vectors in host memory,
     three with `up` or `down`. Tolerates slow links, with `pace="speed"` slow machines, and with
-    `site_every` it uses fast links inside the sites. The inner optimizer is the run's, AdamW in the
-    paper; its state stays local.
+    `site_every` it uses fast links inside hosts or sites. The inner optimizer is the run's, AdamW
+    in the paper; its state stays local.
 
     Update rule: H_r inner steps from θ to x_r; `Δ = Σ_r s_r · (θ − x_r)`, s_r the worker's share
     of the samples; `u ← μ·u + Δ`; `θ ← θ − η · (Δ + μ·u)`.
@@ -47,7 +48,8 @@ class DiLoCo(Method):
         pace: "equal": H_r = every; "speed": H_r in proportion to the worker's speed.
         site_every: steps after which the workers of a site average their models, a divisor of
             `every`; 0: never.
-        site_size: consecutive ranks that make a site; 0: as the cluster's description says.
+        site_size: consecutive ranks that make a site; 0: the sites of a task's cluster, or else
+            the hosts.
         up: "int8", "fp16" or "bf16" rounds the change that a worker sends, with error feedback.
         down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
 
@@ -111,11 +113,13 @@ class DiLoCo(Method):
         """Whether rounds travel in fewer bits."""
         return (self.up, self.down) != ("none", "none")
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int] | None:
         """See `Method`: known for rounds in fewer bits, without sites."""
         if not self.narrow or self.site_every:
             return None
-        return sent_in_rounds(numel, size, -(-steps // self.every), self.up, self.down)
+        return sent_in_rounds(numel, size, -(-steps // self.every), self.up, self.down, hosts)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
@@ -126,8 +130,9 @@ class DiLoCo(Method):
             changes = NarrowChanges(w, theta, self.up, self.down)
         elif self.narrow:
             forget(w, UNSENT)
-        for done, share in self._two_levels(w) if self.site_every else self._one_level(w):
-            short, sites = done % self.every, self._sites(w) if self.site_every else None
+        sites = self._sites(w) if self.site_every else None
+        for done, share in self._one_level(w) if sites is None else self._two_levels(w, sites):
+            short = done % self.every
             step = partial(to_mean, theta) if short else outer.step_and_copy
             if changes is not None:
                 changes.exchange(share, step, sites)
@@ -150,11 +155,13 @@ class DiLoCo(Method):
         for ended in local_rounds(w, self.every, self.pace):
             yield ended.done, ended.shares[w.rank]
 
-    def _two_levels(self, w: Worker) -> Iterator[tuple[int, float]]:
+    def _two_levels(self, w: Worker, sites: Sequence[int]) -> Iterator[tuple[int, float]]:
         """The same, with the models of a site averaged in between."""
-        sites, share = self._sites(w), 1 / w.size
+        share, new = 1 / w.size, not w.steps
         apart = bool(w.steps % self.every)
         for ended in local_rounds(w, self.site_every, self.pace):
+            if new:  # not before the first step, since a script may yet load a checkpoint
+                self._check_sites(w)
             share = ended.shares[w.rank]
             apart = bool(ended.done % self.every) and ended.done < w.plan.steps
             if not apart:
@@ -169,12 +176,17 @@ class DiLoCo(Method):
     def _sites(self, w: Worker) -> Sequence[int]:
         if self.site_size or w.size == 1:
             return [rank // (self.site_size or 1) for rank in range(w.size)]
-        if w.plan.sites is None:
+        return w.plan.sites or w.comm.hosts or range(w.size)
+
+    def _check_sites(self, w: Worker) -> None:
+        """A resumed or elastic run takes the hosts that it gets; a new one must have sites."""
+        known = self.site_size or w.size == 1 or w.plan.sites or w.comm.hosts
+        if not (known or isinstance(w.comm, Among)):
             raise InputError(
-                f"site_every = {self.site_every}, but no sites are known: give site_size, the "
-                "number of consecutive ranks at a site, or a cluster with [[sites]]"
+                f"site_every = {self.site_every}, but no two ranks share a host and no sites are "
+                "known: give site_size, the number of consecutive ranks at a site, or a cluster "
+                "with [[sites]]"
             )
-        return w.plan.sites
 
 
 def _average_in_site(w: Worker, share: float, sites: Sequence[int]) -> None:

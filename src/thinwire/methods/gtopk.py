@@ -88,8 +88,10 @@ class GTopK(Method):
             raise InputError(f"losses = {self.losses!r}; valid: paper, kept")
         check_packing(self.packing)
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
-        """See `Method`: not known beforehand where indices are coded."""
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int] | None:
+        """See `Method`: not known beforehand where indices are coded. The tree ignores hosts."""
         kept = [num_warmed(self.density, t, self.warmup, numel) for t in range(steps)]
         if any(is_coded(self.packing, k) for k in kept):
             return None

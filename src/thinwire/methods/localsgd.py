@@ -95,10 +95,14 @@ class LocalSGD(Method):
     def __repr__(self) -> str:
         return repr_without_defaults(self, "up", "down")
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int] | None:
         """See `Method`: known for rounds in fewer bits."""
         rounds = -(-steps // self.every)
-        return sent_in_rounds(numel, size, rounds, self.up, self.down) if self.narrow else None
+        return (
+            sent_in_rounds(numel, size, rounds, self.up, self.down, hosts) if self.narrow else None
+        )
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

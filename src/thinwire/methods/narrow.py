@@ -98,9 +98,16 @@ def _idle_everywhere(w: Worker, idle: Sequence[Layer]) -> Callable[[], list[Laye
     return wait
 
 
-def sent_in_rounds(numel: int, size: int, rounds: int, up: Narrow, down: Narrow) -> list[int]:
+def sent_in_rounds(
+    numel: int,
+    size: int,
+    rounds: int,
+    up: Narrow,
+    down: Narrow,
+    hosts: tuple[int, ...] | None = None,
+) -> list[int]:
     """Bytes that each worker sends in so many exchanges, where no layer is idle."""
-    each = sent_rounded(size, numel, Rounded(up), Rounded(down))
+    each = sent_rounded(size, numel, Rounded(up), Rounded(down), hosts)
     return [rounds * (nbytes + (size - 1) * header_nbytes(1)) for nbytes in each]
 
 

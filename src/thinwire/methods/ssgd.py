@@ -95,13 +95,15 @@ class SSGD(Method):
         """See `Method`."""
         return self.accumulate == 1
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int]:
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int]:
         """See `Method`."""
         rounds = -(-steps // self.accumulate)
         if self.compress != "none":
             form = Rounded(self.compress)
-            return [rounds * n for n in sent_rounded(size, numel, form, form)]
-        return [rounds * n for n in traffic.all_reduce(size, numel)]
+            return [rounds * n for n in sent_rounded(size, numel, form, form, hosts)]
+        return [rounds * n for n in traffic.all_reduce(size, numel, hosts=hosts)]
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

@@ -72,12 +72,14 @@ class TopK(Method):
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int] | None:
         """See `Method`: not known beforehand where indices are coded."""
         kept = [num_warmed(self.density, t, self.warmup, numel) for t in range(steps)]
         if size > 1 and any(is_coded(self.packing, k) for k in kept):
             return None
-        return traffic.added(traffic.all_gather_sparse(size, k) for k in kept)
+        return traffic.added(traffic.all_gather_sparse(size, k, hosts=hosts) for k in kept)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

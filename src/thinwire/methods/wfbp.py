@@ -136,11 +136,13 @@ class WFBP(Method):
             )
         check_choices(self)
 
-    def sent_bytes(self, numel: int, size: int, steps: int) -> Sequence[int] | None:
+    def sent_bytes(
+        self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
+    ) -> Sequence[int] | None:
         """See `Method`: known without the model's tensors where there is one message."""
         if self.groups != "one" or self.via == "servers":
             return None
-        return [steps * n for n in traffic.all_reduce(size, numel)]
+        return [steps * n for n in traffic.all_reduce(size, numel, hosts=hosts)]
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
