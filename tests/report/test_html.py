@@ -4,6 +4,7 @@ import json
 import re
 from html.parser import HTMLParser
 
+import msgspec
 import pytest
 from example_records import EXAMPLE_METHODS, MadeUpMethod, write_example_record
 
@@ -203,3 +204,14 @@ def test_many_workers_are_sampled_with_the_slowest_among_them(make_record, make_
     assert "16 of 40 workers" in page
     lane = page.split('<div class="lane">')[1].split("</svg>")[0]
     assert slowest in lane
+
+
+@pytest.mark.parametrize("accuracy", [0.0, 0.5])
+def test_a_target_met_at_the_start_and_a_run_that_learns_nothing_are_drawn(
+    make_record, make_run, accuracy
+):
+    runs = [make_run(n, accuracies=[accuracy] * 3, every=t) for n, t in (("a", 1), ("b", 100))]
+    for run in runs:
+        run.evals[0] = msgspec.structs.replace(run.evals[0], step=0, time=0.0, sent=0)
+    record = make_record(*runs)
+    assert "svg" in Page(report_html(record, compare(record, "0.05"))).tags

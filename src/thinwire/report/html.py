@@ -212,7 +212,7 @@ def _x_axis(
     low = 0.0
     if log:
         low = min(max(0.7 * min(shown, default=high), high / _LOG_DECADES), min(ends) / 3)
-        low = min([low, *(0.8 * x for x in crossings)])
+        low = min([low, *(0.8 * x for x in crossings if x > 0)])
     names = {
         "time": f"{mode} time" if mode else "time",
         "steps": "steps of each worker",
@@ -231,7 +231,7 @@ def _y_axis(metric: str, curves: Sequence[Curve], target: float | None) -> Axis:
             wanted = max(min(wanted, target), target - 0.3)
         top = max([*(max(curve.high) for curve in curves), target or 0.0])
         low = max(0.0, math.floor((wanted - 0.15) * 20) / 20)
-        return Axis(low=low, high=min(1.0, top + 0.06 * (top - low)), words=percent)
+        return Axis(low=low, high=min(1.0, top + 0.06 * (top - low)) or 1.0, words=percent)
     return loss_axis([curve.mean for curve in curves], target)
 
 
