@@ -31,7 +31,7 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
 
 
 def on_own_scales(images: ImageSet) -> ImageSet:
-    """Scale each image of more than 8 bits by its own extremes.
+    """Scale each image of more than 8 bits by the range that its own values need.
 
     The set's common scale comes from its extreme images, and would have to be stored in the model.
     """
@@ -39,7 +39,7 @@ def on_own_scales(images: ImageSet) -> ImageSet:
         return images
     records = (replace(r, levels=OWN_EXTREMES) if r.levels else r for r in images)
     notes = [note for note in images.notes if "more than 8 bits" not in note]
-    notes.append("Each image of more than 8 bits is scaled by its own extremes.")
+    notes.append("Each image of more than 8 bits is scaled by the range that its own values need.")
     return replace(images, records=tuple(records), notes=tuple(notes))
 
 
