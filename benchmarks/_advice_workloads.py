@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import copy
+from abc import abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
 from pydoc_data.topics import topics
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
+from thinwire.seeds import generator_for
 from thinwire.tasks import Task
 from thinwire.tasks.base import Split
 from thinwire.tasks.classification import AbstractClassification
@@ -35,13 +37,16 @@ class Adapted(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class FineTune(Shakespeare):
-    """A GPT that has learned Python's language reference is adapted to the plays."""
+    """A GPT is adapted to the plays. It has learned from Python's language reference, and a
+    quarter as much from the plays, so that its loss falls by only a few percent."""
 
     @cached_property
     def base(self) -> nn.Module:
         known = set(self.decode(torch.arange(self.vocabulary)))
         text = " ".join("".join(filter(known.__contains__, "".join(topics.values()))).split())
         rows = self.encode(text).unfold(0, self.context + 1, self.context)
+        x, y = (part[-len(rows) // 4 :] for part in self.train_data())
+        rows = torch.cat([rows, torch.cat([x, y[:, -1:]], 1)])
         with torch.random.fork_rng(devices=[]), torch.enable_grad():
             torch.manual_seed(0)
             model = Shakespeare.model(self)
@@ -60,14 +65,21 @@ class FineTune(Shakespeare):
         return model
 
 
+class FullFineTune(FineTune):
+    """The same, with all weights trained."""
+
+    def model(self) -> nn.Module:
+        return copy.deepcopy(self.base).requires_grad_(True)
+
+
 class Clothes(AbstractClassification):
-    """A CNN on Fashion-MNIST at 14 × 14 pixels."""
+    """A CNN with batch norm on Fashion-MNIST at 14 × 14 pixels."""
 
     name, uses_rngs = "clothes", ()
 
     @cached_property
     def splits(self) -> list[Split]:
-        full = FashionMnist(train_limit=30_000, test_limit=1000)
+        full = FashionMnist(train_limit=30_000, test_limit=3000)
         both = full.train_data(), full.test_data()
         return [((F.avg_pool2d(x.float(), 2) - 73) / 81, y) for x, y in both]
 
@@ -79,7 +91,8 @@ class Clothes(AbstractClassification):
 
     def model(self) -> nn.Module:
         return nn.Sequential(
-            *(nn.Conv2d(1, 16, 3, 2, 1), nn.ReLU(), nn.Conv2d(16, 32, 3, 2, 1), nn.ReLU()),
+            *(nn.Conv2d(1, 16, 3, 2, 1), nn.BatchNorm2d(16), nn.ReLU()),
+            *(nn.Conv2d(16, 32, 3, 2, 1), nn.BatchNorm2d(32), nn.ReLU()),
             *(nn.Flatten(), nn.Linear(512, 48), nn.ReLU(), nn.Linear(48, 10)),
         )
 
@@ -104,15 +117,146 @@ class RowReader(nn.Module):
 
 
 class RowClothes(Clothes):
-    """The planner's table of losses doesn't have it."""
+    """An LSTM on the same images."""
 
     def model(self) -> nn.Module:
         return RowReader()
 
 
+class Drawn(AbstractClassification):
+    """Samples are drawn from a fixed distribution, so many that a training sees each once."""
+
+    uses_rngs = ()
+    sizes: ClassVar[tuple[int, int]]
+
+    @abstractmethod
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        """The distribution, and then so many samples of it."""
+
+    @cached_property
+    def splits(self) -> list[Split]:
+        x, y = self.draw(sum(self.sizes), generator_for(0, self.name))
+        return list(zip(x.split(self.sizes), y.split(self.sizes), strict=True))
+
+    def train_data(self) -> Split:
+        return self.splits[0]
+
+    def test_data(self) -> Split:
+        return self.splits[1]
+
+
+class Recommender(nn.Module):
+    """Matrix factorization beside a small perceptron; 97 % of the parameters are embeddings."""
+
+    def __init__(self, users: int, items: int):
+        super().__init__()
+        self.rows = nn.Embedding(users + items, 16)
+        nn.init.normal_(self.rows.weight, std=0.05)
+        self.mixed = nn.Sequential(nn.Flatten(), nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 1))
+
+    def forward(self, pairs: torch.Tensor) -> torch.Tensor:
+        both = self.rows(pairs)
+        odds = self.mixed(both) + (both[:, 0] * both[:, 1]).sum(1, keepdim=True)
+        return F.pad(odds, (1, 0))
+
+
+class Clicks(Drawn):
+    """Whether a user clicks on an item. The odds have rank 4, and most rows are seldom used."""
+
+    name, sizes = "clicks", (204_800, 16_000)
+    users, items = 3000, 1500
+
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        factors = torch.randn(self.users + self.items, 5, generator=generator)
+        user, item = (
+            first + (10.0 + torch.arange(n)).pow(-0.8).multinomial(count, True, generator=generator)
+            for first, n in ((0, self.users), (self.users, self.items))
+        )
+        odds = 1.5 * (factors[user, 1:] * factors[item, 1:]).sum(1) + factors[item, 0] / 2
+        clicked = torch.rand(count, generator=generator) < odds.sigmoid()
+        return torch.stack([user, item], 1), clicked.long()
+
+    def model(self) -> nn.Module:
+        return Recommender(self.users, self.items)
+
+
+class VisionTransformer(nn.Module):
+    """Two blocks of width 48 on 16 patches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        block = nn.TransformerEncoderLayer(48, 4, 96, 0.0, batch_first=True, norm_first=True)
+        self.embed, self.position = nn.Linear(16, 48), nn.Parameter(torch.randn(16, 48) / 50)
+        self.blocks = nn.Sequential(block, copy.deepcopy(block))
+        self.norm, self.classes = nn.LayerNorm(48), nn.Linear(48, 10)
+
+    def forward(self, patches: torch.Tensor) -> torch.Tensor:
+        return self.classes(self.norm(self.blocks(self.embed(patches) + self.position).mean(1)))
+
+
+class Patterns(Drawn):
+    """Which of ten smooth patterns a noisy crop of 16 × 16 pixels shows."""
+
+    name, sizes = "patterns", (4800, 1500)
+
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        coarse = torch.randn(10, 1, 6, 6, generator=generator)
+        crops = F.unfold(F.interpolate(coarse, 20, mode="bilinear"), 16).mT
+        label, shift = (torch.randint(n, (count,), generator=generator) for n in crops.shape[:2])
+        images = crops[label, shift] + 1.2 * torch.randn(count, 256, generator=generator)
+        return F.unfold(images.view(count, 1, 16, 16), 4, stride=4).mT.contiguous(), label
+
+    def model(self) -> nn.Module:
+        return VisionTransformer()
+
+
+class Residual(nn.Module):
+    """A convolution along the text, with batch norm and dropout."""
+
+    def __init__(self, dilation: int):
+        super().__init__()
+        wide = nn.Conv1d(48, 48, 3, padding=dilation, dilation=dilation)
+        self.layers = nn.Sequential(wide, nn.BatchNorm1d(48), nn.GELU(), nn.Dropout(0.1))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.layers(x)
+
+
+class GapReader(nn.Module):
+    """Names the character in the middle of nine."""
+
+    def __init__(self, vocabulary: int):
+        super().__init__()
+        self.characters, self.classes = nn.Embedding(vocabulary + 1, 48), nn.Linear(48, vocabulary)
+        self.blocks = nn.Sequential(Residual(1), Residual(2))
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.classes(self.blocks(self.characters(tokens).mT)[:, :, 4])
+
+
+class Cloze(AbstractClassification):
+    """A character of the plays is hidden, and guessed from its neighbours."""
+
+    name, text = "cloze", Shakespeare(context=9)
+
+    @cached_property
+    def splits(self) -> list[Split]:
+        x = self.text.train_data()[0]
+        hidden = x.index_fill(1, torch.tensor([4]), self.text.vocabulary)
+        return [(hidden[part], x[part, 4]) for part in (slice(-5000), slice(-5000, None))]
+
+    def train_data(self) -> Split:
+        return self.splits[0]
+
+    def test_data(self) -> Split:
+        return self.splits[1]
+
+    def model(self) -> nn.Module:
+        return GapReader(self.text.vocabulary)
+
+
 class Workload(NamedTuple):
-    """DDP's best loss after `steps` is the target; the search for learning rates starts at `lr`.
-    A batch takes the fastest machine `step_time` seconds."""
+    """DDP takes `steps`. The rate rises to `lr` in the first tenth, and then falls by a cosine."""
 
     task: Task
     machines: int
@@ -120,13 +264,21 @@ class Workload(NamedTuple):
     steps: int
     optimizer: str
     lr: float
-    step_time: float
+    weight_decay: float = 0.0
 
 
 WORKLOADS = {
-    "gpt": Workload(Shakespeare(), 4, 4, 320, "adamw", 0.005, 0.005),
-    "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.01, 0.008),
-    "cnn": Workload(Clothes(), 4, 16, 320, "sgd", 0.04, 0.005),
-    "mlp": Workload(DenseClothes(), 3, 16, 400, "adam", 0.004, 0.004),
-    "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01, 0.004),
+    "gpt": Workload(Shakespeare(), 2, 4, 300, "adamw", 0.006),
+    "gpt-4": Workload(Shakespeare(), 4, 4, 240, "adamw", 0.01),
+    "mlp": Workload(DenseClothes(), 2, 32, 400, "adam", 0.003),
+    "mlp-3": Workload(DenseClothes(), 3, 16, 400, "adam", 0.006),
+    "rec": Workload(Clicks(), 2, 256, 400, "adamw", 0.02, 0.05),
+    "vit": Workload(Patterns(), 2, 16, 150, "adamw", 0.002, 0.05),
+    "cnn": Workload(Clothes(), 2, 16, 300, "sgd", 0.04, 5e-4),
+    "cnn-4": Workload(Clothes(), 4, 16, 240, "sgd", 0.06, 5e-4),
+    "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.005),
+    "full": Workload(FullFineTune(), 2, 4, 160, "adamw", 0.0003),
+    "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01),
+    "cloze": Workload(Cloze(), 2, 32, 300, "adamw", 0.005, 0.01),
 }
+"""The planner's table has neither lstm nor cloze, and its rule was fixed before they ran."""

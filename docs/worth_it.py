@@ -28,7 +28,7 @@ LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
 
 def chart() -> str:
     """The whole SVG, on white so that it can be read on a dark page."""
-    title = "Advised method, and its estimated speed-up to a loss over one machine"
+    title = "The fastest method near DDP's loss, and its estimated speed-up over one machine"
     given = f"{STEPS:,} steps of {STEP_TIME} s with AdamW. Losses were measured on small models."
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
@@ -66,6 +66,8 @@ def _panel(left: int, machines: int) -> Iterator[str]:
             yield _text(middle, y + 37, f"{max(advice.speedup, 1):.1f}×", 17, "bold")
             if best.every > 1:
                 yield _text(middle, y + 53, f"every {best.every}", 10)
+            elif best.narrow:
+                yield _text(middle, y + 53, "in 16 bits", 10)
 
 
 def _text(x: float, y: float, text: str, size: int = 12, weight: str = "normal") -> str:

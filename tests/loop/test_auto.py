@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
+import re
 import warnings
 
 import pytest
@@ -27,11 +28,11 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     """The weights, the method at the end, what was printed, and the number of own steps."""
     rank, clock, taken = tw.rank(), [0.0], 0
     rounds, overflows, split = (more.pop(key, ()) for key in ("rounds", "overflows", "split"))
-    spare = more.pop("spare", 1e9)
+    spare, lr = more.pop("spare", 1e9), more.pop("lr", 0.01)
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 8)
     groups = [[model.weight], [model.bias]] if split else [model.parameters()]
-    optimizers = [torch.optim.AdamW(group, 0.01) for group in groups]
+    optimizers = [torch.optim.AdamW(group, lr) for group in groups]
     scaler = torch.GradScaler("cpu", enabled=bool(overflows))
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()) as said:
         for timed in (_auto.Chooser, pacing.Pacer):
@@ -68,6 +69,7 @@ def trainings(rank, size, folder):
         "slow": train(SLOW, record=folder / "record"),
         "warm-up": train(SLOW, warm_up=3),
         "hopeless": train(HOPELESS),
+        "fine-tune": train(SLOW, lr=1e-6),
         "no memory": train(SLOW, spare=0),
         "unequal": train(FAST, slowdown=3),
         "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
@@ -117,6 +119,7 @@ class TestTwoRanks:
         note = read_record(folder / "record").runs[0].notes[0].text
         assert f"every={method.every}" in note
         assert "length is unknown" in note
+        assert "% above DDP's" in note
         assert (said + ranks[1]["slow"][2]).count(note) == 1
 
     @pytest.mark.parametrize("link", ["fast", "slow"])
@@ -130,7 +133,12 @@ class TestTwoRanks:
 
     def test_one_rank_without_memory_rules_out_methods_with_state(self, ranks):
         kinds = [type(ranks[0][name][1]).__name__ for name in ("no memory", "slow")]
-        assert kinds[0] == "LocalSGD" != kinds[1]
+        assert kinds[0] == "SSGD" != kinds[1]  # plain local steps would end too far from DDP's loss
+
+    def test_a_small_learning_rate_makes_it_a_fine_tune_with_a_lower_price(self, ranks):
+        said = (ranks[0][name][2] for name in ("fine-tune", "slow"))
+        small, large = (float(re.findall(r"final loss (\S+) %", text)[0]) for text in said)
+        assert small < large / 2
 
     def test_it_says_when_one_machine_is_faster(self, ranks):
         assert "One machine would be faster" in ranks[0]["hopeless"][2]

@@ -26,12 +26,20 @@ def test_a_link_that_keeps_up_gets_an_exact_method(switch):
 
 @pytest.mark.parametrize("rate", [1e6, 1e7, 1e8, 1e9])
 def test_the_line_to_paste_is_what_the_rule_chooses(switch, rate):
-    cluster = switch(1, 1, 1.2, rate=rate)
+    cluster = switch(1, 1.2, rate=rate)
     best, found = advice_for(JOB, delivered(cluster)).best, plan(JOB, cluster)
     tw = SimpleNamespace(distribute=lambda *_, method, **given: (build_method(method, given), 0))
     exec(found.line, scope := {"tw": tw, "model": 0, "optimizer": 0})
     assert scope["model"] == build_method(best.method, best.settings)
     assert found[found.choice].step_time == pytest.approx(best.step_time)
+
+
+def test_a_longer_training_is_advised_where_no_way_near_ddp_beats_one_machine(switch):
+    found = plan(JOB, switch(1, 1, 1, 1, rate=1e6))
+    assert found.chosen.far_from_ddp
+    assert found.chosen.progress > found["alone"].progress
+    longer = 100 * (found.chosen.extra / found["ddp"].extra - 1)
+    assert f"To end at DDP's loss, train {longer:.0f} % longer." in found.verdict
 
 
 def test_sparse_gradients_are_shown_and_not_advised():

@@ -6,56 +6,172 @@ import random
 from dataclasses import replace
 
 import pytest
+import torch
+from torch import nn
 
+from thinwire.cluster import Cluster, Node, Site
+from thinwire.compress.cost import ROUND_PASSES
 from thinwire.methods import Auto, build_method
 from thinwire.methods.harm import Cautions
-from thinwire.planner import quick_cluster
+from thinwire.planner import make_workload, options, plan, quick_cluster
+from thinwire.planner.advise import situation_of
+from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
+from thinwire.planner.options import options_for
 from thinwire.planner.rule import Situation, advise
 from thinwire.report import Note
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
-from thinwire.run.settings import TrainSettings
+from thinwire.run.settings import TrainSettings, WireSettings
 from thinwire.tasks import Digits
 
 LORA = Situation(step_times=(0.55, 0.55), num_params=600_000, exchange=1, steps=160, adapters=True)
+SCRATCH = Situation(step_times=(1.0, 1.0), num_params=10**6, exchange=20, steps=400)
 
 
-def test_the_measured_fine_tune_gets_its_tuned_setting():
-    assert advise(LORA).best.arguments == 'method="localsgd", every=20'
-
-
-def test_the_ends_are_exact_training_and_one_machine():
-    assert advise(replace(LORA, exchange=0.02)).best.method == "ssgd"
-    assert advise(replace(LORA, exchange=1e5)).one_machine
-
-
-def test_outside_the_table_the_loss_is_unknown():
-    assert "nothing was measured" in advise(replace(LORA, optimizer="muon")).loss
+def situations(count):
+    draw = random.Random(0)
+    for _ in range(count):
+        size, exchange = draw.choice([2, 2, 3, 4, 9]), 10 ** draw.uniform(-3, 4)
+        yield Situation(
+            step_times=tuple(draw.uniform(1, 3) for _ in range(size)),
+            num_params=10 ** draw.randint(0, 9),
+            exchange=exchange,
+            optimizer=draw.choice(["sgd", "adamw", "muon"]),
+            steps=int(10 ** draw.uniform(0, draw.choice([2, 5]))),
+            hosts=draw.choice([None, tuple(rank // 2 * 2 for rank in range(size))]),
+            inside=exchange * draw.uniform(0, 0.1),
+            **{key: draw.random() < 0.3 for key in ("adapters", "fine_tune", "embeddings")},
+            by_speed=draw.random() < 0.5,
+        )
 
 
 @pytest.mark.filterwarnings("error")
-def test_every_advice_is_valid_allowed_and_harmless():
-    draw = random.Random(0)
-    for _ in range(100):
-        steps, room = int(10 ** draw.uniform(1, 5)), draw.choice([0, 8, 9])
-        at = Situation(
-            step_times=tuple(draw.uniform(1, 3) for _ in range(draw.randint(2, 9))),
-            num_params=10 ** draw.randint(0, 9),
-            exchange=10 ** draw.uniform(-3, 4),
-            optimizer=draw.choice(["sgd", "adamw"]),
-            steps=steps,
-            by_speed=draw.random() < 0.5,
-        )
-        for option in advise(at, lambda each, room=room: each.host_bytes <= room).options:
+def test_no_candidate_is_too_short_or_too_sparse_for_the_cautions():
+    methods = set()
+    for at in situations(120):
+        for option in options_for(at):
             method = build_method(option.method, option.settings)
-            Cautions(method, 0, 2).length(steps)
-            assert option.host_bytes <= room
+            Cautions(method, 0, len(at.step_times)).length(at.steps)
             assert at.by_speed or not method.paced
+            methods.add(option.method)
+    assert methods == {"ssgd", "localsgd", "diloco", "streaming", "sparseloco"}
+
+
+def test_the_advice_is_about_the_fastest_of_those_that_are_allowed_and_near_ddp():
+    for at, room in zip(situations(60), [0, 8, 12] * 20, strict=True):
+        best = advise(at, lambda each, room=room: each.host_bytes <= room).best
+        able = [each for each in options_for(at) if each.near_ddp and each.host_bytes <= room]
+        assert best in able
+        assert best.price <= 2
+        assert best.step_time <= 1.1 * min(each.step_time for each in able)
+
+
+def test_the_ends_are_exact_training_and_one_machine():
+    assert advise(replace(LORA, exchange=0.02)).best.arguments == 'method="ssgd"'
+    assert advise(replace(LORA, exchange=1e5)).one_machine
+
+
+@pytest.mark.parametrize("steps", [80, 160])
+def test_a_short_fine_tune_of_adapters_takes_local_steps_by_speed(steps):
+    at = replace(LORA, step_times=(0.5, 1.0), latency=0.1, steps=steps)
+    best = advise(at).best
+    assert (best.method, best.settings["pace"]) == ("localsgd", "speed")
+    assert best.step_time < 1.1 * 2 / 3
+
+
+@pytest.mark.parametrize("steps", [60, 100, 1000])
+def test_a_full_fine_tune_keeps_two_machines_busy(steps):
+    at = Situation(step_times=(1.5, 1.5), num_params=82_000_000, exchange=28, pass_time=0.02)
+    advice = advise(replace(at, steps=steps, fine_tune=True))
+    assert advice.best.step_time < 1.3 * 1.5
+    assert not advice.one_machine
+
+
+def test_large_embeddings_get_shorter_rounds():
+    assert 1 < advise(replace(SCRATCH, embeddings=True)).best.every < advise(SCRATCH).best.every
+
+
+def test_the_line_states_the_price_and_what_was_not_measured():
+    advice = advise(SCRATCH)
+    assert f"a final loss {advice.best.price:.1f} % above DDP's" in advice.announcement
+    assert "nothing was measured" not in advice.announcement
+    assert "with the optimizer muon" in advise(replace(LORA, optimizer="muon")).announcement
+
+
+def test_the_line_says_when_a_second_machine_adds_little():
+    assert "second machine adds little at this batch size" in advise(SCRATCH).announcement
+    assert "One machine" not in advise(replace(SCRATCH, exchange=0.01)).announcement
+
+
+def test_a_faster_setting_that_ends_higher_is_named_and_not_taken():
+    advice = advise(replace(SCRATCH, step_times=(1.0,) * 4))
+    assert advice.best.arguments == 'method="ssgd", compress="bf16"'
+    assert "One machine would be faster" in advice.announcement
+    assert f"{advice.soonest.arguments} would be" in advice.announcement
+    assert advice.soonest.price > 2
+
+
+def test_ranks_that_are_already_apart_get_about_the_lowest_price():
+    at = replace(SCRATCH, step_times=(1.0,) * 4)
+    best = advise(at, lambda each: each.every > 1).best
+    assert best.risk <= 1.1 * min(each.risk for each in options_for(at) if each.every > 1)
+
+
+def test_the_passes_are_those_of_the_simulator():
+    for form, (_, *passes) in options._NARROW.items():
+        assert tuple(passes) == ROUND_PASSES[form]
+
+
+def two_hosts(ranks):
+    """With so many ranks on each, and 1 MB/s between them."""
+    sites = tuple(Site(name=name, host=True, uplink=1e6, downlink=1e6) for name in "ab")
+    alike = {"flops": 1e12, "memory_rate": 1e11, "egress": 1e10, "ingress": 1e10}
+    nodes = tuple(Node(name=f"{at}{i}", site=at, **alike) for at in "ab" for i in range(ranks))
+    return Cluster(name="hosts", nodes=nodes, sites=sites, default_latency=1e-5)
+
+
+def test_an_exchange_costs_by_hosts_and_not_by_ranks():
+    job = replace(make_workload(params=10**6, step_time=0.2), steps=400)
+    one, three = (plan(job, two_hosts(ranks)) for ranks in (1, 3))
+    assert three["ddp"].communication == pytest.approx(one["ddp"].communication, rel=0.01)
+    one, three = (advise(situation_of(job, two_hosts(ranks))).best for ranks in (1, 3))
+    assert three.settings == {**one.settings, "site_every": 1}
+
+
+def test_the_kind_of_a_training_is_read_from_its_model_and_optimizer():
+    model = nn.Sequential(nn.Embedding(1000, 8), nn.Linear(8, 8), nn.Linear(8, 2))
+    assert mostly_embeddings(model)
+    assert size_of_weights(model) < 0.5  # the embedding's is 1
+    model.append(nn.Linear(8, 1000))[-1].weight = model[0].weight
+    assert not mostly_embeddings(model)
+    optimizer = torch.optim.AdamW([{"params": model.parameters(), "lr": 0.1}])
+    torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 100)
+    assert peak_rate(optimizer) == 0.1
+
+
+@pytest.mark.parametrize(("lr", "fine_tune"), [(1e-5, True), (1e-2, False)])
+def test_a_task_with_a_small_rate_is_a_fine_tune(lr, fine_tune):
+    train = TrainSettings(optimizer="adamw", momentum=0, lr=lr)
+    job = resolve_auto(auto_job(train), Digits())
+    assert job.advice.situation.fine_tune is fine_tune
+    assert not job.advice.situation.embeddings
+
+
+def test_native_collectives_get_whole_values():
+    written = auto_job(TrainSettings())
+    native = replace(written, wire=WireSettings(collectives="native"))
+    assert [resolve_auto(x, Digits()).advice.best.narrow for x in (written, native)] == [
+        True,
+        False,
+    ]
+
+
+def auto_job(train):
+    cluster = quick_cluster(2, 1e5, flops=1e9)[0]
+    return Job(run="", label="", name="auto", method=Auto(), cluster=cluster, train=train)
 
 
 def test_a_task_trains_by_the_advice_and_records_it():
-    cluster, train = quick_cluster(2, 1e5, flops=1e9)[0], TrainSettings(epochs=0.5, evals=1)
-    job = Job(run="", label="", name="auto", method=Auto(), cluster=cluster, train=train)
-    job, lines = resolve_auto(job, Digits()), []
+    job, lines = resolve_auto(auto_job(TrainSettings(epochs=0.5, evals=1)), Digits()), []
     assert run_virtual(job, Digits(), lines.append).agree
     (note,) = (line.text for line in lines if isinstance(line, Note))
     assert f"every={job.method.period}" in note

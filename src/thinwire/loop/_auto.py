@@ -1,7 +1,7 @@
 """`method="auto"` in a loop: time the links and the first steps, then switch to the advice.
 
-Steps are exact for as long as the link keeps up with them, and local from then on. They never
-become exact again, so no optimizer state has to be merged and a slow link carries no gradient.
+Steps exchange their gradients for as long as the rule advises that, and are local from then on.
+They never become exact again, so no optimizer state has to be merged.
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ from thinwire.loop._loop import Loop
 from thinwire.loop._steps import rules_for
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.measure.host import memory_facts
-from thinwire.methods import SSGD, Auto, Method, build_method, load_method
+from thinwire.methods import Auto, Method, build_method, load_method
+from thinwire.planner.kinds import mostly_embeddings, moves_little, peak_rate, size_of_weights
+from thinwire.planner.options import ASSUMED_STEPS
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise
 from thinwire.wire.base import Comm, Work
+from thinwire.wire.hosts import levels_of, ranks_by_host
 from thinwire.wire.virtual.remote import RemoteComm
 
 TIMED_STEPS = 7
@@ -54,7 +57,8 @@ class Chooser:
         self._stepped: set[Loop] = set()
         self._times: list[float] = []
         self._began = self._busy()
-        self._links: tuple[float, float, float] | None = None
+        self._links: tuple[float, float, float, float] | None = None
+        self._weights: float | None = None
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """See `Choosing`."""
@@ -85,8 +89,10 @@ class Chooser:
         # Twice the time: one quick step shouldn't rule exact training out.
         if found := self._survey(2 * seconds):
             situation, room = found
-            self._apart = self._advise(replace(situation, by_speed=False), room).best.every > 1
-            self._switch(self._auto if self._apart else SSGD(), keep_model=self._apart and room > 8)
+            best = self._advise(replace(situation, by_speed=False), room).best
+            self._apart = best.every > 1
+            method = self._auto if self._apart else build_method(best.method, best.settings)
+            self._switch(method, keep_model=self._apart and room > 8)
         self._began = self._busy() - seconds
 
     def after_step(self, loop: Loop) -> None:
@@ -118,10 +124,10 @@ class Chooser:
         self.pending = False
         advice = self._advise(situation, room)
         text = advice.announcement
-        gain = advice.best.cost / self._advise(replace(situation, by_speed=True), room).best.cost
-        if gain > 1.15:
+        paced = self._advise(replace(situation, by_speed=True), room).best
+        if (gain := advice.best.step_time / paced.step_time) > 1.15:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
-        if situation.steps is None and advice.best.every > 1:
+        if situation.steps is None and (advice.best.every > 1 or advice.faster):
             text += " The training's length is unknown: pass steps=N for a better choice."
         self._switch(build_method(advice.best.method, advice.best.settings))
         self._say(text)
@@ -140,7 +146,7 @@ class Chooser:
     def _switch(self, method: Method, keep_model: bool = False) -> None:
         for loop in self._loops:
             state = vars(loop.worker.state)
-            if not hasattr(method, "outer_lr"):
+            if not (hasattr(method, "outer_lr") or getattr(method, "narrow", False)):
                 state.clear()
             if keep_model:
                 loop.flat.pull()
@@ -151,13 +157,20 @@ class Chooser:
         """All ranks' measurements, and the least spare host memory in bytes a parameter. None if
         a rank's loop has ended. Blocks."""
         first, vectors = self._first, [loop.flat.params_P for loop in self._loops]
-        told = self._gather.share([seconds, _spare_memory(), self._length(), self.pacing_hint])
+        if self._weights is None:
+            self._weights = size_of_weights(first.model)
+        rate = max(peak_rate(loop.optimizer) for loop in self._loops)
+        own = [seconds, _spare_memory(), self._length(), self.pacing_hint, rate, self._weights]
+        told = self._gather.share(own)
         if len(told) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints = zip(*told, strict=True)
+        times, spare, lengths, hints, rates, weights = zip(*told, strict=True)
         numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
-        self._links = self._links or (*time_all_reduce(self._comm, nbytes), _time_byte(self._comm))
+        comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
+        if self._links is None:
+            latency, exchange = time_all_reduce(comm, nbytes)
+            self._links = latency, exchange, _time_byte(comm), _time_inside(comm, nbytes)
         situation = Situation(
             step_times=tuple(max(each, 1e-9) for each in times),
             num_params=numel,
@@ -165,10 +178,16 @@ class Chooser:
             latency=self._links[0],
             exchange=self._links[1],
             pass_time=self._links[2] * 4 * numel,
-            optimizer=type(first.optimizer).__name__.lower(),
+            optimizer=optimizer,
             steps=max(lengths) or None,
             adapters=2 * numel < sum(param.numel() for param in first.model.parameters()),
             by_speed=not any(hints),
+            fine_tune=moves_little(
+                optimizer, max(rates), max(lengths) or ASSUMED_STEPS, min(weights)
+            ),
+            embeddings=mostly_embeddings(first.model),
+            hosts=comm.hosts,
+            inside=self._links[3],
         )
         return situation, min(spare) / numel
 
@@ -201,7 +220,7 @@ class Chooser:
 def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
     """Seconds of an all-reduce of a few bytes and of `nbytes`, extrapolated from short probes.
     Equal on all ranks, which all call. Blocks."""
-    algorithm = collectives.choose_all_reduce(comm.size, nbytes)
+    algorithm = collectives.choose_all_reduce(len(ranks_by_host(comm.hosts)) or comm.size, nbytes)
 
     def probe(size: int) -> float:
         # Random, because a tunnel may compress zeros.
@@ -224,6 +243,15 @@ def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
                 return latency, took + max(slope, (took - latency) / size, 0) * (nbytes - size)
         before = size, took
         size = min(most, size * (4 if 4 * took < enough else 2))
+
+
+def _time_inside(comm: Comm, nbytes: int) -> float:
+    """Seconds of an all-reduce inside the slowest host; 0 without two levels. Blocks."""
+    if (levels := levels_of(comm)) is None:
+        return 0.0
+    return _slowest(
+        comm, time_all_reduce(levels.inside, nbytes)[1] if levels.inside.size > 1 else 0.0
+    )
 
 
 def _time_byte(comm: Comm) -> float:

@@ -1,7 +1,8 @@
 """A plan: the rule's advice beside the other methods, held against memory, targets and deadlines.
 
 `rule.advise` chooses the method and its settings, as it does for `method="auto"`. A plan adds what
-a running script can't do: leave machines out, and aim at money, energy or a deadline.
+a running script can't do: leave machines out, lengthen the training, and aim at money, energy or a
+deadline.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import TypeAlias
 
 from thinwire.cluster import Cluster
 from thinwire.planner.explain import explained
-from thinwire.planner.losses import COMMAND
 from thinwire.planner.machines import WORTH, delivered, left_out, links_measured, subsets
 from thinwire.planner.memory import able_nodes, memory_by_node
+from thinwire.planner.options import state_of
 from thinwire.planner.predict import (
     METHODS,
     Prediction,
@@ -42,7 +43,7 @@ def situation_of(
 ) -> Situation:
     """What the rule needs to know, at the cluster's stated rates; by default with the workload's
     optimizer and steps."""
-    wire, updates = Wire(cluster), update_times(workload, cluster)
+    wire, updates, table = Wire(cluster), update_times(workload, cluster), workload.table
     return Situation(
         step_times=tuple(map(sum, zip(compute_times(workload, cluster), updates, strict=True))),
         num_params=workload.num_params,
@@ -54,6 +55,10 @@ def situation_of(
         adapters=workload.storage.frozen_params > workload.num_params,
         pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
         detour=_detours(cluster, workload.nbytes),
+        # A sample takes two operations for each weight that it uses.
+        embeddings=table is not None and 0 < table.forward_flops < workload.num_params,
+        hosts=cluster.hosts(),
+        inside=wire.inside_hosts(workload.nbytes).transfer,
     )
 
 
@@ -61,7 +66,7 @@ def _detours(cluster: Cluster, nbytes: int) -> dict[str, float]:
     """Time per byte over the all-reduce's. A ring passes an uplink once and uses few pairs of
     nodes; sparseloco's all-gather, and the all-to-all before streaming's, use many."""
     size, wire = cluster.size, Wire(cluster)
-    if size < 3 or cluster.uniform():
+    if size < 3 or cluster.uniform() or len(set(cluster.hosts() or ())) > 1:
         return {}
     half = wire.all_reduce(nbytes).transfer / 2
     scatter = gather = wire.cost(all_gather(size, nbytes // size)).transfer
@@ -77,13 +82,17 @@ def advice_for(
     steps: int | None = None,
     allowed: Callable[[Option], bool] = lambda option: True,
     by_speed: bool = True,
+    fine_tune: bool = False,
 ) -> Advice:
     """The rule's advice, without methods whose own state would overflow a node's memory."""
     nodes = cluster.nodes
     room = len(able_nodes(workload, nodes, "ssgd"))
-    situation = replace(situation_of(workload, cluster, optimizer, steps), by_speed=by_speed)
+    situation = situation_of(workload, cluster, optimizer, steps)
+    situation = replace(situation, by_speed=by_speed, fine_tune=fine_tune)
     fits = functools.cache(lambda method: len(able_nodes(workload, nodes, method)) >= room)
-    return advise(situation, lambda option: allowed(option) and fits(option.method))
+    return advise(
+        situation, lambda each: allowed(each) and fits(state_of(each.method, each.settings))
+    )
 
 
 def plan(
@@ -171,6 +180,10 @@ def _rows_on(
         allowed=lambda option: methods is None or option.method in ("alone", "ssgd", *methods),
         by_speed=settings.local_steps == "by_speed",
     )
+    if advice.one_machine and advice.faster and (soonest := advice.soonest):
+        # A longer training makes up for its price, and still ends before one machine's.
+        others = (each for each in advice.options if each.method != soonest.method)
+        advice = replace(advice, options=(soonest, *others), one_machine=False)
     ddp = formula("ddp", job, cluster, settings)
     options = [_option_row(each, advice, job, ddp) for each in advice.options]
     if nodes:
@@ -190,8 +203,7 @@ def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) 
     settings, cover = option.settings, 0.0
     if option.method == "streaming":
         cover = settings.get("delay", 1) * settings.get("fragments", 4) / settings["every"]
-    sent = option.sent * advice.situation.detour.get(option.method, 1.0)
-    transfer = min(option.communication, ddp.transfer * sent / ddp.bytes_per_step)
+    transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)
     return make_row(
         option.method,
@@ -201,11 +213,13 @@ def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) 
         compute=option.compute - update,
         update=update,
         overhead=option.codec,
-        cost=Cost(option.communication - transfer, transfer, option.sent * len(job.step_times)),
+        cost=Cost(option.latency, transfer, option.sent * len(job.step_times)),
         exposed=max(0.0, option.step_time - option.compute - option.codec),
         cover=cover * option.compute,
         extra=option.extra / advice.alone.extra,
-        extrapolated=bool(option.family) and COMMAND not in replace(advice, options=(option,)).loss,
+        extrapolated=bool(replace(advice, options=(option,)).unmeasured),
+        loss_increase=option.price,
+        far_from_ddp=not option.near_ddp,
     )
 
 
@@ -213,7 +227,8 @@ def _with_memory(row: Prediction, job: Workload, cluster: Cluster) -> Prediction
     used = row.nodes or range(cluster.size)
     nodes = [cluster.nodes[i] for i in used]
     batches = split(job.batch, [job.step_times[i] for i in used], row.split)
-    method = "accumulate" if row.method == "ssgd" and row.period > 1 else row.method
+    accumulates = row.method == "ssgd" and row.period > 1
+    method = "accumulate" if accumulates else state_of(row.method, row.settings)
     needs = list(zip(memory_by_node(job, nodes, method, batches), nodes, strict=True))
     fits = all(need.fits(node) for need, node in needs)
     return replace(row, memory=max(need.on(node) for need, node in needs), fits=fits)
@@ -230,6 +245,10 @@ def _advised(rows: Sequence[Prediction], picks: dict[str, Advice]) -> str:
     return min(near, key=lambda row: row.lossy, default=rows[0]).label
 
 
+def _advisable(row: Prediction, advised: str) -> bool:
+    return bool(row.extra) and (row.label == advised or not row.far_from_ddp)
+
+
 def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Prediction | None:
     """The advised row, unless the user's methods, target or deadline favour another one."""
     able = [
@@ -237,7 +256,7 @@ def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Predict
         for row in rows
         if row.fits
         and row.split == "equal"
-        and (row.extra or (row.named and not row.longer_period))
+        and (_advisable(row, advised) or (row.named and not row.longer_period))
     ]
     in_time = [row for row in able if not aim.late(row)]
     if not in_time:

@@ -11,6 +11,7 @@ from thinwire.cluster import Cluster
 from thinwire.cluster.balance import dominant, imbalance_warnings
 from thinwire.planner.machines import PAYLOAD, WORTH, listed, over_time
 from thinwire.planner.memory import able_nodes, memory_by_node, shortage
+from thinwire.planner.options import state_of
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import TARGETS, Plan, Proposal
 from thinwire.planner.rounds import Wire
@@ -69,9 +70,16 @@ def _verdict(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     text = f"{do} {what}{aim}" + (f": per sample {' and '.join(versus)}." if versus else ".")
     if row.lossy and row.extra:
         to_loss = faster_text(row.speedup_alone / row.extra, "one machine")
-        text += f" It changes the updates: judged by small trainings, it learns {to_loss}."
+        text += f" It changes the updates: judged by small trainings, it learns {to_loss}"
+        text += (
+            f" and ends {row.loss_increase:.1f} % above DDP's loss." if row.loss_increase else "."
+        )
+        if row.far_from_ddp and ddp.extra:
+            text += f" To end at DDP's loss, train {percent(row.extra / ddp.extra - 1)} longer."
     elif row.lossy:
         text += " It changes the updates, so it may need more samples."
+    elif "compress" in row.settings:
+        text += " Its updates are DDP's, with gradients that are rounded to 16 bits."
     elif row.method != "alone":
         text += " It is exact: its updates are DDP's."
     able = set(able_nodes(plan.workload, cluster.nodes, "ssgd"))
@@ -108,7 +116,7 @@ def _why(plan: Plan, row: Prediction, advice: Advice | None) -> Iterator[str]:
                 f"({percent(each.parts[each.limit] / each.step_time)} of the step)."
             )
     if row.method == "alone" and plan.aim.target == "time" and plan.predictions[1].fits:
-        yield "With the extra samples that they need, the advisable methods are no faster."
+        yield "The methods that end near DDP's loss are no faster, with their extra samples."
     elif row.method == "ssgd":
         yield "ssgd works in any loop. Behind DDP or a Trainer it overlaps, as in the ddp row."
     elif row.lossy and advice:
@@ -118,11 +126,15 @@ def _why(plan: Plan, row: Prediction, advice: Advice | None) -> Iterator[str]:
             f"What {row.label} costs in loss is not known for this training. `--pilot` tests it "
             "briefly, `thinwire compare` in full."
         )
+    if row.far_from_ddp and advice:
+        yield '`method="auto"` would take a slower way that ends within 2 % of DDP\'s loss.'
+    if advice and advice.faster and plan.aim.target == "time":
+        yield advice.faster
 
 
 def _memory(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     nodes = [cluster.nodes[i] for i in row.nodes] or cluster.nodes
-    needs = memory_by_node(plan.workload, nodes, row.method)
+    needs = memory_by_node(plan.workload, nodes, state_of(row.method, row.settings))
     text = f"Memory of a device: {max(needs, key=lambda each: each.device)}."
     pairs = zip(needs, nodes, strict=True)
     tight = [node.name for need, node in pairs if need.fits(node) and not need.fits_ddp(node)]

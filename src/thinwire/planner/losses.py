@@ -1,112 +1,229 @@
-"""What local steps and compression cost: samples to DDP's held-out loss, over DDP's samples."""
+"""What local steps and compression cost: the final held-out loss over DDP's, at equal samples."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise
+from statistics import geometric_mean
 from typing import NamedTuple
 
 COMMAND = "python benchmarks/advice.py --losses"
 
-ROUNDS = (4, 16, 64)
-"""The measured lengths of a round."""
+LONGEST_ROUND = 64
+"""That any training has measured."""
 
 
 class Measured(NamedTuple):
-    """One workload, at DDP's constant learning rate; geometric means of three seeds.
+    """One workload, with warm-up and cosine decay at DDP's learning rate; means of its seeds.
 
     Args:
-        title: what was trained.
         machines: their number.
         steps: of DDP.
-        alone: the samples of one machine at its own best rate.
-        samples: by method with its settings, for as many of `ROUNDS` as reached the loss.
+        halved: percent by which DDP's loss is higher after a training of half the length.
+        alone: the share of DDP's samples with which one machine ends at DDP's loss.
+        prices: percent above DDP's loss, by method with its settings and by the steps of a round.
     """
 
-    title: str
     machines: int
     steps: int
+    halved: float
     alone: float
-    samples: Mapping[str, tuple[float, ...]]
+    prices: Mapping[str, Mapping[int, float]]
+
+    def price(self, method: str, every: int, machines: int, steps: int) -> float:
+        """An estimate for another training, in percent."""
+        # With 4 times the steps prices fell to about 1 / 1.4, and with 16 times to 1 / 2.7.
+        longer = max(steps / self.steps, 1.0)
+        return self._unscaled(method, every, machines, steps) / max(
+            longer**0.25, (longer / 2) ** 0.5
+        )
 
     def extra(self, method: str, every: int, machines: int, steps: int) -> float:
-        """An estimate for another training."""
-        # Rounds hurt by their length and by their small number, so a longer training bears longer
-        # ones, but not in proportion.
-        length = every * math.sqrt(self.steps / steps)
-        known = [max(x - 1, 0.0) for x in self.samples[method]]
-        place = max(math.log(length / ROUNDS[0], 4), 0.0)
-        if (beyond := place - len(known) + 1) >= 0:
-            excess = (1 + known[-1]) * (1.5 if len(known) == len(ROUNDS) else 2.5) ** beyond - 1
-        else:
-            low = int(place)
-            excess = known[low] + (place - low) * (known[low + 1] - known[low])
-        excess += 0.01 * math.log2(every)  # the seeds can't resolve this: prefer short rounds
-        return 1 + excess * math.log(machines) / math.log(self.machines)
+        """An estimate of the samples to DDP's loss, over DDP's samples."""
+        doublings = self._unscaled(method, every, machines, steps) / self.halved
+        # The seeds can't resolve the second term, which prefers short rounds.
+        return 1 + doublings + 0.01 * math.log2(every)
+
+    def _unscaled(self, method: str, every: int, machines: int, steps: int) -> float:
+        """Rounds hurt by their length and by their small number, so a longer training bears longer
+        ones, but far from in proportion."""
+        length = every * (self.steps / steps) ** 0.25
+        return _between(self.prices[method], length) * math.log(machines, self.machines)
+
+
+def _between(prices: Mapping[int, float], length: float) -> float:
+    """Interpolated by the logarithm of the length. Longer rounds are never taken to cost less, and
+    a gain counts as none, because it comes of a learning rate that is low for DDP.
+
+    >>> [_between({4: -1.0, 16: 2.0}, length) for length in (2, 8, 32)]
+    [0.0, 1.0, 3.25]
+    """
+    points = list(zip(prices, accumulate((max(x, 0.0) for x in prices.values()), max), strict=True))
+    for (short, low), (long, high) in pairwise(points):
+        if length <= long:
+            return low + (high - low) * max(math.log2(length / short), 0) / math.log2(long / short)
+    longest, last = points[-1]
+    return (last + 0.5) * 1.5 ** max(math.log2(length / longest), 0) - 0.5
 
 
 _GPT = Measured(
-    title="a small GPT with AdamW",
-    machines=4,
-    steps=320,
-    alone=0.9,
-    samples={
-        "localsgd": (1.16, 1.4, 1.95),
-        "diloco:outer_lr=1.0:outer_momentum=0.5": (2.1, 2.14, 1.92),
-        "streaming:outer_lr=1.0:outer_momentum=0.0": (1.31, 1.63, 2.13),
-        "streaming:outer_lr=1.0:outer_momentum=0.5": (1.3, 1.49, 1.95),
-        "sparseloco:density=0.25:outer_lr=1.0": (1.24, 1.45, 2.22),
-        "sparseloco:density=0.05:outer_lr=1.0": (1.35, 1.81, 3.08),
-        "sparseloco:density=0.25:outer_lr=1.5": (1.35, 1.36, 1.97),
+    machines=2,
+    steps=300,
+    halved=5.6,
+    alone=0.78,
+    prices={
+        "localsgd": {4: 1.4, 16: 2.0, 32: 2.3},
+        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 1.8, 16: 1.8, 32: 2.0},
+        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 1.8, 32: 2.3},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 1.5, 32: 2.4},
     },
 )
+"""A small GPT with AdamW."""
+
 _MLP = Measured(
-    title="a perceptron with Adam",
+    machines=2,
+    steps=400,
+    halved=15.6,
+    alone=0.7,
+    prices={
+        "localsgd": {4: 3.3, 16: 4.3, 32: 5.0},
+        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.2, 16: -0.4, 32: 0.1},
+        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 3.0, 32: 3.8},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 0.4, 32: 0.7},
+    },
+)
+"""A perceptron with Adam."""
+
+_VIT = Measured(
+    machines=2,
+    steps=150,
+    halved=6.5,
+    alone=0.72,
+    prices={
+        "localsgd": {4: 1.8, 16: 2.5, 32: 2.7},
+        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.4, 16: 0.8, 32: 1.6},
+        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 1.9, 32: 2.7},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 0.6, 32: 2.3},
+    },
+)
+"""A small vision transformer with AdamW."""
+
+_GPT_4 = Measured(
+    machines=4,
+    steps=240,
+    halved=8.3,
+    alone=0.84,
+    prices={
+        "localsgd": {4: 3.0, 16: 5.0, 32: 6.1},
+        "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 4.5, 16: 5.1, 32: 6.1},
+        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 4.7, 32: 6.7},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 4.2, 32: 6.5},
+    },
+)
+
+_MLP_3 = Measured(
     machines=3,
     steps=400,
-    alone=0.82,
-    samples={
-        "localsgd": (1.24, 1.3, 1.56),
-        "diloco:outer_lr=1.0:outer_momentum=0.5": (1.22, 1.32, 1.16),
-        "streaming:outer_lr=1.0:outer_momentum=0.0": (1.3, 1.34, 1.51),
-        "streaming:outer_lr=1.0:outer_momentum=0.5": (1.23, 1.22, 1.27),
-        "sparseloco:density=0.25:outer_lr=1.0": (1.22, 1.18, 1.48),
-        "sparseloco:density=0.05:outer_lr=1.0": (1.18, 1.47, 2.11),
-        "sparseloco:density=0.25:outer_lr=1.5": (1.29, 1.01, 1.12),
+    halved=16.0,
+    alone=0.84,
+    prices={
+        "localsgd": {4: 3.8, 16: 7.8},
+        "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 2.8, 16: 4.9, 32: 7.1},
+        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 5.6, 32: 10.7},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 3.7, 32: 8.2},
     },
 )
+
+_REC = Measured(
+    machines=2,
+    steps=400,
+    halved=26.6,
+    alone=0.92,
+    prices={
+        "localsgd": {4: 5.8, 16: 6.9},
+        "diloco:outer_lr=1.0:outer_momentum=0.5": {4: -0.1, 16: 1.5, 32: 3.4},
+    },
+)
+"""A recommender with AdamW; 97 % of its parameters are embeddings."""
+
+_CNN = Measured(
+    machines=2,
+    steps=300,
+    halved=19.8,
+    alone=0.94,
+    prices={"localsgd": {1: 0.0, 4: 1.4, 16: 5.1, 32: 7.1}},
+)
+"""A small CNN with batch norm and SGD, for which a round of one step is DDP's step."""
+
+_CNN_4 = Measured(
+    machines=4,
+    steps=240,
+    halved=15.7,
+    alone=0.79,
+    prices={"localsgd": {1: 0.0, 4: 1.8, 16: 11.3}},
+)
+
 _LORA = Measured(
-    title="a small LoRA fine-tune",
     machines=2,
     steps=160,
-    alone=0.86,
-    samples={
-        "localsgd": (1.06, 1.19, 1.25),
-        "diloco:outer_lr=1.0:outer_momentum=0.5": (1.45, 1.39, 1.48),
-        "streaming:outer_lr=1.0:outer_momentum=0.0": (1.18, 1.24, 1.29),
-        "streaming:outer_lr=1.0:outer_momentum=0.5": (1.1, 1.09, 1.16),
-        "sparseloco:density=0.25:outer_lr=1.0": (1.18, 1.18, 1.88),
-        "sparseloco:density=0.05:outer_lr=1.0": (1.31, 1.63),
-        "sparseloco:density=0.25:outer_lr=1.5": (1.27, 1.22, 1.92),
+    halved=2.3,
+    alone=0.76,
+    prices={"localsgd": {4: 0.7, 16: 0.7, 32: 0.9}},
+)
+"""A small LoRA fine-tune. Its outer steps are left out: on distilgpt2's adapters a larger one
+gained nothing, and outer momentum slowed benchmarks/finetune.py down by a third."""
+
+_FULL = Measured(
+    machines=2,
+    steps=160,
+    halved=2.2,
+    alone=0.68,
+    prices={
+        "localsgd": {4: 0.9, 16: 0.9, 32: 0.9},
+        "diloco:outer_lr=1.25:outer_momentum=0.0": {4: 0.2, 16: 0.2, 32: 0.2},
+        "streaming:outer_lr=1.0:outer_momentum=0.5": {8: 0.3, 32: 0.3},
     },
 )
-_CNN = Measured(
-    title="a small CNN with SGD",
-    machines=4,
-    steps=320,
-    alone=0.86,
-    samples={
-        "localsgd": (1.08, 1.46),
-        "streaming:outer_lr=1.0:outer_momentum=0.0": (1.2, 1.56),
-        "streaming:outer_lr=1.0:outer_momentum=0.5": (1.33, 1.85),
-        "sparseloco:density=0.25:outer_lr=1.0": (1.12, 1.46),
-        "sparseloco:density=0.05:outer_lr=1.0": (1.15, 1.8),
-    },
-)
+"""A small fine-tune of all weights."""
 
 
-def nearest_workloads(optimizer: str, adapters: bool) -> tuple[Measured, ...]:
-    """The measurements that are most like a training; they have the same methods."""
+_ALONE_ON_DISTILGPT2 = 1.0
+"""In benchmarks/finetune.py, one machine needed as many samples as DDP on two. That real
+model counts in place of the small one for adapters, and beside it for a full fine-tune."""
+
+
+def nearest_workloads(
+    optimizer: str,
+    adapters: bool,
+    *,
+    fine_tune: bool = False,
+    embeddings: bool = False,
+    size: int = 2,
+) -> tuple[Measured, ...]:
+    """The measurements that are most like a training; they have the same methods.
+
+    Args:
+        optimizer: its name in lower case.
+        adapters: whether most of the model is frozen.
+        fine_tune: whether the training moves the weights only a little.
+        embeddings: whether most parameters are rows of which a sample uses few.
+        size: the number of models that drift apart.
+    """
+    if adapters:
+        return (_LORA,)
     if "sgd" in optimizer or optimizer == "lars":
-        return (_CNN,)
-    return (_LORA,) if adapters else (_GPT, _MLP)
+        return (_CNN_4,) if size > 2 else (_CNN,)
+    if fine_tune:
+        return (_FULL,)
+    if embeddings:
+        return (_REC,)
+    return (_GPT_4, _MLP_3) if size > 2 else (_GPT, _MLP, _VIT)
+
+
+def share_alone(tables: Sequence[Measured], factor: float) -> float:
+    """The share of DDP's samples that reaches DDP's loss on so many times fewer machines."""
+    shares = [min(each.alone, 1.0) ** math.log(factor, each.machines) for each in tables]
+    if tables[0] is _LORA:
+        return _ALONE_ON_DISTILGPT2
+    return geometric_mean(shares + [_ALONE_ON_DISTILGPT2] * (tables[0] is _FULL))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from thinwire.cluster import Node
 from thinwire.errors import InputError
-from thinwire.planner.rule import HOST_BYTES
+from thinwire.planner.options import HOST_BYTES
 from thinwire.planner.workload import OPTIMIZERS, Workload, find_model
 from thinwire.units import format_count, format_size
 

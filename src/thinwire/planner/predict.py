@@ -22,9 +22,7 @@ from thinwire.planner.rounds import (
     Round,
     Wire,
     all_gather,
-    all_reduces,
     gtopk_tree,
-    usual_all_reduce,
 )
 from thinwire.planner.workload import Workload, compute_times, memory_time
 
@@ -99,6 +97,8 @@ class Prediction:
         split: "equal" batches, or the same sum "by_speed".
         extra: samples that it needs for the same loss, over one machine's; None: unknown.
         extrapolated: whether `extra` lies outside the table of losses.
+        loss_increase: percent by which its final loss is expected above DDP's; None: unknown.
+        far_from_ddp: whether that may be more than 2, so that `auto` wouldn't take it.
         named: the user asked for it.
         longer_period: than the user asked for.
         memory: peak bytes on the fullest device.
@@ -141,6 +141,8 @@ class Prediction:
     split: Literal["equal", "by_speed"] = "equal"
     extra: float | None = None
     extrapolated: bool = False
+    loss_increase: float | None = None
+    far_from_ddp: bool = False
     named: bool = False
     longer_period: bool = False
     memory: float = 0.0
@@ -162,6 +164,7 @@ class Prediction:
     def short(self) -> str:
         """The method with only those settings that decide its traffic."""
         words = {"density": "{:.2g}", "groups": "{}", "pace": "by {}"}
+        words |= dict.fromkeys(("up", "compress") * (not self.named), "in {}")
         shown = [
             words.get(key, key + " {}").format(value)
             for key, value in self.settings.items()
@@ -307,8 +310,7 @@ def formula(method: str, job: Workload, cluster: Cluster, given: Settings) -> Pr
         moved = {"select": select, "scatter": passes.scatter_bytes(k)}
         moved |= {"merge": passes.merge_bytes(2 * k) * merges, "code": 2 * code * (merges + 1)}
     else:
-        algorithm = usual_all_reduce(size, job.nbytes)
-        rounds = all_reduces(size, job.nbytes)[algorithm]
+        rounds, algorithm = Wire(cluster).usual_all_reduce(job.nbytes)
     period, local = settings.get("every", settings.get("accumulate", 1)), method == "localsgd"
     if local:
         loads = [steps / period for steps in split(period, times, given.local_steps)]

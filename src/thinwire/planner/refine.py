@@ -60,7 +60,8 @@ class Simulation:
                 continue
             if row:
                 keys = "method", "label", "algorithm", "cover", "nodes", "without", "split", "extra"
-                kept = {key: getattr(row, key) for key in (*keys, "extrapolated")}
+                of_loss = "extrapolated", "loss_increase", "far_from_ddp"
+                kept = {key: getattr(row, key) for key in (*keys, *of_loss)}
                 new = replace(new, closed_form_step_time=row.step_time, **kept)
             found[label] = replace(new, named=named, longer_period=look.longer)
         return list(found.values()), skipped

@@ -54,14 +54,15 @@ def _columns(plan: Plan) -> dict[str, Callable[[Prediction], str]]:
     else:
         columns["exposed"] = lambda r: percent(r.exposed_share) if r.communication else "–"
     columns["memory"] = lambda r: format_size(r.memory)
-    columns["extra"] = lambda r: _extra(r, plan.predictions[1]) if r.lossy else "exact"
+    columns["loss"] = lambda r: _loss(r) if r.lossy else "exact"
     return columns
 
 
-def _extra(row: Prediction, ddp: Prediction) -> str:
-    if not (row.extra and ddp.extra):
+def _loss(row: Prediction) -> str:
+    if row.loss_increase is None:
         return "?"
-    return percent(max(0.0, row.extra / ddp.extra - 1)) + "?" * row.extrapolated
+    digits = int(row.loss_increase < 9.95)  # with a space, the table would be wider than 80
+    return f"{row.loss_increase:.{digits}f}%" + "?" * row.extrapolated
 
 
 def _legend(plan: Plan) -> Iterator[str]:
@@ -81,8 +82,8 @@ def _legend(plan: Plan) -> Iterator[str]:
         "price": "Price: of these, in the cluster file's currency.",
         "price/M": "Price: of a million samples, in the cluster file's currency.",
         "exposed": "Exposed: communication that no computing hides.",
-        "extra": "Extra: more samples than DDP for the same loss, estimated from small trainings; "
-        "? is outside of what was measured.",
+        "loss": "Loss: how far above DDP's it ends at equal samples, estimated from small "
+        "trainings; ? is outside of what was measured.",
     }
     yield from filter(None, map(meanings.get, _columns(plan)))
     yield from (f"On {len(row.nodes)}: without {row.without}." for row in rows if row.without)

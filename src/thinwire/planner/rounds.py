@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from thinwire.planner.workload import mean_of
@@ -80,6 +80,10 @@ class Wire:
         self._uniform = cluster.uniform()
         self._egress = [n.egress * mean_of(n.egress_scale) for n in cluster.nodes]
         self._ingress = [n.ingress * mean_of(n.ingress_scale) for n in cluster.nodes]
+        ranks: dict[int, list[int]] = {}
+        for rank, host in enumerate(cluster.hosts() or ()):
+            ranks.setdefault(host, []).append(rank)
+        self._hosts = list(ranks.values()) if len(ranks) > 1 else []
 
     def cost(self, rounds: Sequence[Round]) -> Cost:
         """The rounds one after the other."""
@@ -89,12 +93,26 @@ class Wire:
 
     def all_reduce(self, nbytes: int) -> Cost:
         """By the algorithm that the methods take."""
-        size = self._cluster.size
-        return self.cost(all_reduces(size, nbytes)[usual_all_reduce(size, nbytes)])
+        return self.cost(self.usual_all_reduce(nbytes)[0])
+
+    def usual_all_reduce(self, nbytes: int) -> tuple[list[Round], str]:
+        """The rounds and the name of that algorithm."""
+        name = usual_all_reduce(len(self._hosts) or self._cluster.size, nbytes)
+        return self._all_reduces(nbytes)[name], name
+
+    def inside_hosts(self, nbytes: int) -> Cost:
+        """The part of an all-reduce that sums and spreads inside the hosts."""
+        return self.cost(by_hosts([], self._hosts, nbytes)) if self._hosts else Cost()
+
+    def _all_reduces(self, nbytes: int) -> dict[str, list[Round]]:
+        if not self._hosts:
+            return all_reduces(self._cluster.size, nbytes)
+        between = all_reduces(len(self._hosts), nbytes)
+        return {name: by_hosts(each, self._hosts, nbytes) for name, each in between.items()}
 
     def cheapest_all_reduce(self, nbytes: int) -> tuple[list[Round], str]:
         """The rounds and the name of the fastest algorithm."""
-        found = all_reduces(self._cluster.size, nbytes)
+        found = self._all_reduces(nbytes)
         best = min(found, key=lambda name: self.cost(found[name]).seconds)
         return found[best], best
 
@@ -217,6 +235,24 @@ def tree(size: int, nbytes: int, buffers: int = 1) -> list[Round]:
         up.append(Round(whole, total, _branches(size, distance, up=True)))
         down.append(Round(whole, total, _branches(size, distance, up=False)))
     return [*up, *reversed(down)]
+
+
+def by_hosts(between: Sequence[Round], hosts: Sequence[Sequence[int]], nbytes: int) -> list[Round]:
+    """A tree up to each host's first rank, the rounds `between` these ranks, and the tree down."""
+
+    def among(groups: Sequence[Sequence[int]], each: Round) -> Round:
+        pairs = [
+            (ranks[src], ranks[dst])
+            for ranks in groups
+            for src, dst in each.pairs()
+            if max(src, dst) < len(ranks)
+        ]
+        share = len(pairs) / len(list(each.pairs()))
+        return replace(each, total=each.total * share, pairs=lambda: pairs)
+
+    inside = [among(hosts, each) for each in tree(max(map(len, hosts)), nbytes)]
+    firsts, half = [[ranks[0] for ranks in hosts]], len(inside) // 2
+    return [*inside[:half], *(among(firsts, each) for each in between), *inside[half:]]
 
 
 def all_gather(size: int, nbytes: int) -> list[Round]:

@@ -1,0 +1,72 @@
+"""What kind of training a model and its optimizer make, which selects the table of losses.
+
+torch is imported only by the functions, so that a plan is printed at once.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from thinwire.tasks import Task
+
+_LITTLE = 0.5
+"""Of a weight's size. In benchmarks/advice.py, trainings from scratch can move a weight by several
+times its size, and the full fine-tune by a third."""
+
+
+def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:
+    """Whether a training can change its weights only a little, as a fine-tune does.
+
+    Adam moves a weight by about the learning rate in a step at most. Other optimizers' rates say
+    nothing of the kind.
+
+    Args:
+        optimizer: its name in lower case.
+        rate: the highest learning rate.
+        steps: of the whole training.
+        size: of the weights, from `size_of_weights`.
+
+    >>> moves_little("adamw", 5e-5, 200, 0.13), moves_little("adamw", 1e-3, 200, 0.05)
+    (True, False)
+    """
+    return "adam" in optimizer and 0 < rate * steps < _LITTLE * size
+
+
+def peak_rate(optimizer: torch.optim.Optimizer) -> float:
+    """The highest learning rate that the optimizer knows of, also during a warm-up."""
+    groups, keys = (optimizer.defaults, *optimizer.param_groups), ("lr", "initial_lr", "max_lr")
+    return max(float(group.get(key) or 0.0) for group in groups for key in keys)
+
+
+def size_of_weights(model: nn.Module) -> float:
+    """The median root mean square of the trained matrices; 0 if there are none."""
+    trained = (x.detach() for x in model.parameters() if x.requires_grad and not x.is_meta)
+    sizes = [float(x.norm()) / math.sqrt(x.numel()) for x in trained if x.dim() > 1 and x.numel()]
+    return statistics.median(sizes) if sizes else 0.0
+
+
+def size_of_task(task: Task) -> float:
+    """`size_of_weights` of a task's model, alike in all processes."""
+    import torch
+
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        return size_of_weights(task.model())
+
+
+def mostly_embeddings(model: nn.Module) -> bool:
+    """Whether most trained parameters are only looked up. An embedding that is tied to an output
+    layer isn't."""
+    from torch import nn
+
+    dense, numel = set(), {id(x): x.numel() for x in model.parameters() if x.requires_grad}
+    for module in model.modules():
+        if not isinstance(module, nn.Embedding | nn.EmbeddingBag):
+            dense.update(map(id, module.parameters(recurse=False)))
+    return 2 * sum(count for key, count in numel.items() if key in dense) < sum(numel.values())

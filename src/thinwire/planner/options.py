@@ -1,0 +1,300 @@
+"""The ways to train that the rule chooses among, each with its time and its price in loss."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import geometric_mean, mean
+from typing import Any
+
+from thinwire._base.passes import code_bytes, coded_size, merge_bytes, selection_bytes
+from thinwire.planner.losses import Measured, nearest_workloads
+
+TOLERANCE = 2.0
+"""Percent above DDP's final held-out loss that still count as near it."""
+
+HOST_BYTES = {
+    "diloco": 8,
+    "narrow diloco": 12,
+    "narrow localsgd": 8,
+    "slowmo": 8,
+    "sparseloco": 8,
+    "streaming": 9,
+}
+"""The state of methods that keep it in main memory, per trained parameter; by `state_of`."""
+
+ASSUMED_STEPS = 1000
+
+_LENGTHS = (2, 4, 6, 8, 10, 12, 16, 20, 24, 32, 40, 50, 64, 80, 100, 160, 200, 320, 500)
+_FRAGMENTS = 4
+_PIECE = 1 << 18
+_NOISE = 0.6
+"""Percent by which a mean of three seeds may be off."""
+
+_NARROW = {"bf16": (2.0, 3, 4), "int8": (1.002, 10, 5)}
+"""Bytes of a value, and the passes of `compress.cost.ROUND_PASSES`, which would import torch."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Situation:
+    """What the advice depends on. Times are seconds.
+
+    Args:
+        step_times: forward, backward and optimizer on equal batches, by machine.
+        num_params: trained parameters.
+        exchange: one all-reduce of them, with its latency.
+        latency: an all-reduce of a few bytes.
+        value_bytes: of a parameter.
+        optimizer: its name in lower case.
+        steps: of each machine in the whole training; None if unknown.
+        adapters: whether most of the model is frozen.
+        by_speed: whether the loop lets faster machines take more steps.
+        pass_time: in which the slowest machine reads 4 bytes for each parameter.
+        detour: by method, its time per byte over the all-reduce's, where links differ.
+        fine_tune: whether the whole training moves the weights only a little.
+        embeddings: whether most parameters are rows of which a sample uses few.
+        hosts: a number for the host of each machine, here a rank; None: each is its own.
+        inside: the part of `exchange` that sums and spreads inside the hosts.
+    """
+
+    step_times: tuple[float, ...]
+    num_params: int
+    exchange: float
+    latency: float = 0.0
+    value_bytes: float = 4
+    optimizer: str = "adamw"
+    steps: int | None = None
+    adapters: bool = False
+    by_speed: bool = True
+    pass_time: float = 0.0
+    detour: Mapping[str, float] = field(default_factory=dict)
+    fine_tune: bool = False
+    embeddings: bool = False
+    hosts: tuple[int, ...] | None = None
+    inside: float = 0.0
+
+    @property
+    def ranks_of_hosts(self) -> tuple[int, ...]:
+        """How many each host has. Ranks that all share one host count as hosts."""
+        counts = tuple(Counter(self.hosts or ()).values())
+        return counts if len(counts) > 1 else (1,) * len(self.step_times)
+
+    @property
+    def tables(self) -> tuple[Measured, ...]:
+        """The measurements that are most like this training."""
+        return _tables(self, len(self.step_times))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Option:
+    """A method with its settings. Seconds and bytes are those of a worker's mean step.
+
+    Args:
+        method: its name.
+        settings: those that the advice sets.
+        machines: that it uses.
+        compute: includes waiting for the slowest machine.
+        codec: compressing and merging.
+        communication: on the wire.
+        hidden: the part of that which computation hides.
+        sent: bytes.
+        extra: estimated samples to a loss, over those of `ssgd`.
+        family: its row in the table of losses; "" for one that exchanges every gradient.
+        latency: the part of `communication` that no faster link would save.
+        price: percent by which its final held-out loss is expected above DDP's, at equal samples.
+        risk: its price with a reserve for a workload that is unlike the measured ones.
+    """
+
+    method: str
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    machines: int
+    compute: float
+    codec: float = 0.0
+    communication: float = 0.0
+    hidden: float = 0.0
+    sent: float = 0.0
+    extra: float = 1.0
+    family: str = ""
+    latency: float = 0.0
+    price: float = 0.0
+    risk: float = 0.0
+
+    @property
+    def step_time(self) -> float:
+        """Seconds."""
+        return self.compute + self.codec + self.communication - self.hidden
+
+    @property
+    def cost(self) -> float:
+        """In proportion to the estimated time to a loss."""
+        return self.step_time * self.extra / self.machines
+
+    @property
+    def near_ddp(self) -> bool:
+        """Whether it is expected to end within `TOLERANCE` of DDP's loss."""
+        return self.risk <= TOLERANCE
+
+    @property
+    def narrow(self) -> bool:
+        """Whether it sends 16 or 8 bits of a value that it could send whole."""
+        return "up" in self.settings or "compress" in self.settings
+
+    @property
+    def every(self) -> int:
+        """Steps of a round."""
+        return self.settings.get("every", 1)
+
+    @property
+    def host_bytes(self) -> int:
+        """The method's state in host memory, for each parameter. It has none on a device."""
+        return HOST_BYTES.get(state_of(self.method, self.settings), 0)
+
+    @property
+    def spec(self) -> str:
+        """As a command line takes it."""
+        return ":".join([self.method, *(f"{k}={v}" for k, v in self.settings.items())])
+
+    @property
+    def arguments(self) -> str:
+        """As `tw.distribute` and the callbacks take it."""
+        given = {"method": self.method, **self.settings}
+        return ", ".join(f"{k}={v!r}" for k, v in given.items()).replace("'", '"')
+
+
+def state_of(method: str, settings: Mapping[str, Any]) -> str:
+    """The name by which a method's memory is looked up.
+
+    >>> state_of("localsgd", {"up": "int8"}), state_of("localsgd", {"every": 8})
+    ('narrow localsgd', 'localsgd')
+    """
+    rounded = any(settings.get(key, "none") != "none" for key in ("up", "down"))
+    return f"narrow {method}" if rounded and method in ("localsgd", "diloco") else method
+
+
+def options_for(at: Situation) -> Iterator[Option]:
+    """Every candidate on all machines, of which there are two or more."""
+    yield _timed(at, "ssgd", {})
+    if at.value_bytes > 2:
+        yield _timed(at, "ssgd", {"compress": "bf16"})
+    size, hosts = len(at.step_times), len(at.ranks_of_hosts)
+    for every in _LENGTHS:
+        yield from _rounds(at, every, size, {})
+        if hosts < size:
+            yield from _rounds(at, every, hosts, {"site_every": 1})
+
+
+def _tables(at: Situation, replicas: int) -> tuple[Measured, ...]:
+    return nearest_workloads(
+        at.optimizer, at.adapters, fine_tune=at.fine_tune, embeddings=at.embeddings, size=replicas
+    )
+
+
+def _rounds(
+    at: Situation, every: int, replicas: int, levels: Mapping[str, int]
+) -> Iterator[Option]:
+    """With rounds of one length, in which so many models drift apart."""
+    tables, steps = _tables(at, replicas), at.steps or ASSUMED_STEPS
+    paced = _paced_step(at.step_times, every)
+    for family in tables[0].prices:
+        method, *pairs = family.split(":")
+        own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
+        if levels and method == "localsgd":  # only diloco has two levels
+            method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0}
+        if not _suits(at, method, every, own) or (levels and method != "diloco"):
+            continue
+        prices = [each.price(family, every, replicas, steps) for each in tables]
+        extra = geometric_mean(each.extra(family, every, replicas, steps) for each in tables)
+        risk = mean(prices) + max(_NOISE, (max(prices) - mean(prices)) / 2)
+        price = mean(prices) * _apart_inside(at, replicas)
+        loss = {"family": family, "price": price, "risk": max(risk, price), "extra": extra}
+        delay = {"delay": every // (2 * _FRAGMENTS)} if method == "streaming" else {}
+        forms = _NARROW if method in ("localsgd", "diloco") else ()
+        for bits in ({}, *({"up": form, "down": form} for form in forms)):
+            settings = {"every": every, **delay, **own, **levels, **bits}
+            option = replace(_timed(at, method, settings), **loss)
+            yield option
+            if at.by_speed and method != "streaming" and not levels:
+                yield replace(option, settings={**settings, "pace": "speed"}, compute=paced)
+
+
+def _apart_inside(at: Situation, replicas: int) -> float:
+    """The factor on the price if each of the replicas is several ranks that average their models
+    after every step. With SGD that is exact. Adam's moments stay apart, which cost the small GPT a
+    quarter more on two hosts of two ranks."""
+    return 1 if "sgd" in at.optimizer else 1 + math.log(len(at.step_times) / replicas, replicas) / 4
+
+
+def _suits(at: Situation, method: str, every: int, settings: Mapping[str, float]) -> bool:
+    """Whether the training has enough rounds: outer momentum overshoots in few, and a sparse method
+    must send each entry a few times. These limits lie within those of `methods.harm`."""
+    rounds = (at.steps or ASSUMED_STEPS) / every
+    if method == "streaming" and every % (2 * _FRAGMENTS):
+        return False
+    if method == "localsgd" and every == _LENGTHS[0]:  # for a loop whose ranks are already apart
+        return rounds >= 1
+    momentum, density = settings.get("outer_momentum", 0), settings.get("density", 1)
+    fewest = 2.5 if at.adapters or at.fine_tune else 4
+    return rounds >= max(fewest, 2 / (1 - momentum), 2.5 / density)
+
+
+def _paced_step(times: tuple[float, ...], every: int) -> float:
+    """Seconds of a mean step, where each machine takes a whole number of a round's steps."""
+    ideal = every * len(times) / sum(1 / time for time in times)
+    counts = [max(1, round(ideal / time)) for time in times]
+    return max(n * time for n, time in zip(counts, times, strict=True)) * len(times) / sum(counts)
+
+
+def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
+    """With equal steps. Only one rank of each host sends over the link between the hosts."""
+    size, ranks, every = len(at.step_times), at.ranks_of_hosts, settings.get("every", 1)
+    hosts, dense = len(ranks), at.num_params * at.value_bytes
+    whole = max(at.exchange - at.latency - at.inside, 0.0)
+    byte_time = whole / (2 * (hosts - 1) / hosts * dense) * at.detour.get(method, 1.0)
+    sent, hops, passes = _exchange(at, method, settings, ranks)
+    exchanges = math.ceil(at.steps / every) / at.steps if at.steps else 1 / every
+    inside = 1 if "site_every" in settings else exchanges
+    transfer = sent * byte_time * exchanges + at.inside * inside
+    compute, latency = max(at.step_times), hops * at.latency * exchanges
+    codec, hidden = passes * at.pass_time * exchanges, 0.0
+    if "up" in settings or "compress" in settings:  # one piece is rounded while another travels
+        codec = max(codec - transfer, codec * min(_PIECE / at.num_params, 1))
+    if method == "streaming":  # the last exchange comes after the last step
+        shown = every / at.steps if at.steps else 0.0
+        cover = compute * settings["delay"] * _FRAGMENTS / every
+        hidden = min((latency + transfer) * (1 - shown), cover)
+    return Option(
+        method=method,
+        settings=settings,
+        machines=size,
+        compute=compute,
+        codec=codec,
+        communication=latency + transfer,
+        latency=latency,
+        hidden=hidden,
+        sent=(hosts * sent * exchanges + 2 * (size - hosts) * dense * inside) / size,
+    )
+
+
+def _exchange(
+    at: Situation, method: str, settings: Mapping[str, Any], ranks: Sequence[int]
+) -> tuple[float, float, float]:
+    """Of one exchange: the bytes that a host sends, its latency over the all-reduce's, and the
+    codec's passes over the parameters, which are those of `compress.cost`."""
+    hosts, numel = len(ranks), at.num_params
+    values, outer = 2 * (hosts - 1) / hosts * numel, 5 if method == "diloco" else 0
+    if method == "streaming":  # 4 bits and the scales
+        return values * 0.516, _FRAGMENTS, 100 + 65 / hosts
+    if method == "sparseloco":
+        size, kept = sum(ranks), max(1, int(settings["density"] * numel))
+        moved = selection_bytes(numel) + code_bytes((size + 1) * kept) + merge_bytes(size * kept)
+        sent = (size - min(ranks)) * (kept / 4 + coded_size(kept, numel))
+        return sent, 1, 6 + moved / (4 * numel)
+    if form := settings.get("up", settings.get("compress")):
+        nbytes, rounding, widening = _NARROW[form]
+        passes = rounding + widening * (2 if hosts == 2 else 2 - 1 / hosts)
+        passes += 0 if method == "ssgd" else 3 + widening + outer
+        # Two hosts swap their values; more pass them round a ring.
+        return values * nbytes, 0.5 if hosts == 2 else (hosts - 1) / math.log2(hosts), passes
+    return values * (max(4, at.value_bytes) if outer else at.value_bytes), 1, outer
