@@ -45,6 +45,8 @@ def train(row: str, steps: int, env: dict[str, str]) -> None:
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.1)
     method, *pairs = row.removeprefix("DDP+").split(":")
     settings = {k: int(v) if v.isdigit() else v for k, v in (p.split("=") for p in pairs)}
+    if method == "auto":
+        settings.setdefault("steps", steps)
     if row.startswith("DDP+"):
         dist.init_process_group("gloo")
         model = torch.nn.parallel.DistributedDataParallel(layer)
