@@ -85,11 +85,14 @@ def measured(runs: Runs, seeds: Sequence[int]) -> dict[str, Any]:
             row[every] = round(price := runs.price(spec_of(family, every), seeds), 1)
             if price > 6:
                 break
+    main = next((each for each in prices if each.startswith("diloco")), "localsgd")
+    spec = spec_of(main, 4 if runs.work.optimizer == "sgd" else 16)
     return {
         "machines": runs.work.machines,
         "steps": runs.work.steps,
         "halved": round(runs.price("ssgd", seeds, 0.5), 1),
         "alone": round(share_alone(runs, seeds, 0.0), 2),
+        "by_speed": round(runs.price(f"{spec}:pace=speed", seeds) - runs.price(spec, seeds), 1),
         "prices": prices,
     }
 

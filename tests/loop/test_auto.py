@@ -12,6 +12,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop import _auto, pacing
 from thinwire.loop._running import running
 from thinwire.measure.host import memory_facts
@@ -163,6 +164,14 @@ def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
     assert found[0] == found[size - 1]
     assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
     assert world.elapsed < 1
+
+
+def test_the_exchange_inside_the_hosts_is_timed_apart_from_the_slow_link():
+    sites = tuple(Site(name=name, host=True, uplink=1e6, downlink=1e6) for name in "ab")
+    alike = {"flops": 1e12, "memory_rate": 1e12, "egress": 1e8, "ingress": 1e8}
+    nodes = tuple(Node(name=f"n{i}", site=site, **alike) for i, site in enumerate("aab"))
+    world = World(Cluster(name="hosts", nodes=nodes, sites=sites, default_latency=1e-5))
+    assert world.run(lambda comm: _auto._time_inside(comm, 10**7)) == [pytest.approx(0.1, 0.1)] * 3
 
 
 def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):

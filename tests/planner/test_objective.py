@@ -96,7 +96,9 @@ def test_energy_needs_powers_and_ranks_by_joules(ask, switch):
 
 
 def test_fewer_machines_are_no_answer_to_fewest_bytes(ask, switch):
-    found = ask(switch(1, 1, 10), "bytes")
+    long = Workload(name="job", num_params=NUMEL, batch=BATCH, step_times=(STEP,), steps=10**5)
+    found = ask(switch(1, 1, 10), "bytes", job=long)  # so long that all three end near DDP's loss
+    assert any(row.without for row in found.predictions)
     assert (found.choice, found.chosen.workers) == ("diloco", 3)
 
 

@@ -90,6 +90,12 @@ def test_large_embeddings_get_shorter_rounds():
     assert 1 < advise(replace(SCRATCH, embeddings=True)).best.every < advise(SCRATCH).best.every
 
 
+def test_steps_by_speed_have_a_price_with_large_embeddings():
+    unequal = replace(SCRATCH, step_times=(1.0, 2.0))
+    assert "pace" in advise(unequal).best.settings
+    assert "pace" not in advise(replace(unequal, embeddings=True)).best.settings
+
+
 def test_the_line_states_the_price_and_what_was_not_measured():
     advice = advise(SCRATCH)
     assert f"a final loss {advice.best.price:.1f} % above DDP's" in advice.announcement

@@ -170,7 +170,9 @@ class Chooser:
         comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
         if self._links is None:
             latency, exchange = time_all_reduce(comm, nbytes)
-            self._links = latency, exchange, _time_byte(comm), _time_inside(comm, nbytes)
+            # A stall in this probe must not make the link between the hosts seem free.
+            inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
+            self._links = latency, exchange, _time_byte(comm), inside
         situation = Situation(
             step_times=tuple(max(each, 1e-9) for each in times),
             num_params=numel,
@@ -246,12 +248,12 @@ def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
 
 
 def _time_inside(comm: Comm, nbytes: int) -> float:
-    """Seconds of an all-reduce inside the slowest host; 0 without two levels. Blocks."""
+    """Seconds of an all-reduce inside the slowest host, without its latency. Blocks."""
     if (levels := levels_of(comm)) is None:
         return 0.0
-    return _slowest(
-        comm, time_all_reduce(levels.inside, nbytes)[1] if levels.inside.size > 1 else 0.0
-    )
+    several = levels.inside.size > 1
+    latency, seconds = time_all_reduce(levels.inside, nbytes) if several else (0.0, 0.0)
+    return _slowest(comm, max(seconds - latency, 0.0))
 
 
 def _time_byte(comm: Comm) -> float:

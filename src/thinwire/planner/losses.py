@@ -22,6 +22,7 @@ class Measured(NamedTuple):
         steps: of DDP.
         halved: percent by which DDP's loss is higher after a training of half the length.
         alone: the share of DDP's samples with which one machine ends at DDP's loss.
+        by_speed: what steps by speed add to a price, if one machine is half as fast.
         prices: percent above DDP's loss, by method with its settings and by the steps of a round.
     """
 
@@ -29,27 +30,31 @@ class Measured(NamedTuple):
     steps: int
     halved: float
     alone: float
+    by_speed: float
     prices: Mapping[str, Mapping[int, float]]
 
-    def price(self, method: str, every: int, machines: int, steps: int) -> float:
-        """An estimate for another training, in percent."""
+    def estimate(
+        self, method: str, every: int, machines: int, steps: int, uneven: float = 1.0
+    ) -> tuple[float, float]:
+        """For another training: the price in percent, and the samples to DDP's loss over DDP's.
+
+        Args:
+            method: a key of `prices`.
+            every: steps of a round.
+            machines: whose models drift apart.
+            steps: of each.
+            uneven: the fastest machine's steps over the slowest's.
+        """
+        # Rounds hurt by their length and by their small number, so a longer training bears longer
+        # ones, but far from in proportion.
+        longer = steps / self.steps
+        price = _between(self.prices[method], every / longer**0.25)
+        price *= math.log(machines, self.machines)
+        price += max(self.by_speed, 0.0) * math.log2(uneven)
+        # The seeds can't resolve the last term, which prefers short rounds.
+        extra = 1 + price / self.halved + 0.01 * math.log2(every)
         # With 4 times the steps prices fell to about 1 / 1.4, and with 16 times to 1 / 2.7.
-        longer = max(steps / self.steps, 1.0)
-        return self._unscaled(method, every, machines, steps) / max(
-            longer**0.25, (longer / 2) ** 0.5
-        )
-
-    def extra(self, method: str, every: int, machines: int, steps: int) -> float:
-        """An estimate of the samples to DDP's loss, over DDP's samples."""
-        doublings = self._unscaled(method, every, machines, steps) / self.halved
-        # The seeds can't resolve the second term, which prefers short rounds.
-        return 1 + doublings + 0.01 * math.log2(every)
-
-    def _unscaled(self, method: str, every: int, machines: int, steps: int) -> float:
-        """Rounds hurt by their length and by their small number, so a longer training bears longer
-        ones, but far from in proportion."""
-        length = every * (self.steps / steps) ** 0.25
-        return _between(self.prices[method], length) * math.log(machines, self.machines)
+        return price / max(1.0, longer**0.25, (longer / 2) ** 0.5), extra
 
 
 def _between(prices: Mapping[int, float], length: float) -> float:
@@ -72,6 +77,7 @@ _GPT = Measured(
     steps=300,
     halved=5.6,
     alone=0.78,
+    by_speed=-0.8,
     prices={
         "localsgd": {4: 1.4, 16: 2.0, 32: 2.3},
         "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 1.8, 16: 1.8, 32: 2.0},
@@ -86,6 +92,7 @@ _MLP = Measured(
     steps=400,
     halved=15.6,
     alone=0.7,
+    by_speed=-1.8,
     prices={
         "localsgd": {4: 3.3, 16: 4.3, 32: 5.0},
         "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.2, 16: -0.4, 32: 0.1},
@@ -100,6 +107,7 @@ _VIT = Measured(
     steps=150,
     halved=6.5,
     alone=0.72,
+    by_speed=-0.5,
     prices={
         "localsgd": {4: 1.8, 16: 2.5, 32: 2.7},
         "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.4, 16: 0.8, 32: 1.6},
@@ -114,6 +122,7 @@ _GPT_4 = Measured(
     steps=240,
     halved=8.3,
     alone=0.84,
+    by_speed=-0.6,
     prices={
         "localsgd": {4: 3.0, 16: 5.0, 32: 6.1},
         "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 4.5, 16: 5.1, 32: 6.1},
@@ -127,6 +136,7 @@ _MLP_3 = Measured(
     steps=400,
     halved=16.0,
     alone=0.84,
+    by_speed=1.0,
     prices={
         "localsgd": {4: 3.8, 16: 7.8},
         "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 2.8, 16: 4.9, 32: 7.1},
@@ -140,6 +150,7 @@ _REC = Measured(
     steps=400,
     halved=26.6,
     alone=0.92,
+    by_speed=1.9,
     prices={
         "localsgd": {4: 5.8, 16: 6.9},
         "diloco:outer_lr=1.0:outer_momentum=0.5": {4: -0.1, 16: 1.5, 32: 3.4},
@@ -152,6 +163,7 @@ _CNN = Measured(
     steps=300,
     halved=19.8,
     alone=0.94,
+    by_speed=-0.3,
     prices={"localsgd": {1: 0.0, 4: 1.4, 16: 5.1, 32: 7.1}},
 )
 """A small CNN with batch norm and SGD, for which a round of one step is DDP's step."""
@@ -161,6 +173,7 @@ _CNN_4 = Measured(
     steps=240,
     halved=15.7,
     alone=0.79,
+    by_speed=-1.0,
     prices={"localsgd": {1: 0.0, 4: 1.8, 16: 11.3}},
 )
 
@@ -169,6 +182,7 @@ _LORA = Measured(
     steps=160,
     halved=2.3,
     alone=0.76,
+    by_speed=-0.1,
     prices={"localsgd": {4: 0.7, 16: 0.7, 32: 0.9}},
 )
 """A small LoRA fine-tune. Its outer steps are left out: on distilgpt2's adapters a larger one
@@ -179,6 +193,7 @@ _FULL = Measured(
     steps=160,
     halved=2.2,
     alone=0.68,
+    by_speed=-0.2,
     prices={
         "localsgd": {4: 0.9, 16: 0.9, 32: 0.9},
         "diloco:outer_lr=1.25:outer_momentum=0.0": {4: 0.2, 16: 0.2, 32: 0.2},

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from statistics import geometric_mean, mean
+from statistics import fmean, geometric_mean
 from typing import Any
 
 from thinwire._base.passes import code_bytes, coded_size, merge_bytes, selection_bytes
@@ -195,28 +195,34 @@ def _rounds(
     at: Situation, every: int, replicas: int, levels: Mapping[str, int]
 ) -> Iterator[Option]:
     """With rounds of one length, in which so many models drift apart."""
-    tables, steps = _tables(at, replicas), at.steps or ASSUMED_STEPS
-    paced = _paced_step(at.step_times, every)
-    for family in tables[0].prices:
+    paced, uneven = _paced_step(at.step_times, every), max(at.step_times) / min(at.step_times)
+    for family in _tables(at, replicas)[0].prices:
         method, *pairs = family.split(":")
         own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
         if levels and method == "localsgd":  # only diloco has two levels
             method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0}
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
-        prices = [each.price(family, every, replicas, steps) for each in tables]
-        extra = geometric_mean(each.extra(family, every, replicas, steps) for each in tables)
-        risk = mean(prices) + max(_NOISE, (max(prices) - mean(prices)) / 2)
-        price = mean(prices) * _apart_inside(at, replicas)
-        loss = {"family": family, "price": price, "risk": max(risk, price), "extra": extra}
+        equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
         delay = {"delay": every // (2 * _FRAGMENTS)} if method == "streaming" else {}
         forms = _NARROW if method in ("localsgd", "diloco") else ()
         for bits in ({}, *({"up": form, "down": form} for form in forms)):
             settings = {"every": every, **delay, **own, **levels, **bits}
-            option = replace(_timed(at, method, settings), **loss)
+            option = replace(_timed(at, method, settings), **equal)
             yield option
             if at.by_speed and method != "streaming" and not levels:
-                yield replace(option, settings={**settings, "pace": "speed"}, compute=paced)
+                by_speed = {**settings, "pace": "speed"}
+                yield replace(option, settings=by_speed, compute=paced, **unequal)
+
+
+def _loss(at: Situation, family: str, every: int, replicas: int, uneven: float) -> dict[str, Any]:
+    """The fields of an `Option` that tell its loss."""
+    steps, tables = at.steps or ASSUMED_STEPS, _tables(at, replicas)
+    found = (each.estimate(family, every, replicas, steps, uneven) for each in tables)
+    prices, extras = zip(*found, strict=True)
+    price = fmean(prices) * _apart_inside(at, replicas)
+    risk = max(price, fmean(prices) + max(_NOISE, (max(prices) - fmean(prices)) / 2))
+    return {"family": family, "price": price, "risk": risk, "extra": geometric_mean(extras)}
 
 
 def _apart_inside(at: Situation, replicas: int) -> float:

@@ -175,7 +175,10 @@ def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:
 
 def _fastest(options: Sequence[Option]) -> Option:
     fastest = min(each.step_time for each in options)
-    return min((each for each in options if each.step_time <= _AS_FAST * fastest), key=_with_margin)
+    quick = [each for each in options if each.step_time <= _AS_FAST * fastest]
+    if any("site_every" in each.settings for each in quick):  # these spare the slow link
+        quick = [each for each in quick if "site_every" in each.settings or not each.family]
+    return min(quick, key=_with_margin)
 
 
 def _with_margin(option: Option) -> float:
