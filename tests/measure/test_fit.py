@@ -345,6 +345,7 @@ def test_known_figures_come_out_of_the_file():
 def test_memory_is_shared_by_the_ranks_of_a_host_and_links_are_marked_as_measured():
     cluster = read_back(fit(surveyed(ranks=[facts(0, 3), facts(1, 3, host="id0"), facts(2, 3)])))
     assert [node.memory for node in cluster.nodes] == [8e9, 8e9, 16e9]
+    assert cluster.hosts() == (0, 0, 2)
     assert cluster.measured_links
     assert not fit(surveyed(1)).cluster.measured_links
 

@@ -11,6 +11,7 @@ import torch
 
 from thinwire._base.flat import Flat
 from thinwire.methods import Method
+from thinwire.methods.base import predicted_bytes
 from thinwire.wire.base import Comm
 
 
@@ -80,7 +81,7 @@ class Counts:
         """Of a loop that has come so far."""
         elapsed, waited, sent, received, messages = self._since(self._before)
         first = int(self._transfer[2])
-        told = self._method.sent_bytes(self._flat.grad_P.numel(), self._comm.size, steps)
+        told = predicted_bytes(self._method, self._flat.grad_P.numel(), self._comm, steps)
         # Not by torch's helper for it, which would have them exchanged.
         norms = [torch.linalg.vector_norm(x.float()).cpu() for x in own_grads(self._flat)]
         return Stats(

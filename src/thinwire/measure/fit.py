@@ -187,7 +187,11 @@ class _Fit:
 
     def _sites(self) -> tuple[tuple[Site, ...], dict[int, str]]:
         lines = self.lines
-        if lines is None or not (lines.uplink or lines.downlink):
+        if lines is None:
+            return (), {}
+        host_of = {facts.rank: facts.host for facts in self._survey.ranks}
+        hosts = [len(group) > 1 and len({host_of[r] for r in group}) == 1 for group in lines.groups]
+        if not (lines.uplink or lines.downlink or any(hosts)):
             return (), {}
         sites, site_of = [], {}
         for g, group in enumerate(lines.groups):
@@ -197,7 +201,7 @@ class _Fit:
                 if g in line:
                     found[key] = _bits(line[g])
                     self.notes["sites", name, key] = ["total rate in the all-to-all test"]
-            sites.append(Site(name=name, **found))
+            sites.append(Site(name=name, host=hosts[g], **found))
             self.notes["sites", name, "name"] = [f"a site because {lines.why_groups}"]
             site_of |= dict.fromkeys(group, name)
         return tuple(sites), site_of
