@@ -123,6 +123,21 @@ class RowClothes(Clothes):
         return RowReader()
 
 
+class Autoencoder(Clothes):
+    """Restores the same images from 16 numbers; the loss is the mean squared error."""
+
+    def model(self) -> nn.Module:
+        encoder = nn.Linear(196, 128), nn.LayerNorm(128), nn.SiLU(), nn.Linear(128, 16)
+        return nn.Sequential(*encoder, nn.Linear(16, 128), nn.SiLU(), nn.Linear(128, 196))
+
+    def loss(self, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return F.mse_loss(model(x.flatten(1)), x.flatten(1))
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> tuple[float, float]:
+        return 0.0, float(self.loss(model, *self.test_data()))
+
+
 class Drawn(AbstractClassification):
     """Samples are drawn from a fixed distribution, so many that a training sees each once."""
 
@@ -280,5 +295,7 @@ WORKLOADS = {
     "full": Workload(FullFineTune(), 2, 4, 160, "adamw", 0.0003),
     "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01),
     "cloze": Workload(Cloze(), 2, 32, 300, "adamw", 0.005, 0.01),
+    "coder": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.004, 0.01),
 }
-"""The planner's table has neither lstm nor cloze, and its rule was fixed before they ran."""
+"""The planner's table lacks the last three. lstm and cloze have led to a reserve in its rule; coder
+first ran after that."""

@@ -26,8 +26,8 @@ def test_a_link_that_keeps_up_gets_an_exact_method(switch):
 
 @pytest.mark.parametrize("rate", [1e6, 1e7, 1e8, 1e9])
 def test_the_line_to_paste_is_what_the_rule_chooses(switch, rate):
-    cluster = switch(1, 1.2, rate=rate)
-    best, found = advice_for(JOB, delivered(cluster)).best, plan(JOB, cluster)
+    job, cluster = replace(JOB, steps=10**5), switch(1, 1, 1.2, rate=rate)
+    best, found = advice_for(job, delivered(cluster)).best, plan(job, cluster)
     tw = SimpleNamespace(distribute=lambda *_, method, **given: (build_method(method, given), 0))
     exec(found.line, scope := {"tw": tw, "model": 0, "optimizer": 0})
     assert scope["model"] == build_method(best.method, best.settings)

@@ -86,6 +86,11 @@ def test_a_full_fine_tune_keeps_two_machines_busy(steps):
     assert not advice.one_machine
 
 
+def test_a_short_training_gets_neither_sparse_rounds_nor_longer_ones_than_were_measured():
+    best = advise(replace(SCRATCH, exchange=200)).best
+    assert (best.method, best.every) == ("diloco", 32)
+
+
 def test_large_embeddings_get_shorter_rounds():
     assert 1 < advise(replace(SCRATCH, embeddings=True)).best.every < advise(SCRATCH).best.every
 

@@ -221,7 +221,14 @@ def _loss(at: Situation, family: str, every: int, replicas: int, uneven: float) 
     found = (each.estimate(family, every, replicas, steps, uneven) for each in tables)
     prices, extras = zip(*found, strict=True)
     price = fmean(prices) * _apart_inside(at, replicas)
-    risk = max(price, fmean(prices) + max(_NOISE, (max(prices) - fmean(prices)) / 2))
+    reserve = max(_NOISE, (max(prices) - fmean(prices)) / 2)
+    if not (at.adapters or at.fine_tune):
+        # Workloads that the table doesn't have paid more than expected for sparse rounds, and for
+        # longer ones than it has.
+        longer = max(steps / max(each.steps for each in tables), 1.0) ** 0.25
+        reserve += 2 * max(math.log2(every / (32 * longer)), 0.0)
+        reserve += family.startswith("sparseloco") / longer
+    risk = max(price, fmean(prices) + reserve)
     return {"family": family, "price": price, "risk": risk, "extra": geometric_mean(extras)}
 
 
