@@ -10,6 +10,10 @@ from typing import NamedTuple
 
 COMMAND = "python benchmarks/advice.py --losses"
 
+WORST_MISS = 10
+"""Percent above DDP's loss at which an autoencoder ended by the rule's advice, in
+benchmarks/advice.py."""
+
 LONGEST_ROUND = 64
 """That any training has measured."""
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from thinwire.errors import InputError
-from thinwire.planner.losses import COMMAND, LONGEST_ROUND, share_alone
+from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, share_alone
 from thinwire.planner.options import HOST_BYTES, TOLERANCE, Option, Situation, options_for
 from thinwire.units import format_time
 
@@ -91,6 +91,8 @@ class Advice:
                 return "It rounds the gradients to 16 bits, and should end at DDP's loss."
             return "It is exact: it learns as DDP does."
         text = f"Expect a final loss {best.price:.1f} % above DDP's, judged by small trainings"
+        if not (self.situation.adapters or self.situation.fine_tune):
+            text += f", of which one ended {WORST_MISS} % above"
         if self.unmeasured:
             return f"{text}; nothing was measured with {self.unmeasured}."
         return f"{text} ({COMMAND})."
