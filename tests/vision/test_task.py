@@ -243,6 +243,17 @@ def test_torchvision_keeps_the_pretrained_weights_that_fit(tmp_path, monkeypatch
     assert ours.head.classifier.low_classifier.out_channels == 3
 
 
+def test_a_whole_cnn_gets_a_higher_rate_than_a_transformer_unless_its_run_is_old(tmp_path):
+    rates = []
+    for name, legacy in ("resnet10t", False), ("resnet10t", True), ("test_vit", False):
+        make("classification", name, pretrained=False).save(tmp_path / name)
+        chosen = ModelSettings(
+            task="classification", classes=COLOURS, model=str(tmp_path / name), frozen=False
+        )
+        rates.append(VisionTask(chosen, legacy=legacy).recipe.lr)
+    assert rates == [3e-3, 2e-4, 2e-4]
+
+
 def test_dinov2_loads_from_a_transformers_folder(tmp_path):
     from transformers import Dinov2Config, Dinov2Model
 

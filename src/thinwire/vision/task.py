@@ -87,13 +87,16 @@ class Recipe:
     decay: str = "cosine"
 
 
-def _recipe(settings: ModelSettings, library: str, head: str | None) -> Recipe:
+def _recipe(settings: ModelSettings, library: str, head: str | None, normed: bool) -> Recipe:
+    """`normed` networks have batch norm, and bear a rate that would ruin a transformer."""
     batch = 32 if settings.task == "classification" else 4
     if library == "custom":
         return Recipe(lr=1e-3, batch=batch)
     if head == "detr":
         return Recipe(lr=1e-3, batch=4) if settings.frozen else Recipe(lr=1e-5, batch=2, clip=0.1)
     pretrained_head = library == "torchvision" and settings.task != "classification"
+    if normed and settings.task == "classification" and settings.pretrained and not settings.frozen:
+        return Recipe()
     if settings.pretrained and (pretrained_head or not settings.frozen):
         return Recipe(lr=2e-4, batch=max(batch, 8))
     if settings.task == "classification":
@@ -157,7 +160,8 @@ class VisionTask:
         seed: for the weights that aren't pretrained.
         device: where it computes.
         cache: the folder for a frozen backbone's features; see `FeatureCache`.
-        legacy: see `load_network`; for resuming a run that didn't store its rules of reading.
+        legacy: see `load_network`; for resuming a run that didn't store its rules of reading. Such
+            a run also keeps its training defaults.
 
     Attributes:
         settings: with the defaults filled in.
@@ -193,7 +197,8 @@ class VisionTask:
         if s.augment == "strong" and (frozen or s.task != "classification"):
             raise InputError("augment = 'strong' needs a classifier that isn't frozen; use 'flip'")
         self.settings = replace(s, size=self.size, pretrained=pretrained, frozen=frozen)
-        self.recipe = _recipe(self.settings, library, self.network.spec.get("head"))
+        normed = not legacy and any(isinstance(m, BatchNorm) for m in self.network.modules())
+        self.recipe = _recipe(self.settings, library, self.network.spec.get("head"), normed)
         self.device = torch.device(device)
         self.model: nn.Module = self.network
         self.features = None
