@@ -13,8 +13,6 @@ import io
 import resource
 import threading
 import time
-from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -27,18 +25,12 @@ from thinwire.skin.page import page_server
 from thinwire.skin.report import headline
 from thinwire.skin.settings import members_of
 from thinwire.skin.training import train
-from thinwire.vision import image_files, image_size, load_image, read_images
+from thinwire.vision import image_files, load_image, read_images
+from thinwire.vision.splits import by_camera
 
 
 def clinics(data: Path, out: Path, backbones: list[str]) -> None:
-    images = read_images(data)
-    widths = {
-        r.path: r.columns.get("original_width") or image_size(r)[0]
-        for r in images.split("train", "val")
-    }
-    names = {width: f"{width} px" for width, _ in Counter(widths.values()).most_common(4)}
-    records = tuple(replace(r, client=names.get(widths.get(r.path), "other")) for r in images)
-    results = train(replace(images, records=records), out, members_of(None, backbones))
+    results = train(by_camera(read_images(data), 5), out, members_of(None, backbones))
     rows = {name: row["test"] for name, row in results["models"].items()}
     rows["central"] = results["central"]
     for name, row in results["clinics"].items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -16,9 +16,16 @@ from thinwire.methods import Paper
 from thinwire.reproduce.base import result_of
 from thinwire.reproduce.line import Line, Result, resting_on
 
-_SEEDS = (0, 1)
-_SKEWED = "dirichlet:0.1"
+if TYPE_CHECKING:
+    from thinwire.federated.study import Study
+    from thinwire.vision import ImageSet
+
+_SEEDS = (0, 1, 2)
+_TUNING_SEED = 9
+_CAMERA = "the split by camera"
 _MAX_TEST = 1000
+_LEAST_SKEW, _LARGEST_SHARE = 30, 40
+"""In percent."""
 
 
 @dataclass(frozen=True)
@@ -31,14 +38,23 @@ class _Experiment:
     rounds: int
     max_train: int | None = None
     central_target: float | None = None
+    skewed: str = "dirichlet:0.1"
+    rates: tuple[float, ...] = (0.001, 0.003, 0.01)
+    max_validation: int = 1000
 
 
 _DIGITS = _Experiment("digits", "classification", "accuracy", 8, 10, 6, central_target=50)
 _EXPERIMENTS = (
-    _Experiment("cifar10", "classification", "accuracy", 96, 10, 20, 3000, central_target=50),
-    _Experiment("isic2017", "segmentation", "lesion IoU", 128, 4, 4, 800, central_target=70),
-    _Experiment("bccd", "detection", "AP50", 192, 4, 15, central_target=60),
+    _Experiment(
+        "cifar10", "classification", "accuracy", 96, 10, 20, 3000, 50, rates=(0.01, 0.03, 0.1)
+    ),
+    _Experiment(
+        "isic2017", "segmentation", "lesion IoU", 128, 5, 4, 800, 70, _CAMERA, max_validation=200
+    ),
+    _Experiment("aquarium", "detection", "AP50", 192, 4, 10, skewed="dirichlet:0.01"),
 )
+_BCCD = _Experiment("bccd", "detection", "AP50", 192, 4, 15, central_target=60)
+"""It runs if it is there. Most of its images show all classes, so no split of it is skewed."""
 _TRICKS = {
     "momentum": ({"momentum": 0.0}, -1),
     "cosine decay": ({"decay": "none"}, -1),
@@ -57,8 +73,12 @@ _MODELS = {
 _NOTES = (
     "The paper trained on other data for up to thousands of rounds on GPUs. Only the directions "
     "of its findings are compared, and the thresholds are ours.",
-    f"Figures are means of {len(_SEEDS)} seeds, with their range in brackets. Non-IID is "
-    f"{_SKEWED}. Central training makes equally many passes over the data.",
+    f"Figures are means of {len(_SEEDS)} seeds, with their range in brackets. Central "
+    "training makes equally many passes over the data.",
+    "On real images, all runs take the learning rate that was best for central training on "
+    "validation images, with another seed.",
+    f"A drawn split counts as non-IID if its skew is at least {_LEAST_SKEW} % and its largest "
+    f"client has at most {_LARGEST_SHARE} % of the images. An image's width stands for its camera.",
     "The digits train a small CNN; other data train a head on a frozen, pretrained ResNet-18.",
     "Memory is counted for 10 classes: weights, gradients, momentum and saved activations.",
 )
@@ -69,7 +89,8 @@ class FedCVPaper:
     """Non-IID data cost accuracy, central tricks may not carry over, and models are costly.
 
     Args:
-        data: a folder with any of cifar10/, isic2017/ and bccd/, in any layout that is read.
+        data: a folder with any of cifar10/, isic2017/, aquarium/ and bccd/, in any layout
+            that is read.
     """
 
     name: ClassVar[str] = "fedcv"
@@ -90,7 +111,8 @@ class FedCVPaper:
             import timm  # noqa: F401
         inside = self.data.iterdir() if self.data else ()
         folders = {path.name.lower().replace("-", "").replace("_", ""): path for path in inside}
-        found = {e: _read(e, folders[e.folder]) for e in _EXPERIMENTS if e.folder in folders}
+        there = [e for e in (*_EXPERIMENTS, _BCCD) if e.folder in folders]
+        found = {e: _read(e, folders[e.folder]) for e in there}
         missing = ", ".join(f"{e.folder}/ ({e.task})" for e in _EXPERIMENTS if e not in found)
         if self.data and not found:
             raise InputError(f"--data {self.data} holds none of these folders: {missing}")
@@ -100,48 +122,91 @@ class FedCVPaper:
             f"Not run: {missing}. Give --data FOLDER that holds them; see docs/results/images.md."
         )
         notes = [*_NOTES, absent] if missing else _NOTES
-        untested = ("non-IID masks and boxes; the splits of these data sets are hardly skewed",)
+        judged = [line.section for line in lines if line.judged and "IID - non-IID" in line.name]
+        tested = {e.task for e in (*there, _DIGITS) if any(s.startswith(e.folder) for s in judged)}
+        untested = [f"non-IID data in {e.task}" for e in _EXPERIMENTS if e.task not in tested]
         return result_of(self, resting_on("trained", lines + costs), notes, untested)
 
 
-def _read(e: _Experiment, folder: Path) -> Any:
-    from thinwire.vision import read_images
-    from thinwire.vision.splits import train_test
+class _Data(NamedTuple):
+    """Images to train on, to choose the learning rate with, and to report."""
 
-    both = train_test(read_images(folder, check=e.task != "classification"), task=e.task)
-    return tuple(
-        images.subset(np.sort(np.random.default_rng(0).permutation(len(images))[:limit]))
-        for images, limit in zip(both, (e.max_train, _MAX_TEST), strict=True)
+    train: ImageSet
+    validation: ImageSet
+    test: ImageSet
+
+
+def _read(e: _Experiment, folder: Path) -> _Data:
+    from thinwire.vision import read_images
+    from thinwire.vision.splits import by_camera, train_test
+
+    def drawn(images: ImageSet, start: int, stop: int) -> ImageSet:
+        return images.subset(np.sort(np.random.default_rng(0).permutation(len(images))[start:stop]))
+
+    images = read_images(folder, check=e.task != "classification").for_task(e.task)
+    pool, test = train_test(images, task=e.task)
+    own = images.split("val") if images.split("test") else None
+    count = min(e.max_train or len(pool), len(pool) if own else len(pool) * 85 // 100)
+    train, validation = drawn(pool, 0, count), own or drawn(pool, count, count + e.max_validation)
+    if e.skewed == _CAMERA:
+        train = by_camera(train, e.clients)
+    return _Data(train, validation, drawn(test, 0, _MAX_TEST))
+
+
+def _study(e: _Experiment, sets: Any, split: str, seed: int, **more: Any) -> Study:
+    from thinwire.federated.study import train_images
+
+    return train_images(
+        sets,
+        task=e.task,
+        model={"size": e.size},
+        split="client" if split == _CAMERA else split,
+        eval_every=0,
+        rounds=e.rounds,
+        seed=seed,
+        **{"clients": None if split == _CAMERA else e.clients} | more,
     )
 
 
-def _train(e: _Experiment, data: Any, split: str, *baselines: str, **changes: Any) -> np.ndarray:
+def _score(e: _Experiment, result: Any) -> float:
+    if e.task == "segmentation":
+        return 100 * list(result.scores["by_class"].values())[1]
+    return 100 * result.scores["overall"][e.metric]
+
+
+def _tuned(e: _Experiment, data: _Data) -> dict[float, float]:
+    """Central training's score on the validation images, by learning rate."""
+    sets, how = (data.train, data.validation), {"clients": 1, "baselines": ()}
+    return {
+        lr: _score(e, _study(e, sets, "iid", _TUNING_SEED, lr=lr, **how).federated)
+        for lr in e.rates
+    }
+
+
+def _train(
+    e: _Experiment, data: _Data | None, split: str, *baselines: str, **changes: Any
+) -> np.ndarray:
     """Scores in percent: a row for the federation and for each baseline, a column for each seed."""
-    from thinwire.federated.study import train_images
-
-    def score(result: Any) -> float:
-        if e.task == "segmentation":
-            return list(result.scores["by_class"].values())[1]
-        return result.scores["overall"][e.metric]
-
     columns = []
     for seed in _SEEDS:
-        study = train_images(
-            data,
-            task=e.task,
-            model={"size": e.size},
-            split=split,
-            clients=e.clients,
-            baselines=baselines,
-            eval_every=0,
-            rounds=e.rounds,
-            seed=seed,
-            **changes,
-        )
+        sets = data and (data.train, data.test)
+        study = _study(e, sets, split, seed, baselines=baselines, **changes)
         runs = {"central": [study.central], "alone": study.alone.values()}
-        means = [np.mean([score(run) for run in runs[name]]) for name in baselines]
-        columns.append([score(study.federated), *means])
-    return 100 * np.array(columns).T
+        means = [np.mean([_score(e, run) for run in runs[name]]) for name in baselines]
+        columns.append([_score(e, study.federated), *means])
+    return np.array(columns).T
+
+
+def _evenness(e: _Experiment, train: ImageSet) -> tuple[np.ndarray, np.ndarray]:
+    """For each seed's non-IID split, in percent: its skew, and its largest client's share."""
+    from thinwire.vision.splits import skews, split_clients
+
+    rule, clients = ("client", None) if e.skewed == _CAMERA else (e.skewed, e.clients)
+    splits = [split_clients(train, rule, clients, seed=s, task=e.task).values() for s in _SEEDS]
+    return (
+        100 * np.array([skews(train, e.task, parts)[0] for parts in splits]),
+        100 * np.array([max(map(len, parts)) / len(train) for parts in splits]),
+    )
 
 
 def _line(section: str, name: str, values: np.ndarray, at_least: float | None = None) -> Line:
@@ -155,9 +220,11 @@ def _line(section: str, name: str, values: np.ndarray, at_least: float | None = 
     )
 
 
-def _lines(e: _Experiment, data: Any) -> Iterator[Line]:
-    iid, central, alone = _train(e, data, "iid", "central", "alone")
-    (skewed,) = _train(e, data, _SKEWED)
+def _lines(e: _Experiment, data: _Data | None) -> Iterator[Line]:
+    tried = _tuned(e, data) if data else {}
+    rate = {"lr": max(tried, key=tried.__getitem__)} if tried else {}
+    iid, central, alone = _train(e, data, "iid", "central", "alone", **rate)
+    (skewed,) = _train(e, data, e.skewed, **rate)
     section = f"{e.folder}: {e.metric}, {e.clients} clients, {e.rounds} rounds"
     yield _line(section, "central", central, e.central_target)
     yield _line(section, "IID", iid)
@@ -165,15 +232,24 @@ def _lines(e: _Experiment, data: Any) -> Iterator[Line]:
     yield _line(section, "IID client alone", alone)
     yield _line(section, "IID / central", 100 * iid / central.clip(1e-9), 90)
     yield _line(section, "IID - alone", iid - alone, 0.1)
+    skew, largest = _evenness(e, data.train) if data else (None, None)
+    # A drawn split that is nearly IID, or has one large client, can't show what non-IID data cost.
+    telling = e.skewed == _CAMERA or skew is None or largest is None
+    telling = telling or (skew.mean() >= _LEAST_SKEW and largest.mean() <= _LARGEST_SHARE)
+    yield _line(section, "IID - non-IID", iid - skewed, 1 if telling else None)
+    if skew is not None and largest is not None:
+        if e.skewed != _CAMERA:  # cameras differ in their pictures, not in their one class
+            yield _line(section, f"skew of {e.skewed}", skew)
+        yield _line(section, f"largest client of {e.skewed}", largest)
+    for lr, score in tried.items():
+        name = f"{lr:g}{', chosen' * (lr == rate['lr'])}"
+        where = f"{e.folder}: central training on validation images, by learning rate"
+        yield Line(section=where, name=name, ours=score, unit="%", kind="beside")
     if e.task != "classification":
-        # These images all have much the same classes, so the split only makes clients unequal in
-        # size. That tests nothing about non-IID data.
-        yield _line(section, "IID - non-IID", iid - skewed)
         return
-    yield _line(section, "IID - non-IID", iid - skewed, 1)
     section, gaps = f"{e.folder}: accuracy gained by a trick", []
     for trick, (changes, sign) in _TRICKS.items():
-        gains = sign * (_train(e, data, _SKEWED, "central", **changes) - [skewed, central])
+        gains = sign * (_train(e, data, e.skewed, "central", **rate | changes) - [skewed, central])
         yield _line(section, f"{trick}, central", gains[1])
         yield _line(section, f"{trick}, non-IID", gains[0])
         gaps.append(gains[1] - gains[0])

@@ -6,10 +6,12 @@ import heapq
 import os
 from collections import Counter, defaultdict
 from collections.abc import Collection
+from dataclasses import replace
 
 import numpy as np
 
 from thinwire.errors import InputError, nearest
+from thinwire.vision.decode import image_size
 from thinwire.vision.images import IGNORE, ImageSet, in_order
 from thinwire.vision.readers.columns import column_name
 from thinwire.vision.readers.folder import own_folders
@@ -79,6 +81,20 @@ def split_clients(
             f"{unused:,} images would be unused. Use more clients or more classes each"
         )
     return {f"client {i + 1:0{len(str(clients))}}": part for i, part in enumerate(parts)}
+
+
+def by_camera(images: ImageSet, clients: int) -> ImageSet:
+    """The images with a client for each of the commonest widths, and the rest as client "other".
+
+    A camera has its own width. Reduced copies may name it in a column `original_width`.
+    """
+    widths = [str(r.columns.get("original_width") or image_size(r)[0]) for r in images]
+    counts = Counter(w for w, r in zip(widths, images, strict=True) if r.split != "test")
+    names = {width: f"{width} px" for width, _ in counts.most_common(clients - 1)}
+    pairs = zip(images, widths, strict=True)
+    return replace(
+        images, records=tuple(replace(r, client=names.get(w, "other")) for r, w in pairs)
+    )
 
 
 def train_test(
