@@ -68,6 +68,19 @@ def test_the_detector_learns_and_its_report_counts_what_it_predicts(images, tmp_
     assert not list(tmp_path.rglob("*.py"))
 
 
+def test_a_detector_of_torchvision_trains_and_loads(few, members, tmp_path, monkeypatch):
+    from torchvision import models
+
+    name = "fasterrcnn_mobilenet_v3_large_320_fpn"
+    theirs = models.get_model(name, weights_backbone=None).state_dict()
+    monkeypatch.setattr(models.WeightsEnum, "get_state_dict", lambda *_, **__: theirs)
+    detection = Detection(model=f"torchvision:{name}", size=64, epochs=1)
+    found = train(few, tmp_path, members, detection=detection)["object_detector"]
+    assert found["splits"]["test"]["images"] == 12
+    (answer,) = load_model(tmp_path).predict([few[0].path])
+    assert {box["label"] for box in answer["detections"]} <= set(answer["probabilities"])
+
+
 def test_it_resumes_exactly_ignores_held_out_images_and_leaves_the_ensemble(few, members, tmp_path):
     def interrupt(stage, done, total):
         if (stage, done) == ("Detector: epochs", 1):

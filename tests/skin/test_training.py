@@ -16,9 +16,10 @@ from thinwire import loop
 from thinwire.errors import InputError, ThinwireError
 from thinwire.reproduce.skin import SkinPaper
 from thinwire.skin import deployed, encoders
+from thinwire.skin.fitting import Blend, teams_of
 from thinwire.skin.folds import TEST, split_cases
 from thinwire.skin.model import load_model
-from thinwire.skin.settings import NOTICE, FineTuning, members_of
+from thinwire.skin.settings import NOTICE, FineTuning, members_of, parse_members
 from thinwire.skin.training import train
 from thinwire.vision import read_images
 
@@ -152,7 +153,7 @@ def test_fine_tuning_changes_the_backbone_and_resumes_exactly(images, members, t
     steps = []
 
     def interrupt(stage, done, total):
-        if stage == "Fine-tuning":
+        if stage.startswith("Fine-tuning"):
             steps.append(done)
             if len(steps) == 5:
                 raise KeyboardInterrupt
@@ -164,10 +165,39 @@ def test_fine_tuning_changes_the_backbone_and_resumes_exactly(images, members, t
     loop.finish()
     for _ in range(2):
         train(images, tmp_path / "b", members, fine_tuning=tuning, progress=interrupt)
-        assert steps == [1, 2, 3, 4, 5, 5, 6, 7, 8]
+        assert steps == [1, 2, 3, 4, 5, 5, 6, 7, 8, *range(1, 9)]  # one member after the other
         assert_same_heads(tmp_path / "a", tmp_path / "b")
     tuned = load_model(tmp_path / "b").encoders
-    assert not next(tuned.backbones[0].parameters()).equal(next(tuned.for_detector.parameters()))
+    pairs = zip(tuned.backbones[0].parameters(), tuned.for_detector.parameters(), strict=False)
+    kept = [new.equal(old) for new, old in pairs]
+    assert (kept[0], kept[-1]) == (True, False)
+
+
+def test_one_tuned_member_weighs_as_much_as_all_frozen_ones():
+    members = [*parse_members(["a", "b"]), *parse_members(["tuned a:crop"])]
+    blends = {str(m): Blend(row, row) for m, row in zip(members, torch.eye(5), strict=True)}
+    teams = teams_of(members, blends, frozen=4)
+    assert teams["ensemble"].tolist() == [0.125] * 4 + [0.5]
+    assert teams["whole"].tolist() == [0.5, 0, 0.5, 0, 0]
+
+
+def test_tuned_members_join_frozen_ones_and_a_later_one_trains_alone(images, members, tmp_path):
+    stages = set()
+    frozen = train(images, tmp_path / "frozen", members, clinic="none")
+    how = {"fine_tuning": FineTuning(epochs=1, batch=16), "progress": lambda s, *_: stages.add(s)}
+    train(images, tmp_path, members, tuned=parse_members(["small@64:crop"]), **how)
+    stages.clear()
+    results = train(images, tmp_path, members, tuned=parse_members(["small@64"]), **how)
+    assert [stage for stage in stages if "Fine" in stage] == ["Fine-tuning small@64:whole"]
+    assert results["tuned"] == ["tuned small@64:whole", "tuned small@64:crop"]
+    assert set(results["models"]) == {*frozen["models"], *results["tuned"]}
+    model, before = load_model(tmp_path), load_model(tmp_path / "frozen")
+    assert model.encoders.digests()[:2] == before.encoders.digests()
+    assert len(set(model.encoders.digests())) == 3
+    answers = list(model.predict([r.path for r in images.split("test")]))
+    top = [max(answer["probabilities"].values()) for answer in answers]
+    assert [sum(top) / len(top)] == pytest.approx(results["calibration"]["stated"], abs=1e-4)
+    assert "begin with “tuned”" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.distributed
@@ -179,7 +209,7 @@ def test_two_ranks_share_the_fine_tuning(images, tmp_path):
         [sys.executable, "-m", *words], capture_output=True, text=True, timeout=600
     )
     assert done.returncode == 0, done.stderr
-    assert "Fine-tuning: 4 of 4" in done.stderr
+    assert "Fine-tuning small@64:crop: 4 of 4" in done.stderr
     assert done.stdout.count("Mean AUC") == 1
 
 

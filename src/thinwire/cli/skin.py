@@ -14,7 +14,14 @@ from thinwire._base import printing
 from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
-from thinwire.skin.settings import NOTICE, Detection, FineTuning, detection_of, members_of
+from thinwire.skin.settings import (
+    NOTICE,
+    Detection,
+    FineTuning,
+    detection_of,
+    members_of,
+    parse_members,
+)
 
 _TUNING, _PRIVACY = "Fine-tuning", "Privacy (docs/guides/privacy.md)"
 Folder = Annotated[Path, typer.Argument(help="Give the --out folder of `thinwire skin train`.")]
@@ -38,8 +45,8 @@ def add_to(app: typer.Typer) -> None:
     app.add_typer(group, name="skin")
 
 
-def _tuning_option(name: str, text: str) -> Any:
-    default = str(getattr(FineTuning, name))
+def _tuning_option(name: str, text: str, default: str = "") -> Any:
+    default = default or str(getattr(FineTuning, name))
     return typer.Option(help=text, show_default=default, rich_help_panel=_TUNING)
 
 
@@ -125,12 +132,25 @@ def train(
             rich_help_panel=_TUNING,
         ),
     ] = False,
+    add_tuned: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME@SIZE",
+            help="Keep the ensemble frozen, and add this backbone to it, fine-tuned. Repeat this "
+            "for several. Append `:crop` or `:whole` to train only one view.",
+            rich_help_panel=_TUNING,
+        ),
+    ] = None,
     epochs: Annotated[
         int | None, _tuning_option("epochs", "Make this many passes over the images.")
     ] = None,
     lr: Annotated[
         float | None,
-        _tuning_option("lr", "Set the peak learning rate. Vision transformers get a tenth of it."),
+        _tuning_option(
+            "lr",
+            "Set the peak learning rate. Vision transformers get a tenth of it.",
+            "0.001, but 0.0003 for a transformer",
+        ),
     ] = None,
     batch: Annotated[
         int | None, _tuning_option("batch", "Each rank takes this many images in a step.")
@@ -151,15 +171,21 @@ def train(
     """
     tuning: dict[str, Any] = {"epochs": epochs, "lr": lr, "batch": batch, "method": method}
     tuning = {key: value for key, value in tuning.items() if value is not None}
-    if tuning and not fine_tune:
-        raise InputError(f"--{next(iter(tuning))} has no effect without --fine-tune")
+    if tuning and not (fine_tune or add_tuned):
+        raise InputError(f"--{next(iter(tuning))} has no effect without --fine-tune or --add-tuned")
+    if fine_tune and add_tuned:
+        raise InputError(
+            "--fine-tune trains every backbone, and --add-tuned only the one that it names: "
+            "leave one of them out"
+        )
     if detector_epochs and detector is None:
         raise InputError("--detector-epochs has no effect without --detector")
     detection = None
     if detector is not None:
         detection = detection_of(detector, detector_epochs or Detection.epochs)
     members = members_of(ensemble, backbone or [])
-    fine_tuning = FineTuning(**tuning) if fine_tune else None
+    fine_tuning = FineTuning(**tuning) if fine_tune or add_tuned else None
+    tuned = parse_members(add_tuned or [])
     from thinwire.api import skin
 
     with shown() as progress:
@@ -172,6 +198,7 @@ def train(
             columns=chosen(label, image, group),
             clinic=clinic,
             fine_tuning=fine_tuning,
+            tuned=tuned,
             detection=detection,
             seed=seed,
             secure=secure,

@@ -101,19 +101,38 @@ def check_validation(num_classes: int) -> None:
         )
 
 
-def teams_of(members: Sequence[Member], blends: Mapping[str, Blend]) -> dict[str, Tensor]:
-    """The mean weights of the calibrated members: of each view if there are two, and of all."""
+def teams_of(
+    members: Sequence[Member], blends: Mapping[str, Blend], frozen: int = 0
+) -> dict[str, Tensor]:
+    """The mean weights of the calibrated members: of each view if there are two, and of all.
+
+    The first `frozen` members together weigh as much as the others, which are fine-tuned.
+    """
+
+    def mean(team: Sequence[Member]) -> Tensor:
+        kinds = [[m for m in part if m in team] for part in (members[:frozen], members[frozen:])]
+        weights = [torch.stack([blends[str(m)].weights for m in kind]) for kind in kinds if kind]
+        return torch.stack([each.mean(0) for each in weights]).mean(0)
+
     views = {view: [m for m in members if m.view == view] for view in ("whole", "crop")}
     return {
-        name: torch.stack([blends[str(member)].weights for member in team]).mean(0)
+        name: mean(team)
         for name, team in {**(views if views["crop"] else {}), "ensemble": members}.items()
     }
 
 
 def fit_heads(
-    ask: Ask, members: Sequence[Member], progress: Progress = silent, *, fine_tuned: bool = False
+    ask: Ask,
+    members: Sequence[Member],
+    progress: Progress = silent,
+    *,
+    fine_tuned: bool = False,
+    frozen: int = 0,
 ) -> Fit:
-    """Two rounds: sums, then validation. Fine-tuned backbones have seen all folds but fold 0."""
+    """Two rounds: sums, then validation. Fine-tuned backbones have seen all folds but fold 0.
+
+    With `fine_tuned`, the first `frozen` members are not, and their heads learn from fold 0 too.
+    """
     moments = [heads.Moments() for _ in members]
     for reply in ask("head_sums"):
         for total, own in zip(moments, reply, strict=True):
@@ -137,12 +156,14 @@ def fit_heads(
         best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
         scale, offsets, _ = calibrations[best]
         blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
-        final.append(moments[i].heads(last)[best].clone())
+        final.append(moments[i].heads(None if i < frozen else last)[best].clone())
         chosen.append(options[best].clone())
         progress("Calibrating", i + 1, len(members))
     logits = torch.stack(chosen)
-    for name, weights in teams_of(members, blends).items():
+    for name, weights in teams_of(members, blends, frozen).items():
         scale, offsets, _ = calibrated(torch.tensordot(weights, logits, 1), labels, counts)
         blends[name] = Blend(scale * weights, offsets)
     limit = float(distances.quantile(FAMILIAR, interpolation="higher"))
-    return Fit(final, blends, counts, moments[0].gaussian(last), limit, logits, labels)
+    return Fit(
+        final, blends, counts, moments[0].gaussian(None if frozen else last), limit, logits, labels
+    )

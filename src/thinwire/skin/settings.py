@@ -48,8 +48,16 @@ def members_of(ensemble: str | None, backbones: Sequence[str]) -> list[Member]:
         raise InputError("give either an ensemble or backbones, not both")
     if ensemble and ensemble not in ENSEMBLES:
         raise InputError(f"unknown ensemble {ensemble!r}; {nearest(ensemble, list(ENSEMBLES))}")
+    members = parse_members(backbones or ENSEMBLES[ensemble or "default"])
+    if members[0].view == "crop":
+        raise InputError(f"backbone {members[0]}: the first one must see whole images; drop :crop")
+    return members
+
+
+def parse_members(backbones: Sequence[str]) -> list[Member]:
+    """The members of backbones written NAME[@SIZE][:whole|:crop], each once."""
     members = []
-    for text in backbones or ENSEMBLES[ensemble or "default"]:
+    for text in backbones:
         found = re.fullmatch(r"([^@]+?)(?:@([0-9]{1,4}))?(?::(whole|crop))?", text.strip())
         if not found or not 32 <= (size := int(found[2] or 224)) <= 768:
             raise InputError(
@@ -57,8 +65,6 @@ def members_of(ensemble: str | None, backbones: Sequence[str]) -> list[Member]:
                 "such as resnet18@128"
             )
         members += [Member(found[1], size, v) for v in ("whole", "crop") if found[3] in (None, v)]
-    if members[0].view == "crop":
-        raise InputError(f"backbone {members[0]}: the first one must see whole images; drop :crop")
     return list(dict.fromkeys(members))
 
 
@@ -94,15 +100,23 @@ def detection_of(text: str, epochs: int = Detection.epochs) -> Detection:
 
 @dataclass(frozen=True, kw_only=True)
 class FineTuning:
-    """Training of whole backbones with AdamW. `batch` is per rank; `method` is `distribute`'s."""
+    """Training of whole backbones with AdamW.
+
+    Args:
+        epochs: passes over the images.
+        lr: the peak learning rate, of which a transformer's backbone gets a tenth. By default it
+            is 0.001 for a CNN and 0.0003 for a transformer.
+        batch: of each rank.
+        method: as for `distribute`.
+    """
 
     epochs: int = 10
-    lr: float = 3e-4
+    lr: float | None = None
     batch: int = 32
     method: str = "ssgd"
 
     def __post_init__(self) -> None:
-        if self.epochs < 1 or self.batch < 2 or not 0 < self.lr < 1:
+        if self.epochs < 1 or self.batch < 2 or not (self.lr is None or 0 < self.lr < 1):
             raise InputError(
                 f"epochs = {self.epochs}, batch = {self.batch}, lr = {self.lr}: fine-tuning needs "
                 "at least 1 epoch, a batch of at least 2, and a rate between 0 and 1"

@@ -26,7 +26,7 @@ from thinwire.methods.table import load_method
 from thinwire.skin import object_detector, private, summed
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
-from thinwire.skin.finetune import fine_tune
+from thinwire.skin.finetune import add_tuned, fine_tune
 from thinwire.skin.fitting import Fit, TooFewError, ask_locally, classes_of, fit_detector, fit_heads
 from thinwire.skin.folds import NUM_FOLDS, TEST, Case, split_cases
 from thinwire.skin.intervals import for_small_counts
@@ -54,6 +54,7 @@ def train(
     *,
     clinic: str | None = None,
     fine_tuning: FineTuning | None = None,
+    tuned: Sequence[Member] = (),
     detection: Detection | None = None,
     seed: int = 0,
     device: str = "cpu",
@@ -69,8 +70,10 @@ def train(
         clinic: the column that names simulated clinics. By default the data's own, if they have
             one and the backbones are frozen. "none" trains in one place.
         fine_tuning: None keeps the backbones frozen.
-        detection: a detector with classes to train beside the ensemble, in one place. With
-            `fine_tuning` its backbone trains too.
+        tuned: further members. If there are any, only these are fine-tuned, and `members` stay
+            frozen.
+        detection: a detector with classes to train beside the ensemble, in one place. Its backbone
+            trains too if those of `members` do.
         seed: of the folds, of fine-tuning and of that detector.
         device: where backbones compute.
         progress: see `Progress`.
@@ -79,8 +82,10 @@ def train(
     if unknown := sorted(set(privacy) - {"secure", "epsilon", "delta"}):
         raise TypeError(f"train() got an unexpected keyword argument {unknown[0]!r}")
     protected = Settings(**privacy)
+    fine_tuning = fine_tuning or (FineTuning() if tuned else None)
+    flag = "--add-tuned" if tuned else "--fine-tune"
     if fine_tuning and (protected.secure or protected.epsilon):
-        raise InputError("--secure and --epsilon need frozen backbones: leave out --fine-tune")
+        raise InputError(f"--secure and --epsilon need frozen backbones: leave out {flag}")
     if fine_tuning and clinic not in (None, "none"):
         raise InputError(
             "--clinic needs frozen backbones. `thinwire fed train` federates a whole network"
@@ -110,9 +115,11 @@ def train(
             "--detector needs boxes or masks on images outside the val and test splits"
         )
     named = detection and object_detector.new_detector(
-        detection, classes, bool(fine_tuning), seed, device
+        detection, classes, bool(fine_tuning) and not tuned, seed, device
     )
     encoders = frozen_encoders(members, counts["annotated"] > 0 and not protected.epsilon, device)
+    if tuned:
+        frozen_encoders(tuned, False, "cpu")  # an unknown name is refused before the long work
     make_folder(out)
     site = Clinic(cases, classes, encoders, progress=progress)
     if protected.epsilon:
@@ -120,10 +127,19 @@ def train(
     if counts["annotated"]:
         site = replace(site, weights=fit_detector(ask_locally(site)))
     if fine_tuning:
-        site = replace(site, encoders=fine_tune(site, fine_tuning, seed, out / "checkpoints"))
+        how = fine_tuning, seed, out / "checkpoints"
+        site = replace(
+            site, encoders=add_tuned(site, tuned, *how) if tuned else fine_tune(site, *how)
+        )
         if loop.rank():
             return {}
-    fit = fit_heads(ask_locally(site), encoders.members, progress, fine_tuned=bool(fine_tuning))
+    fit = fit_heads(
+        ask_locally(site),
+        site.encoders.members,
+        progress,
+        fine_tuned=bool(fine_tuning),
+        frozen=len(encoders.members) if tuned else 0,
+    )
     about = {
         "data": images.root.name,
         "seed": seed,
@@ -131,6 +147,8 @@ def train(
         "notes": notes,
         "fine_tuning": fine_tuning and asdict(fine_tuning),
     }
+    if tuned:
+        about["tuned"] = list(map(str, site.encoders.members[len(encoders.members) :]))
     if parts:
         about["central"] = tested(fit, site)
         site, fit, sent, rounds = (_on_secure_sums if protected.secure else _federate)(site, parts)
