@@ -156,6 +156,7 @@ def _read(e: _Experiment, folder: Path) -> _Data:
 def _study(e: _Experiment, sets: Any, split: str, seed: int, **more: Any) -> Study:
     from thinwire.federated.study import train_images
 
+    more.setdefault("clients", None if split == _CAMERA else e.clients)
     return train_images(
         sets,
         task=e.task,
@@ -164,7 +165,7 @@ def _study(e: _Experiment, sets: Any, split: str, seed: int, **more: Any) -> Stu
         eval_every=0,
         rounds=e.rounds,
         seed=seed,
-        **{"clients": None if split == _CAMERA else e.clients} | more,
+        **more,
     )
 
 
@@ -232,13 +233,15 @@ def _lines(e: _Experiment, data: _Data | None) -> Iterator[Line]:
     yield _line(section, "IID client alone", alone)
     yield _line(section, "IID / central", 100 * iid / central.clip(1e-9), 90)
     yield _line(section, "IID - alone", iid - alone, 0.1)
-    skew, largest = _evenness(e, data.train) if data else (None, None)
-    # A drawn split that is nearly IID, or has one large client, can't show what non-IID data cost.
-    telling = e.skewed == _CAMERA or skew is None or largest is None
-    telling = telling or (skew.mean() >= _LEAST_SKEW and largest.mean() <= _LARGEST_SHARE)
-    yield _line(section, "IID - non-IID", iid - skewed, 1 if telling else None)
-    if skew is not None and largest is not None:
-        if e.skewed != _CAMERA:  # cameras differ in their pictures, not in their one class
+    if data is None:
+        yield _line(section, "IID - non-IID", iid - skewed, 1)
+    else:
+        skew, largest = _evenness(e, data.train)
+        drawn = e.skewed != _CAMERA  # cameras differ in their pictures, not in their one class
+        # A drawn split that is nearly IID, or has one large client, can't show a cost.
+        telling = not drawn or (skew.mean() >= _LEAST_SKEW and largest.mean() <= _LARGEST_SHARE)
+        yield _line(section, "IID - non-IID", iid - skewed, 1 if telling else None)
+        if drawn:
             yield _line(section, f"skew of {e.skewed}", skew)
         yield _line(section, f"largest client of {e.skewed}", largest)
     for lr, score in tried.items():
