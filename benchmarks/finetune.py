@@ -18,28 +18,30 @@ times `auto` beside tuned peers, with 50 ms each way. "unequal" is LoRA at 20 Mb
 second host sleeps as long as it computes. "full" trains all weights on equal hosts at 100 Mbit/s,
 and needs torchft as torchft_diloco.py does. `auto` gets the example's rate and no setting.
 
-Every peer has five trials on seed 0 and a fast link. One host tries five rates, and its best loss
-is the target. The others try three rates, and then two more periods at the best of them. A trial
-counts by the time that it would take on the slow link, where a step with an exchange is measured
-once. Only the winners are timed. A run that has missed the target after twice the samples of one
+The peers are tuned on seed 0 and a fast link. The rate is doubled or halved until it is better than
+both its neighbours, and then the period. The best loss of one host is the target. A trial counts
+by the time that its steps and bytes would take on the scenario's hosts and link.
+Only the winners are timed. A run that has missed the target after twice the samples of one
 host's trials has taken "inf" seconds. To time `auto` again, delete its lines from --out.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import importlib.util
 import json
 import math
 import statistics
 import sys
 import tempfile
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from _spread import spread
-from netns import Lab, why_not
+from netns import Lab, bytes_per_second, why_not
 
 HOST = Path(__file__).with_name("_finetune_host.py")
 DILOCO = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
@@ -75,8 +77,8 @@ WAYS = {
 
 class Peer(NamedTuple):
     how: str
-    periods: tuple[int, ...]
-    """Batches of a host between two exchanges. The rates are tried with the first."""
+    period: int
+    """Batches of a host between two exchanges, where the search starts."""
 
 
 class Scenario(NamedTuple):
@@ -84,7 +86,7 @@ class Scenario(NamedTuple):
     slowdown: float
     flags: tuple[str, ...]
     rate: float
-    """The example's own, which is the middle of the peers' trials."""
+    """The example's own, where the search starts."""
     samples: int
     """Of a trial of one host."""
     peers: dict[str, Peer]
@@ -104,7 +106,7 @@ SCENARIOS = {
         flags=(),
         rate=1e-3,
         samples=SAMPLES,
-        peers={DDP: Peer("bf16", (4, 2, 8)), ACCELERATE: Peer("accelerate", (40, 20, 80))},
+        peers={DDP: Peer("bf16", 4), ACCELERATE: Peer("accelerate", 40)},
         targets=(1.2, 1.25),
     ),
     "full": Scenario(
@@ -112,11 +114,11 @@ SCENARIOS = {
         slowdown=1.0,
         flags=("--full",),
         rate=5e-5,
-        samples=2 * SAMPLES,
+        samples=SAMPLES,
         peers={
-            DDP: Peer("bf16", (16, 8, 32)),
-            ACCELERATE: Peer("accelerate", (80, 40, 160)),
-            TORCHFT: Peer("torchft", (80, 40, 160)),
+            ACCELERATE: Peer("accelerate", 60),
+            TORCHFT: Peer("torchft", 60),
+            DDP: Peer("bf16", 16),
         },
         targets=(1.4, 1.2),
     ),
@@ -217,6 +219,19 @@ class Setting(NamedTuple):
         return rate + f", every {self.period} batches" * (self.period > 1)
 
 
+def climb(score: Callable[[float], Any], start: float) -> float:
+    """Double or halve a value, three times at most, for as long as its score falls."""
+    for factor in (2, 0.5):
+        best = start
+        for _ in range(3):
+            if score(best) <= score(best * factor):
+                break
+            best *= factor
+        if best != start:
+            return best
+    return start
+
+
 class Contest:
     """The trials and the timed runs of a scenario."""
 
@@ -245,45 +260,53 @@ class Contest:
         key = [self.options.text.name, link, delay, *way, target, *words]
         return run(self.options, key, way, target, words, link, delay)
 
-    def step_seconds(self, how: str, hosts: int) -> float:
-        """Of a step of one batch that ends with an exchange, on the scenario's link and hosts."""
-        steps = 3 if hosts > 1 else 12
-        ends = self.train(Setting(how, hosts), 0, NEVER, steps * hosts)["ends"]
+    def batch_seconds(self) -> float:
+        """Of a step of the faster host."""
+        ends = self.train(Setting("plain", 1), 0, NEVER, 12)["ends"]
         return statistics.median(after - before for before, after in pairwise(ends))
 
     def tune_one_host(self) -> tuple[Setting, float]:
         """Its best rate, and the target."""
+
+        def loss(rate: float) -> float:
+            setting = Setting("plain", 1, lr=rate)
+            return self.train(setting, 0, 0, self.scenario.samples, timed=False)["curve"][-1][3]
+
+        rate = climb(loss, self.scenario.rate)
+        return Setting("plain", 1, lr=rate), math.ceil(100 * loss(rate)) / 100
+
+    def tune(self, peer: Peer, rate: float, target: float) -> Setting:
+        """The trial that would reach the target first; where none does, the lowest loss.
+
+        Args:
+            peer: what is tuned.
+            rate: the best one of one host.
+            target: the loss.
+        """
         scenario = self.scenario
-        tried = [Setting("plain", 1, lr=scenario.rate * 2.0**power) for power in range(-2, 3)]
-        curves = {x: self.train(x, 0, 0, scenario.samples, timed=False)["curve"] for x in tried}
-        best = min(tried, key=lambda each: curves[each][-1][3])
-        return best, math.ceil(100 * curves[best][-1][3]) / 100
+        batch, exchange, best = scenario.slowdown * self.batch_seconds(), 0.0, math.inf
 
-    def tune(self, peer: Peer, target: float) -> Setting:
-        """The trial that would reach the target first; where none does, the lowest loss."""
-        scenario = self.scenario
-        batch = scenario.slowdown * self.step_seconds("plain", 1)
-        exchange = max(0.0, self.step_seconds(peer.how, 2) - batch)
-        scores: dict[tuple[int, float], tuple[float, float]] = {}
+        def setting_of(period: float, rate: float) -> Setting:
+            setting = Setting(peer.how, period=round(period))
+            return setting._replace(lr=rate * setting.way.accumulate**0.5)
 
-        def setting_of(period: int, factor: float) -> Setting:
-            setting = Setting(peer.how, period=period)
-            return setting._replace(lr=factor * scenario.rate * setting.way.accumulate**0.5)
-
-        def try_out(period: int, factor: float) -> None:
-            setting, seconds = setting_of(period, factor), batch + exchange / period
-            best = min((score[0] for score in scores.values()), default=math.inf)
-            samples = min(2 * scenario.samples, 2 * best / seconds)  # with more it can't win
+        @functools.cache
+        def score(period: float, rate: float) -> tuple[float, float]:
+            nonlocal exchange, best
+            setting = setting_of(period, rate)
+            can_win = 2 * best / (batch + exchange / setting.period)
+            samples = min(2 * scenario.samples, can_win)
             curve = self.train(setting, 0, target, samples, timed=False)["curve"]
-            slow = [[x[0], x[0] * setting.way.accumulate * seconds, *x[2:]] for x in curve]
-            scores[period, factor] = at_target(slow, target)[0], curve[-1][3]
+            batches = [x[0] * setting.way.accumulate for x in curve]
+            sent = curve[-1][2] * setting.period / batches[-1]
+            exchange = sent / bytes_per_second(scenario.link) + 2 * DELAY
+            seconds = batch + exchange / setting.period
+            slow = [[n, n * seconds, *x[2:]] for n, x in zip(batches, curve, strict=True)]
+            best = min(best, took := at_target(slow, target)[0])
+            return took, curve[-1][3]
 
-        for factor in (1.0, 0.5, 2.0):
-            try_out(peer.periods[0], factor)
-        _, factor = min(scores, key=scores.__getitem__)
-        for period in peer.periods[1:]:
-            try_out(period, factor)
-        return setting_of(*min(scores, key=scores.__getitem__))
+        rate = climb(lambda each: score(peer.period, each), 2 * rate)
+        return setting_of(climb(lambda each: score(each, rate), peer.period), rate)
 
     def hold(self) -> None:
         """Tune the peers, time them and `auto` by turns, and print the tables."""
@@ -293,7 +316,7 @@ class Contest:
             sys.exit(f'install torchft as torchft_diloco.py says, or give --skip "{TORCHFT}"')
         alone, target = self.tune_one_host()
         settings = {"auto": Setting("auto"), "one host": alone}
-        settings |= {name: self.tune(peer, target) for name, peer in peers.items()}
+        settings |= {name: self.tune(peer, alone.lr, target) for name, peer in peers.items()}
         settings |= {method: Setting(method) for method in options.also}
         runs = [
             {k: self.train(x, seed, target, 2 * scenario.samples) for k, x in settings.items()}
