@@ -138,6 +138,25 @@ class Autoencoder(Clothes):
         return 0.0, float(self.loss(model, *self.test_data()))
 
 
+class Denoiser(Autoencoder):
+    """A small convolutional network restores noisy images; the loss is the mean squared error."""
+
+    @cached_property
+    def splits(self) -> list[Split]:
+        generator, clean = generator_for(0, "noise"), (x for x, _ in Clothes().splits)
+        return [(x + 0.7 * torch.randn(x.shape, generator=generator), x) for x in clean]
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(
+            *(nn.Conv2d(1, 16, 4, 2, 1), nn.GroupNorm(4, 16), nn.SiLU()),
+            *(nn.Conv2d(16, 32, 3, 1, 1), nn.GroupNorm(4, 32), nn.SiLU()),
+            *(nn.Conv2d(32, 4, 3, 1, 1), nn.PixelShuffle(2)),
+        )
+
+    def loss(self, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return F.mse_loss(model(x), y)
+
+
 class Drawn(AbstractClassification):
     """Samples are drawn from a fixed distribution, so many that a training sees each once."""
 
@@ -270,6 +289,17 @@ class Cloze(AbstractClassification):
         return GapReader(self.text.vocabulary)
 
 
+class GatedCloze(Cloze):
+    """The same characters, guessed by a perceptron with gated units."""
+
+    def model(self) -> nn.Module:
+        count = self.text.vocabulary
+        hidden = nn.Linear(144, 192), nn.GLU(), nn.LayerNorm(96), nn.Linear(96, 192), nn.GLU()
+        return nn.Sequential(
+            nn.Embedding(count + 1, 16), nn.Flatten(), *hidden, nn.Linear(96, count)
+        )
+
+
 class Workload(NamedTuple):
     """DDP takes `steps`. The rate rises to `lr` in the first tenth, and then falls by a cosine."""
 
@@ -296,6 +326,9 @@ WORKLOADS = {
     "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01),
     "cloze": Workload(Cloze(), 2, 32, 300, "adamw", 0.005, 0.01),
     "coder": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.004, 0.01),
+    "coder-4x": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.016, 0.01),
+    "denoise": Workload(Denoiser(), 2, 8, 300, "adamw", 0.003, 0.01),
+    "gated": Workload(GatedCloze(), 2, 64, 400, "adamw", 0.003, 0.01),
 }
-"""The planner's table lacks the last three. lstm and cloze have led to a reserve in its rule; coder
-first ran after that."""
+"""The planner's table lacks lstm and coder-4x, which have shaped its rule. denoise and gated first
+ran when that was fixed."""

@@ -25,6 +25,7 @@ import torch
 
 from _advice_runs import Machines, Runs
 from _advice_workloads import WORKLOADS
+from thinwire.planner.kinds import relative_rate, size_of_task
 from thinwire.run.experiment import resolve_auto
 
 NEAR, AS_FAST = 2.0, 1.15
@@ -36,13 +37,20 @@ def outer(method: str, lr: float, momentum: float) -> str:
 
 
 SPARSE = "sparseloco:density=0.25:outer_lr=1.5"
-COMPRESSED = outer("streaming", 0.8, 0.5), SPARSE
+SCALED = ":lr_scale=1.4"
+FROM_SCRATCH = (
+    "localsgd" + SCALED,
+    "localsgd",
+    outer("diloco", 0.85, 0.3) + SCALED,
+    outer("streaming", 1.0, 0.0) + SCALED,
+    SPARSE,
+)
 TABLE = {
-    **dict.fromkeys(("gpt", "mlp", "vit"), ("localsgd", outer("diloco", 0.8, 0.5), *COMPRESSED)),
-    **dict.fromkeys(("gpt-4", "mlp-3"), ("localsgd", outer("diloco", 0.7, 0.5), *COMPRESSED)),
-    "rec": ("localsgd", outer("diloco", 1.0, 0.5)),
-    **dict.fromkeys(("cnn", "cnn-4", "lora"), ("localsgd",)),
-    "full": ("localsgd", outer("diloco", 1.25, 0.0), outer("streaming", 1.0, 0.5)),
+    **dict.fromkeys(("gpt", "mlp", "vit", "coder", "cloze", "gpt-4", "mlp-3"), FROM_SCRATCH),
+    "rec": (outer("diloco", 1.0, 0.5), "localsgd"),
+    **dict.fromkeys(("cnn", "cnn-4"), ("localsgd",)),
+    "lora": FROM_SCRATCH[:2],
+    "full": (*FROM_SCRATCH[:2], outer("streaming", 1.0, 0.0) + SCALED),
 }
 """The workloads and methods of the planner's table."""
 
@@ -78,6 +86,7 @@ def share_alone(runs: Runs, seeds: Sequence[int], price: float) -> float:
 
 def measured(runs: Runs, seeds: Sequence[int]) -> dict[str, Any]:
     """The fields of a workload's `Measured`. Rounds grow until they cost more than 6 %."""
+    work = runs.work
     prices: dict[str, dict[int, float]] = {}
     for family in TABLE[runs.name]:
         row = prices[family] = {}
@@ -85,11 +94,11 @@ def measured(runs: Runs, seeds: Sequence[int]) -> dict[str, Any]:
             row[every] = round(price := runs.price(spec_of(family, every), seeds), 1)
             if price > 6:
                 break
-    main = next((each for each in prices if each.startswith("diloco")), "localsgd")
-    spec = spec_of(main, 4 if runs.work.optimizer == "sgd" else 16)
+    spec = spec_of(TABLE[runs.name][0], 4 if work.optimizer == "sgd" else 16)
     return {
-        "machines": runs.work.machines,
-        "steps": runs.work.steps,
+        "machines": work.machines,
+        "steps": work.steps,
+        "rate": round(relative_rate(work.optimizer, work.lr, size_of_task(work.task)), 3),
         "halved": round(runs.price("ssgd", seeds, 0.5), 1),
         "alone": round(share_alone(runs, seeds, 0.0), 2),
         "by_speed": round(runs.price(f"{spec}:pace=speed", seeds) - runs.price(spec, seeds), 1),

@@ -16,6 +16,7 @@ from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop import _auto, pacing
 from thinwire.loop._running import running
 from thinwire.measure.host import memory_facts
+from thinwire.methods import LocalSGD
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
@@ -29,7 +30,7 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     """The weights, the method at the end, what was printed, and the number of own steps."""
     rank, clock, taken = tw.rank(), [0.0], 0
     rounds, overflows, split = (more.pop(key, ()) for key in ("rounds", "overflows", "split"))
-    spare, lr = more.pop("spare", 1e9), more.pop("lr", 0.01)
+    spare, lr = more.pop("spare", 1e9), more.pop("lr", 0.003)
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 8)
     groups = [[model.weight], [model.bias]] if split else [model.parameters()]
@@ -71,6 +72,7 @@ def trainings(rank, size, folder):
         "warm-up": train(SLOW, warm_up=3),
         "hopeless": train(HOPELESS),
         "fine-tune": train(SLOW, lr=1e-6),
+        "high rate": train(SLOW, lr=0.02),
         "no memory": train(SLOW, spare=0),
         "unequal": train(FAST, slowdown=3),
         "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
@@ -133,8 +135,12 @@ class TestTwoRanks:
         assert method == _auto.Auto()
 
     def test_one_rank_without_memory_rules_out_methods_with_state(self, ranks):
-        kinds = [type(ranks[0][name][1]).__name__ for name in ("no memory", "slow")]
-        assert kinds[0] == "SSGD" != kinds[1]  # plain local steps would end too far from DDP's loss
+        without, free = (ranks[0][name][1] for name in ("no memory", "slow"))
+        assert without == LocalSGD(every=without.every, lr_scale=1.4)
+        assert type(free) is not LocalSGD or free.narrow
+
+    def test_a_high_learning_rate_gets_shorter_rounds(self, ranks):
+        assert ranks[0]["high rate"][1].period <= ranks[0]["slow"][1].period / 4
 
     def test_a_small_learning_rate_makes_it_a_fine_tune_with_a_lower_price(self, ranks):
         said = (ranks[0][name][2] for name in ("fine-tune", "slow"))

@@ -41,6 +41,7 @@ def situations(count):
             inside=exchange * draw.uniform(0, 0.1),
             **{key: draw.random() < 0.3 for key in ("adapters", "fine_tune", "embeddings")},
             by_speed=draw.random() < 0.5,
+            rate=draw.choice([0.0, 0.02, 0.3]),
         )
 
 
@@ -91,8 +92,36 @@ def test_a_short_training_gets_neither_sparse_rounds_nor_longer_ones_than_were_m
     assert (best.method, best.every) == ("diloco", 32)
 
 
+def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_round():
+    def price(rate, every):
+        found = options_for(replace(SCRATCH, rate=rate))
+        return next(x.price for x in found if x.spec == f"localsgd:every={every}:lr_scale=1.4")
+
+    assert price(0.16, 8) == pytest.approx(price(0.08, 32))
+    assert price(0.16, 8) > price(0.08, 8)
+    assert price(0.001, 32) == price(0.05, 32)
+
+
+def test_a_high_learning_rate_gets_short_rounds_without_outer_momentum():
+    usual, high = (advise(replace(SCRATCH, exchange=200, rate=x)).best for x in (0.08, 0.16))
+    assert (usual.method, high.method) == ("diloco", "localsgd")
+    assert high.every <= usual.every / 4
+
+
+def test_local_steps_of_adam_are_scaled_and_those_of_sgd_are_not():
+    for at in (SCRATCH, LORA, replace(SCRATCH, fine_tune=True)):
+        assert advise(at).best.settings["lr_scale"] == 1.4
+    assert not any("lr_scale" in x.settings for x in options_for(replace(SCRATCH, optimizer="sgd")))
+
+
+def test_two_levels_keep_the_scale_that_their_price_was_measured_with():
+    for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):
+        assert ("lr_scale" in option.family) == ("lr_scale" in option.settings)
+
+
 def test_large_embeddings_get_shorter_rounds():
-    assert 1 < advise(replace(SCRATCH, embeddings=True)).best.every < advise(SCRATCH).best.every
+    slow = replace(SCRATCH, exchange=200)
+    assert 1 < advise(replace(slow, embeddings=True)).best.every < advise(slow).best.every
 
 
 def test_steps_by_speed_have_a_price_with_large_embeddings():
@@ -109,7 +138,8 @@ def test_the_line_states_the_price_and_what_was_not_measured():
 
 
 def test_the_line_says_when_a_second_machine_adds_little():
-    assert "second machine adds little at this batch size" in advise(SCRATCH).announcement
+    slow = advise(SCRATCH, lambda each: each.method != "streaming")
+    assert "second machine adds little at this batch size" in slow.announcement
     assert "One machine" not in advise(replace(SCRATCH, exchange=0.01)).announcement
 
 
@@ -144,7 +174,8 @@ def test_an_exchange_costs_by_hosts_and_not_by_ranks():
     job = replace(make_workload(params=10**6, step_time=0.2), steps=400)
     one, three = (plan(job, two_hosts(ranks)) for ranks in (1, 3))
     assert three["ddp"].communication == pytest.approx(one["ddp"].communication, rel=0.01)
-    one, three = (advise(situation_of(job, two_hosts(ranks))).best for ranks in (1, 3))
+    situations = (situation_of(job, two_hosts(ranks)) for ranks in (1, 3))
+    one, three = (advise(at, lambda each: each.method != "streaming").best for at in situations)
     assert three.settings == {**one.settings, "site_every": 1}
 
 

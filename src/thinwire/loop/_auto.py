@@ -23,7 +23,13 @@ from thinwire.loop._steps import rules_for
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, build_method, load_method
-from thinwire.planner.kinds import mostly_embeddings, moves_little, peak_rate, size_of_weights
+from thinwire.planner.kinds import (
+    mostly_embeddings,
+    moves_little,
+    peak_rate,
+    relative_rate,
+    size_of_weights,
+)
 from thinwire.planner.options import ASSUMED_STEPS
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise
 from thinwire.wire.base import Comm, Work
@@ -135,8 +141,11 @@ class Chooser:
 
     def _advise(self, situation: Situation, room: float) -> Advice:
         has_model = all(loop.worker.models for loop in self._loops)
+        has_rate = all(peak_rate(loop.optimizer) for loop in self._loops)
 
         def allowed(option: Option) -> bool:
+            if "lr_scale" in option.settings and not has_rate:
+                return False
             if self._apart and (option.method == "ssgd" or (option.host_bytes and not has_model)):
                 return False
             return option.host_bytes <= room + 4 * has_model
@@ -187,6 +196,7 @@ class Chooser:
             fine_tune=moves_little(
                 optimizer, max(rates), max(lengths) or ASSUMED_STEPS, min(weights)
             ),
+            rate=relative_rate(optimizer, max(rates), min(weights)),
             embeddings=mostly_embeddings(first.model),
             hosts=comm.hosts,
             inside=self._links[3],

@@ -29,6 +29,7 @@ from thinwire.methods.meetings import Place
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
+from thinwire.worker.stepping import rates_times
 from thinwire.worker.trainee import check_direction
 
 logger = logging.getLogger("thinwire.loop")
@@ -177,8 +178,9 @@ class LoopBody:
                 on_layer(index, self.flat.layer_grad(index))
         return self.flat.grad_P
 
-    def apply(self, direction: torch.Tensor) -> None:
-        """Write the direction (P,) where the gradients are and take the optimizer's own step.
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+        """Write the direction (P,) where the gradients are and take the optimizer's own step, at a
+        multiple of its learning rates.
 
         Raises:
             InputError: a vector of another size.
@@ -200,7 +202,8 @@ class LoopBody:
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
         self.flat.push()  # the program may have written them
-        self._step()
+        with rates_times(self.optimizer, lr_scale):
+            self._step()
         self.flat.pull()
         if phases is not None:
             phases.enter(before)

@@ -42,6 +42,9 @@ class LocalSGD(Method):
         pace: "equal": H_r = every; "speed": H_r in proportion to the worker's speed.
         up: "int8", "fp16" or "bf16" rounds the change that a worker sends, with error feedback.
         down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
+        lr_scale: multiplies the learning rate of the local steps, if there are several workers.
+            Adam divides by the gradient's noise, which is √P times as large in one worker's batch
+            as in DDP's. A factor of √P therefore gives local steps the pace of DDP's.
 
     Example:
         >>> LocalSGD(every=16, pace="speed").every
@@ -52,6 +55,7 @@ class LocalSGD(Method):
     pace: Pace = "equal"
     up: Narrow = "none"
     down: Narrow = "none"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Stich",
@@ -89,11 +93,11 @@ class LocalSGD(Method):
         return (self.up, self.down) != ("none", "none")
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace)
+        check_rounds(self.every, self.pace, self.lr_scale)
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "up", "down")
+        return repr_without_defaults(self, "up", "down", "lr_scale")
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
@@ -106,13 +110,14 @@ class LocalSGD(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
+        rounds = local_rounds(w, self.every, self.pace, lr_scale=self.lr_scale)
         if self.narrow and w.size > 1:
             theta = w.remember_model("theta", on_host=True)
             changes = NarrowChanges(w, theta, self.up, self.down)
-            for ended in local_rounds(w, self.every, self.pace):
+            for ended in rounds:
                 changes.exchange(ended.shares[w.rank], partial(to_mean, theta))
             return
         if self.narrow:  # they would be out of date when other workers come back
             forget(w, "theta", UNSENT)
-        for ended in local_rounds(w, self.every, self.pace):
+        for ended in rounds:
             average_models(w, ended)

@@ -40,7 +40,11 @@ class Round:
 
 
 def local_rounds(
-    w: Worker, every: int, pace: Pace = "equal", stepped: Callable[[], object] | None = None
+    w: Worker,
+    every: int,
+    pace: Pace = "equal",
+    stepped: Callable[[], object] | None = None,
+    lr_scale: float = 1.0,
 ) -> Iterator[Round]:
     """Take local steps, and stop after each round for the caller's exchange. The model is tested
     after the exchange. The last round may be shorter.
@@ -50,6 +54,7 @@ def local_rounds(
         every: mean number of steps in a round over the workers.
         pace: "speed" gives faster workers more of them.
         stepped: called after each step.
+        lr_scale: multiplies the learning rate.
     """
     speeds = w.plan.speeds if pace == "speed" else None
     done = w.steps
@@ -62,7 +67,7 @@ def local_rounds(
             w.keep_pace(done, own, (length, steps[w.rank]))
         samples = [h * b for h, b in zip(steps, w.plan.shares, strict=True)]
         for batch in w.batches(steps[w.rank]):
-            w.apply(w.gradient(batch))
+            w.apply(w.gradient(batch), lr_scale)
             if stepped is not None:
                 stepped()
         if w.plan.steps == done and not done % every:  # a user's loop ended with the round before
@@ -89,12 +94,14 @@ def long_look(wishes: Wishes) -> Look:
     return Look(settings={"every": LONGER * wishes.every, **pace}, longer=True)
 
 
-def check_rounds(every: int, pace: str = "equal") -> None:
+def check_rounds(every: int, pace: str = "equal", lr_scale: float = 1.0) -> None:
     """Raise an InputError for settings that `local_rounds` doesn't take."""
     if every < 1:
         raise InputError(f"every = {every}: at least 1 is needed")
     if pace not in ("equal", "speed"):
         raise InputError(f"pace = {pace!r}; valid: equal, speed")
+    if not 0 < lr_scale < math.inf:
+        raise InputError(f"lr_scale = {lr_scale}: a finite number above 0 is needed")
 
 
 def check_outer(outer_lr: float, outer_momentum: float = 0.0) -> None:

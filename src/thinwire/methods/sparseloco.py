@@ -10,7 +10,7 @@ from thinwire.compress.chunks import Chunks
 from thinwire.compress.differences import accumulate_difference
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, repr_without_defaults
 from thinwire.methods.chunked import gather_largest
 from thinwire.methods.outer import GlobalModel
 from thinwire.methods.rounds import (
@@ -45,6 +45,7 @@ class SparseLoCo(Method):
         decay: β, 0..1.
         outer_lr: η, above 0.
         pace: "equal": H_r = every; "speed": H_r in proportion to the worker's speed.
+        lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
 
     Example:
         >>> SparseLoCo(every=15).density * 4096
@@ -57,6 +58,7 @@ class SparseLoCo(Method):
     decay: float = 0.95
     outer_lr: float = 1.0
     pace: Pace = "equal"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Sarfi, Thérien, Lidin and Belilovsky",
@@ -69,13 +71,16 @@ class SparseLoCo(Method):
     tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.8}}}
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace)
+        check_rounds(self.every, self.pace, self.lr_scale)
         check_outer(self.outer_lr)
         check_density(self.density)
         if self.bits not in (2, 32):
             raise InputError(f"bits = {self.bits}; valid: 2, 32")
         if not 0 <= self.decay <= 1:
             raise InputError(f"decay = {self.decay}: a number from 0 to 1 is needed")
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "lr_scale")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -96,7 +101,7 @@ class SparseLoCo(Method):
         """See `Method`."""
         theta, chunks = w.remember_model("theta", on_host=True), Chunks(w.layers, self.density)
         error = w.remember_zeros("memory", theta, ranks="sum")
-        for ended in local_rounds(w, self.every, self.pace):
+        for ended in local_rounds(w, self.every, self.pace, lr_scale=self.lr_scale):
             with w.phase("select"):
                 accumulate_difference(theta, w.params, ended.shares[w.rank], self.decay, error)
                 for layer in GlobalModel(w, theta).idle:

@@ -13,7 +13,16 @@ from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
 from thinwire.errors import InputError
 from thinwire.methods.background import Reader, start_sum_in_pieces
-from thinwire.methods.base import LONGER, Look, Method, Paper, Traits, Tuned, Wishes
+from thinwire.methods.base import (
+    LONGER,
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Tuned,
+    Wishes,
+    repr_without_defaults,
+)
 from thinwire.methods.outer import outside, within
 from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
 from thinwire.worker import Worker, step_work
@@ -42,6 +51,7 @@ class StreamingDiLoCo(Method):
         bits: of an outer gradient's value: 4 (E3M0) or 32.
         outer_lr: η, above 0.
         outer_momentum: μ, at least 0 and below 1.
+        lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
 
     Example:
         >>> StreamingDiLoCo(every=100, delay=5).fragments
@@ -55,6 +65,7 @@ class StreamingDiLoCo(Method):
     bits: int = 4
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard and others",
@@ -72,7 +83,7 @@ class StreamingDiLoCo(Method):
     tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.55}}}
 
     def __post_init__(self) -> None:
-        check_rounds(self.every)
+        check_rounds(self.every, lr_scale=self.lr_scale)
         check_outer(self.outer_lr, self.outer_momentum)
         if not 1 <= self.fragments <= self.every:
             raise InputError(f"fragments = {self.fragments}; allowed: 1 to every = {self.every}")
@@ -85,6 +96,9 @@ class StreamingDiLoCo(Method):
             raise InputError(f"mixing = {self.mixing}: at least 0 and below 1 is needed")
         if self.bits not in (4, 32):
             raise InputError(f"bits = {self.bits}; valid: 4, 32")
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "lr_scale")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -109,7 +123,7 @@ class StreamingDiLoCo(Method):
         stream = _Stream(self, w)
         w.evaluate(w.steps, of="mean")
         for step, batch in enumerate(w.batches(), start=w.steps + 1):
-            w.apply(w.gradient(batch))
+            w.apply(w.gradient(batch), self.lr_scale)
             stream.wait_if_due(passed=1)
             if step % self.every in turns:
                 stream.start(turns[step % self.every])

@@ -38,6 +38,17 @@ def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:
     return "adam" in optimizer and 0 < rate * steps < _LITTLE * size
 
 
+def relative_rate(optimizer: str, rate: float, size: float) -> float:
+    """The share of its size by which a step can move a weight; 0 if that is unknown.
+
+    The arguments are those of `moves_little`.
+
+    >>> relative_rate("adamw", 0.004, 0.05), relative_rate("sgd", 0.004, 0.05)
+    (0.08, 0.0)
+    """
+    return rate / size if "adam" in optimizer and size else 0.0
+
+
 def peak_rate(optimizer: torch.optim.Optimizer) -> float:
     """The highest learning rate that the optimizer knows of, also during a warm-up."""
     groups, keys = (optimizer.defaults, *optimizer.param_groups), ("lr", "initial_lr", "max_lr")

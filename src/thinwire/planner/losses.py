@@ -10,12 +10,14 @@ from typing import NamedTuple
 
 COMMAND = "python benchmarks/advice.py --losses"
 
-WORST_MISS = 10
-"""Percent above DDP's loss at which an autoencoder ended by the rule's advice, in
-benchmarks/advice.py."""
+WORST_MISS = 4
+"""Percent above DDP's loss at which an LSTM ended by the rule's advice, in benchmarks/advice.py."""
 
 LONGEST_ROUND = 64
 """That any training has measured."""
+
+_LOW_RATE = 0.05
+"""Relative rates below this one aren't taken to make rounds any cheaper."""
 
 
 class Measured(NamedTuple):
@@ -24,6 +26,7 @@ class Measured(NamedTuple):
     Args:
         machines: their number.
         steps: of DDP.
+        rate: its `kinds.relative_rate`; 0 where that isn't known to matter.
         halved: percent by which DDP's loss is higher after a training of half the length.
         alone: the share of DDP's samples with which one machine ends at DDP's loss.
         by_speed: what steps by speed add to a price, if one machine is half as fast.
@@ -32,13 +35,20 @@ class Measured(NamedTuple):
 
     machines: int
     steps: int
+    rate: float
     halved: float
     alone: float
     by_speed: float
     prices: Mapping[str, Mapping[int, float]]
 
     def estimate(
-        self, method: str, every: int, machines: int, steps: int, uneven: float = 1.0
+        self,
+        method: str,
+        every: int,
+        machines: int,
+        steps: int,
+        uneven: float = 1.0,
+        rate: float = 0.0,
     ) -> tuple[float, float]:
         """For another training: the price in percent, and the samples to DDP's loss over DDP's.
 
@@ -48,11 +58,17 @@ class Measured(NamedTuple):
             machines: whose models drift apart.
             steps: of each.
             uneven: the fastest machine's steps over the slowest's.
+            rate: its `kinds.relative_rate`; 0 if unknown.
         """
         # Rounds hurt by their length and by their small number, so a longer training bears longer
         # ones, but far from in proportion.
         longer = steps / self.steps
-        price = _between(self.prices[method], every / longer**0.25)
+        length = every / longer**0.25
+        if rate and self.rate:
+            # The models drift apart like a random walk, so twice the rate acts as four times the
+            # steps: Gu and others, "A Quadratic Synchronization Rule" (ICLR 2024).
+            length *= (max(rate, _LOW_RATE) / max(self.rate, _LOW_RATE)) ** 2
+        price = _between(self.prices[method], length)
         price *= math.log(machines, self.machines)
         price += max(self.by_speed, 0.0) * math.log2(uneven)
         # The seeds can't resolve the last term, which prefers short rounds.
@@ -79,13 +95,15 @@ def _between(prices: Mapping[int, float], length: float) -> float:
 _GPT = Measured(
     machines=2,
     steps=300,
+    rate=0.083,
     halved=5.6,
     alone=0.78,
-    by_speed=-0.8,
+    by_speed=-0.6,
     prices={
+        "localsgd:lr_scale=1.4": {4: 0.4, 16: 1.6, 32: 2.0},
         "localsgd": {4: 1.4, 16: 2.0, 32: 2.3},
-        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 1.8, 16: 1.8, 32: 2.0},
-        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 1.8, 32: 2.3},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 0.9, 16: 1.7, 32: 2.0},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 1.5, 32: 2.6},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 1.5, 32: 2.4},
     },
 )
@@ -94,13 +112,15 @@ _GPT = Measured(
 _MLP = Measured(
     machines=2,
     steps=400,
+    rate=0.051,
     halved=15.6,
     alone=0.7,
-    by_speed=-1.8,
+    by_speed=-1.7,
     prices={
+        "localsgd:lr_scale=1.4": {4: -1.1, 16: 0.2, 32: 1.0},
         "localsgd": {4: 3.3, 16: 4.3, 32: 5.0},
-        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.2, 16: -0.4, 32: 0.1},
-        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 3.0, 32: 3.8},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -2.5, 16: -1.9, 32: -0.8},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.9, 32: 2.4},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 0.4, 32: 0.7},
     },
 )
@@ -109,28 +129,66 @@ _MLP = Measured(
 _VIT = Measured(
     machines=2,
     steps=150,
+    rate=0.024,
     halved=6.5,
     alone=0.72,
-    by_speed=-0.5,
+    by_speed=-0.2,
     prices={
+        "localsgd:lr_scale=1.4": {4: 0.0, 16: 0.9, 32: 1.2},
         "localsgd": {4: 1.8, 16: 2.5, 32: 2.7},
-        "diloco:outer_lr=0.8:outer_momentum=0.5": {4: 0.4, 16: 0.8, 32: 1.6},
-        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 1.9, 32: 2.7},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -0.6, 16: 0.2, 32: 0.5},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 1.2, 32: 2.0},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 0.6, 32: 2.3},
     },
 )
 """A small vision transformer with AdamW."""
 
+_CODER = Measured(
+    machines=2,
+    steps=400,
+    rate=0.079,
+    halved=35.0,
+    alone=0.57,
+    by_speed=-5.6,
+    prices={
+        "localsgd:lr_scale=1.4": {4: -2.4, 16: -1.3, 32: -0.7},
+        "localsgd": {4: 3.6, 16: 4.8, 32: 5.2},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -1.7, 16: -1.1, 32: 0.6},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.1, 32: 1.0},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 13.5},
+    },
+)
+"""An autoencoder with AdamW, whose loss still falls steeply at the end."""
+
+_CLOZE = Measured(
+    machines=2,
+    steps=300,
+    rate=0.076,
+    halved=17.6,
+    alone=0.76,
+    by_speed=-0.9,
+    prices={
+        "localsgd:lr_scale=1.4": {4: 0.1, 16: 1.0, 32: 1.8},
+        "localsgd": {4: 3.8, 16: 4.5, 32: 5.3},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -1.0, 16: -0.3, 32: 0.4},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 2.0, 32: 3.5},
+        "sparseloco:density=0.25:outer_lr=1.5": {8: 1.9, 32: 4.2},
+    },
+)
+"""A CNN on text with batch norm, dropout and AdamW."""
+
 _GPT_4 = Measured(
     machines=4,
     steps=240,
+    rate=0.139,
     halved=8.3,
     alone=0.84,
-    by_speed=-0.6,
+    by_speed=-1.3,
     prices={
+        "localsgd:lr_scale=1.4": {4: 2.2, 16: 6.9},
         "localsgd": {4: 3.0, 16: 5.0, 32: 6.1},
-        "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 4.5, 16: 5.1, 32: 6.1},
-        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 4.7, 32: 6.7},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 4.4, 16: 8.1},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 5.3, 32: 9.1},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 4.2, 32: 6.5},
     },
 )
@@ -138,13 +196,15 @@ _GPT_4 = Measured(
 _MLP_3 = Measured(
     machines=3,
     steps=400,
+    rate=0.102,
     halved=16.0,
     alone=0.84,
-    by_speed=1.0,
+    by_speed=0.3,
     prices={
+        "localsgd:lr_scale=1.4": {4: 0.9, 16: 6.4},
         "localsgd": {4: 3.8, 16: 7.8},
-        "diloco:outer_lr=0.7:outer_momentum=0.5": {4: 2.8, 16: 4.9, 32: 7.1},
-        "streaming:outer_lr=0.8:outer_momentum=0.5": {8: 5.6, 32: 10.7},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 1.5, 16: 4.9, 32: 6.5},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 6.3},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 3.7, 32: 8.2},
     },
 )
@@ -152,6 +212,7 @@ _MLP_3 = Measured(
 _REC = Measured(
     machines=2,
     steps=400,
+    rate=0.284,
     halved=26.6,
     alone=0.92,
     by_speed=1.9,
@@ -165,6 +226,7 @@ _REC = Measured(
 _CNN = Measured(
     machines=2,
     steps=300,
+    rate=0.0,
     halved=19.8,
     alone=0.94,
     by_speed=-0.3,
@@ -175,6 +237,7 @@ _CNN = Measured(
 _CNN_4 = Measured(
     machines=4,
     steps=240,
+    rate=0.0,
     halved=15.7,
     alone=0.79,
     by_speed=-1.0,
@@ -184,10 +247,14 @@ _CNN_4 = Measured(
 _LORA = Measured(
     machines=2,
     steps=160,
+    rate=0.0,
     halved=2.3,
     alone=0.76,
-    by_speed=-0.1,
-    prices={"localsgd": {4: 0.7, 16: 0.7, 32: 0.9}},
+    by_speed=0.0,
+    prices={
+        "localsgd:lr_scale=1.4": {4: 0.0, 16: 0.1, 32: 0.3},
+        "localsgd": {4: 0.7, 16: 0.7, 32: 0.9},
+    },
 )
 """A small LoRA fine-tune. Its outer steps are left out: on distilgpt2's adapters a larger one
 gained nothing, and outer momentum slowed benchmarks/finetune.py down by a third."""
@@ -195,16 +262,18 @@ gained nothing, and outer momentum slowed benchmarks/finetune.py down by a third
 _FULL = Measured(
     machines=2,
     steps=160,
+    rate=0.0,
     halved=2.2,
     alone=0.68,
     by_speed=-0.2,
     prices={
+        "localsgd:lr_scale=1.4": {4: -0.2, 16: -0.2, 32: -0.2},
         "localsgd": {4: 0.9, 16: 0.9, 32: 0.9},
-        "diloco:outer_lr=1.25:outer_momentum=0.0": {4: 0.2, 16: 0.2, 32: 0.2},
-        "streaming:outer_lr=1.0:outer_momentum=0.5": {8: 0.3, 32: 0.3},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.2, 32: 0.2},
     },
 )
-"""A small fine-tune of all weights."""
+"""A small fine-tune of all weights. Outer momentum is left out: on distilgpt2 it needed more
+samples than the plain mean, in benchmarks/finetune.py."""
 
 
 _ALONE_ON_DISTILGPT2 = 1.0
@@ -237,7 +306,7 @@ def nearest_workloads(
         return (_FULL,)
     if embeddings:
         return (_REC,)
-    return (_GPT_4, _MLP_3) if size > 2 else (_GPT, _MLP, _VIT)
+    return (_GPT_4, _MLP_3) if size > 2 else (_GPT, _MLP, _VIT, _CODER, _CLOZE)
 
 
 def share_alone(tables: Sequence[Measured], factor: float) -> float:

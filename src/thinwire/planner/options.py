@@ -54,6 +54,7 @@ class Situation:
         pass_time: in which the slowest machine reads 4 bytes for each parameter.
         detour: by method, its time per byte over the all-reduce's, where links differ.
         fine_tune: whether the whole training moves the weights only a little.
+        rate: the share of its size by which a step can move a weight; 0 if unknown.
         embeddings: whether most parameters are rows of which a sample uses few.
         hosts: a number for the host of each machine, here a rank; None: each is its own.
         inside: the part of `exchange` that sums and spreads inside the hosts.
@@ -71,6 +72,7 @@ class Situation:
     pass_time: float = 0.0
     detour: Mapping[str, float] = field(default_factory=dict)
     fine_tune: bool = False
+    rate: float = 0.0
     embeddings: bool = False
     hosts: tuple[int, ...] | None = None
     inside: float = 0.0
@@ -200,7 +202,7 @@ def _rounds(
         method, *pairs = family.split(":")
         own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
         if levels and method == "localsgd":  # only diloco has two levels
-            method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0}
+            method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0, **own}
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
         equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
@@ -218,7 +220,7 @@ def _rounds(
 def _loss(at: Situation, family: str, every: int, replicas: int, uneven: float) -> dict[str, Any]:
     """The fields of an `Option` that tell its loss."""
     steps, tables = at.steps or ASSUMED_STEPS, _tables(at, replicas)
-    found = (each.estimate(family, every, replicas, steps, uneven) for each in tables)
+    found = (each.estimate(family, every, replicas, steps, uneven, at.rate) for each in tables)
     prices, extras = zip(*found, strict=True)
     price = fmean(prices) * _apart_inside(at, replicas)
     reserve = max(_NOISE, (max(prices) - fmean(prices)) / 2)
@@ -248,6 +250,8 @@ def _suits(at: Situation, method: str, every: int, settings: Mapping[str, float]
     if method == "localsgd" and every == _LENGTHS[0]:  # for a loop whose ranks are already apart
         return rounds >= 1
     momentum, density = settings.get("outer_momentum", 0), settings.get("density", 1)
+    if momentum and at.rate > 1.25 * max(each.rate or math.inf for each in at.tables):
+        return False  # at such rates it cost an autoencoder 3 to 7 % even in the shortest rounds
     fewest = 2.5 if at.adapters or at.fine_tune else 4
     return rounds >= max(fewest, 2 / (1 - momentum), 2.5 / density)
 

@@ -235,7 +235,7 @@ class TimedBody:
     def _spend(self, seconds: float) -> None:
         self._comm.spend(Work(elapsed=seconds))
 
-    def apply(self, direction: torch.Tensor) -> None:
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
         """See `Body`."""
         with self._comm.phase("apply"):
             self._comm.spend(step_work(self.params))

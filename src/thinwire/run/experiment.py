@@ -14,7 +14,7 @@ from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.optim import scale_lr
 from thinwire.planner.advise import advice_for
-from thinwire.planner.kinds import moves_little, size_of_task
+from thinwire.planner.kinds import moves_little, relative_rate, size_of_task
 from thinwire.planner.rule import Advice, Option
 from thinwire.planner.workload import workload_of_task
 from thinwire.report.record import End, Line, Run
@@ -185,10 +185,18 @@ def resolve_auto(job: Job, task: Task) -> Job:
         return job.wire.collectives == "written" or not (traits.packets_only or option.narrow)
 
     workload = workload_of_task(task, task.name, job.train.batch)
-    steps, equal = job.method.steps or job.plan(task.num_train).steps, job.train.split == "equal"
-    optimizer = job.plan(task.num_train).optimizer
-    little = moves_little(optimizer.name, optimizer.lr, steps, size_of_task(task))
-    advice = advice_for(workload, job.cluster, optimizer.name, steps, allowed, equal, little)
+    plan, size = job.plan(task.num_train), size_of_task(task)
+    steps, name, lr = job.method.steps or plan.steps, plan.optimizer.name, plan.optimizer.lr
+    advice = advice_for(
+        workload,
+        job.cluster,
+        name,
+        steps,
+        allowed,
+        by_speed=job.train.split == "equal",
+        fine_tune=moves_little(name, lr, steps, size),
+        rate=relative_rate(name, lr, size),
+    )
     method = build_method(advice.best.method, advice.best.settings)
     return replace(job, method=method, advice=advice)
 

@@ -26,7 +26,7 @@ from thinwire.wire.base import Comm, Work
 from thinwire.worker.batch_norm import estimate_statistics
 from thinwire.worker.parts import Samples
 from thinwire.worker.plan import Batch, Plan
-from thinwire.worker.stepping import step_work
+from thinwire.worker.stepping import rates_times, step_work
 from thinwire.worker.trainee import check_direction
 
 
@@ -430,8 +430,9 @@ class Replica:
             f"A smaller learning rate is the usual remedy (train.lr is {self.plan.optimizer.lr:g})."
         )
 
-    def apply(self, direction: torch.Tensor) -> None:
-        """One optimizer step along a gradient-like vector (P,), which is not written to.
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+        """One optimizer step along a gradient-like vector (P,), which is not written to, at a
+        multiple of the learning rate.
 
         Raises:
             InputError: a vector of another size.
@@ -444,7 +445,8 @@ class Replica:
         with self.comm.phase("apply"):
             self._set_rate([self.optimizer])
             self.updates += 1
-            self._step(self.flat.params_P, self.optimizer, direction)
+            with rates_times(self.optimizer, lr_scale):
+                self._step(self.flat.params_P, self.optimizer, direction)
 
     def _step(
         self, param: nn.Parameter, optimizer: torch.optim.Optimizer, direction: torch.Tensor

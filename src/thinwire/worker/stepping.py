@@ -1,16 +1,18 @@
-"""SGD on a vector of a method's own, beside the run's optimizer.
+"""Steps beside the run's plain one: at a multiple of its rate, or by SGD on a method's own vector.
 
 Shape suffixes: P all parameters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 import torch
 
 from thinwire._base.passes import step_bytes
 from thinwire.compress.differences import outer_kernels
+from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Work
 
 
@@ -18,6 +20,30 @@ def step_work(params_P: torch.Tensor) -> Work:
     """An optimizer's step."""
     nbytes = step_bytes(params_P.numel(), params_P.itemsize)
     return Work(memory_bytes=nbytes, kind="step")
+
+
+@contextlib.contextmanager
+def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[None]:
+    """Multiply the learning rates for one step. Schedulers, logs and checkpoints never see that.
+
+    Raises:
+        InputError: the optimizer has no learning rate.
+    """
+    groups = optimizer.param_groups if lr_scale != 1 else []
+    if any(group.get("lr") is None for group in groups):
+        raise InputError(
+            f"lr_scale = {lr_scale:g}, but this {type(optimizer).__name__} has no learning rate: "
+            "leave out lr_scale, or give the optimizer an lr"
+        )
+    rates = [(group, group["lr"], group["lr"] * lr_scale) for group in groups]
+    for group, _, scaled in rates:
+        group["lr"] = scaled
+    try:
+        yield
+    finally:
+        for group, plain, scaled in rates:
+            if group["lr"] is scaled:  # else the optimizer sets its own rate
+                group["lr"] = plain
 
 
 class OwnOptimizer:

@@ -60,6 +60,10 @@ class Body(Trainee, Protocol):
         """The mean gradient of a batch, (P,), valid until the next call."""
         ...
 
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+        """One optimizer step along (P,), at a multiple of the learning rate."""
+        ...
+
 
 @runtime_checkable
 class Layered(Protocol):
@@ -343,6 +347,19 @@ class Worker(Training):
                 gradient. It may call `post`, `start` and `spend` of `comm`, but must not block.
         """
         return self.replica.gradient(batch, before_layer, on_layer)
+
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+        """Take one step of the run's optimizer, with the flat tensor `direction` as gradient.
+
+        Args:
+            direction: as long as `params`.
+            lr_scale: multiplies the learning rate for this step. A single worker ignores it,
+                because it makes up for what the other workers' batches would add.
+        """
+        if lr_scale == 1 or self.size == 1:
+            self.replica.apply(direction)
+        else:
+            self.replica.apply(direction, lr_scale)
 
     def wait_and_apply(self, direction: torch.Tensor, wait: Callable[[int], None]) -> None:
         """Like `apply`, for a gradient whose layers are still arriving. It may block.
