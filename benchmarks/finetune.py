@@ -327,10 +327,7 @@ class Contest:
             return
         for loss in (target, round(target + 0.03, 2)):
             show(runs, settings, loss, "auto")
-        medians = {
-            name: statistics.median(at_target(each[name]["curve"], target)[0] for each in runs)
-            for name in peers
-        }
+        medians = {name: statistics.median(ratios_of(runs, name, "auto", target)) for name in peers}
         rivals = ["one host", *sorted(medians, key=medians.__getitem__)[:1]]
         print()
         for name, least in zip(rivals, scenario.targets, strict=False):
