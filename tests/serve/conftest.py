@@ -58,9 +58,10 @@ class Lab:
             self._said.notify_all()
 
     def wait_for_line(self, words: str, count: int = 1) -> None:
+        """Counts the words, not the lines: processes that share a pipe may write into one line."""
         with self._said:
-            found = self._said.wait_for(lambda: sum(words in x for x in self.lines) >= count, LONG)
-            assert found, self.lines
+            found = self._said.wait_for(lambda: "\n".join(self.lines).count(words) >= count, LONG)
+            assert found, "\n".join(self.lines)
 
     def server(
         self, method: str = "asgd", train: dict[str, Any] | None = None, out: str = "run", **more
