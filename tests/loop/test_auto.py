@@ -16,13 +16,13 @@ from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop import _auto, pacing
 from thinwire.loop._running import running
 from thinwire.measure.host import memory_facts
-from thinwire.methods import LocalSGD
+from thinwire.methods import LocalSGD, StreamingDiLoCo
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
 from thinwire.wire.virtual import World
 
-FAST, SLOW, HOPELESS = 0.001, 100.0, 1e7
+FAST, HIDDEN, SLOW, HOPELESS = 0.001, 20.0, 100.0, 1e7
 """Seconds of an exchange; a step takes 1."""
 
 
@@ -78,7 +78,10 @@ def trainings(rank, size, folder):
         "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
         "more rounds": train(FAST, slowdown=3, rounds=True, stop=60, folder=folder / "rounds"),
         "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
+        "hidden": train(HIDDEN, steps=400),
     }
+    train(HIDDEN, steps=400, stop=11, folder=folder / "hidden")
+    found["resumed hidden"] = train(FAST, steps=400, folder=folder / "hidden")
     for name, link in (("fast", FAST), ("slow", SLOW)):
         found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
         found[f"split {name}"] = train(link, split=True)
@@ -129,6 +132,10 @@ class TestTwoRanks:
     def test_resuming_keeps_the_choice_and_the_bits_on_another_link(self, ranks, link):
         assert ranks[0][f"resumed {link}"][:2] == ranks[0][link][:2]
         assert ranks[0][f"early {link}"][1] == ranks[0][link][1]
+
+    def test_an_exchange_that_steps_can_hide_is_streamed_and_resumes_bit_for_bit(self, ranks):
+        assert isinstance(ranks[0]["hidden"][1], StreamingDiLoCo)
+        assert ranks[0]["resumed hidden"][:2] == ranks[0]["hidden"][:2]
 
     def test_one_process_resumes_as_the_plain_loop(self, ranks, folder):
         _, method, _, _ = train(FAST, rounds=True, stop=80, folder=folder / "rounds")
