@@ -18,8 +18,8 @@ times `auto` beside tuned peers, with 50 ms each way. "unequal" is LoRA at 20 Mb
 second host sleeps as long as it computes. "full" trains all weights on equal hosts at 100 Mbit/s,
 and needs torchft as torchft_diloco.py does. `auto` gets the example's rate and no setting.
 
-The peers are tuned on seed 0 and a fast link. The rate is doubled or halved until it is better than
-both its neighbours, and then the period. The best loss of one host is the target. A trial counts
+The peers are tuned on seed 0 and a fast link. The rate is doubled or halved while that helps,
+three times at most, and then the period. The best loss of one host is the target. A trial counts
 by the time that its steps and bytes would take on the scenario's hosts and link.
 Only the winners are timed. A run that has missed the target after twice the samples of one
 host's trials has taken "inf" seconds. To time `auto` again, delete its lines from --out.

@@ -102,6 +102,12 @@ def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_roun
     assert price(0.001, 32) == price(0.05, 32)
 
 
+def test_a_low_learning_rate_lowers_no_price_on_more_than_two_machines():
+    three = replace(SCRATCH, step_times=(1.0,) * 3)
+    low, unknown = ([x.price for x in options_for(at)] for at in (replace(three, rate=0.03), three))
+    assert low == unknown
+
+
 def test_a_high_learning_rate_gets_short_rounds_without_outer_momentum():
     usual, high = (advise(replace(SCRATCH, exchange=200, rate=x)).best for x in (0.08, 0.16))
     assert (usual.method, high.method) == ("diloco", "localsgd")

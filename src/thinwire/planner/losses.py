@@ -67,7 +67,9 @@ class Measured(NamedTuple):
         if rate and self.rate:
             # The models drift apart like a random walk, so twice the rate acts as four times the
             # steps: Gu and others, "A Quadratic Synchronization Rule" (ICLR 2024).
-            length *= (max(rate, _LOW_RATE) / max(self.rate, _LOW_RATE)) ** 2
+            # On three machines, a third of the rate made rounds hardly any cheaper.
+            lowest = _LOW_RATE if self.machines == 2 else self.rate
+            length *= (max(rate, lowest) / max(self.rate, lowest)) ** 2
         price = _between(self.prices[method], length)
         price *= math.log(machines, self.machines)
         price += max(self.by_speed, 0.0) * math.log2(uneven)
