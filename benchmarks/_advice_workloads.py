@@ -300,6 +300,52 @@ class GatedCloze(Cloze):
         )
 
 
+class Recurrent(nn.Module):
+    """A GRU that predicts the next character."""
+
+    def __init__(self, vocabulary: int):
+        super().__init__()
+        self.characters, self.classes = nn.Embedding(vocabulary, 32), nn.Linear(96, vocabulary)
+        self.cell = nn.GRU(32, 96, batch_first=True)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.classes(self.cell(self.characters(tokens))[0])
+
+
+class RecurrentText(Shakespeare):
+    """The plays, learned by a GRU."""
+
+    def model(self) -> nn.Module:
+        return Recurrent(self.vocabulary)
+
+
+class Mixer(nn.Module):
+    """An MLP-Mixer of two blocks, whose 14 tokens are the rows of an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+
+        def perceptron(width: int) -> nn.Module:
+            inner = nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width)
+            return nn.Sequential(nn.LayerNorm(width), *inner)
+
+        self.embed, self.classes = nn.Linear(14, 48), nn.Linear(48, 10)
+        self.blocks = nn.ModuleList(perceptron(width) for width in (14, 48, 14, 48))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.embed(x[:, 0])
+        for block in self.blocks:
+            x = x.mT + block(x.mT)
+        return self.classes(x.mean(1))
+
+
+class MixedClothes(Clothes):
+    """An MLP-Mixer on the images of Fashion-MNIST."""
+
+    def model(self) -> nn.Module:
+        return Mixer()
+
+
 class Workload(NamedTuple):
     """DDP takes `steps`. The rate rises to `lr` in the first tenth, and then falls by a cosine."""
 
@@ -329,6 +375,8 @@ WORKLOADS = {
     "coder-4x": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.016, 0.01),
     "denoise": Workload(Denoiser(), 2, 8, 300, "adamw", 0.003, 0.01),
     "gated": Workload(GatedCloze(), 2, 64, 400, "adamw", 0.003, 0.01),
+    "gru": Workload(RecurrentText(context=16), 2, 8, 300, "adamw", 0.004, 0.01),
+    "mixer": Workload(MixedClothes(), 2, 16, 400, "adamw", 0.003, 0.05),
 }
-"""The planner's table lacks lstm and coder-4x, which have shaped its rule. denoise and gated first
-ran when that was fixed."""
+"""The planner's table lacks lstm, coder-4x, denoise and gated, which have shaped its rule. gru and
+mixer first ran when that was fixed."""

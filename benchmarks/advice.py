@@ -42,17 +42,20 @@ FROM_SCRATCH = (
     "localsgd" + SCALED,
     "localsgd",
     outer("diloco", 0.85, 0.3) + SCALED,
+    outer("streaming", 0.85, 0.3) + SCALED,
     outer("streaming", 1.0, 0.0) + SCALED,
     SPARSE,
 )
 TABLE = {
     **dict.fromkeys(("gpt", "mlp", "vit", "coder", "cloze", "gpt-4", "mlp-3"), FROM_SCRATCH),
-    "rec": (outer("diloco", 1.0, 0.5), "localsgd"),
+    "rec": (*FROM_SCRATCH[2:4], "localsgd"),
     **dict.fromkeys(("cnn", "cnn-4"), ("localsgd",)),
-    "lora": FROM_SCRATCH[:2],
-    "full": (*FROM_SCRATCH[:2], outer("streaming", 1.0, 0.0) + SCALED),
+    **dict.fromkeys(("lora", "full"), (*FROM_SCRATCH[:2], FROM_SCRATCH[4])),
 }
 """The workloads and methods of the planner's table."""
+
+IN_TABLE = {"streaming": (8, 16, 32), "sparseloco": (8, 32)}
+"""The table's lengths of rounds, where they aren't 4, 16 and 32."""
 
 LONGER = {
     "gpt": {4: (16, 64)},
@@ -74,7 +77,7 @@ EVERY_STEP = (
 
 def spec_of(family: str, every: int) -> str:
     name, *settings = family.split(":")
-    delay = [f"delay={every // 8}"] if name == "streaming" else []
+    delay = [f"delay={every // 8}", "merge=keep"] if name == "streaming" else []
     return ":".join([name, f"every={every}", *delay, *settings])
 
 
@@ -90,7 +93,7 @@ def measured(runs: Runs, seeds: Sequence[int]) -> dict[str, Any]:
     prices: dict[str, dict[int, float]] = {}
     for family in TABLE[runs.name]:
         row = prices[family] = {}
-        for every in (4, 16, 32) if family.startswith(("localsgd", "diloco")) else (8, 32):
+        for every in IN_TABLE.get(family.partition(":")[0], (4, 16, 32)):
             row[every] = round(price := runs.price(spec_of(family, every), seeds), 1)
             if price > 6:
                 break
@@ -106,12 +109,17 @@ def measured(runs: Runs, seeds: Sequence[int]) -> dict[str, Any]:
     }
 
 
-def grid(unequal: bool) -> Iterator[Sequence[str]]:
+def grid(unequal: bool, adam: bool) -> Iterator[Sequence[str]]:
     """Series of settings, each from the one that sends most to the one that sends least."""
+
+    def scaled(*families: str) -> list[str]:
+        return [family + SCALED for family in families if adam]
+
     pace = ":pace=speed" * unequal
-    for family in IN_8_BITS:
+    for family in (*IN_8_BITS, *scaled("localsgd", outer("diloco", 0.85, 0.3))):
         yield [f"{spec_of(family, every)}:up=int8:down=int8{pace}" for every in LENGTHS]
-    yield [spec_of(outer("streaming", 1.0, 0.5), every) for every in (8, 16, 32, 64)]
+    for family in (outer("streaming", 1.0, 0.5), *scaled(outer("streaming", 0.85, 0.3))):
+        yield [spec_of(family, every) for every in (8, 16, 24, 32, 64)]
     yield [spec_of(SPARSE, every) + pace for every in (4, 8, 16, 32, 64)]
     yield from EVERY_STEP
 
@@ -126,7 +134,7 @@ def search(runs: Runs, seeds: Sequence[int], machines: Machines, known: str) -> 
     """The fastest setting near DDP. It trains only settings that are faster than the best so far,
     and leaves a series after two misses in a row."""
     best = known if is_near(runs, known, seeds) else "ddp"
-    for series in grid(machines.unequal):
+    for series in grid(machines.unequal, "adam" in runs.work.optimizer):
         misses = 0
         for spec in series:
             if misses < 2 and runs.seconds(spec, machines) < 0.98 * runs.seconds(best, machines):

@@ -5,7 +5,9 @@ Every framework trains on the same batches in the same order, with accumulation 
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import io
 import itertools
 import time
 import warnings
@@ -275,7 +277,17 @@ def auto(folder):
         assert (whole == plain_loop("ssgd")) == (not link), name
         links.append(100 - link)
         assert weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", True)[0]) == whole, name
+    links.append(20.0)  # so few steps that they hide the exchange
+    for resume in (False, True):
+        trainer = trainer_for("auto", f"{folder}/streamed", {"steps": 400}, max_steps=2 * STEPS)
+        trainer.optimizer = torch.optim.AdamW(trainer.model.layers.parameters(), 0.01)
+        with contextlib.redirect_stderr(io.StringIO()) as said:
+            trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
+        assert ("merge=" in said.getvalue()) == (tw.rank() == 0), said.getvalue()
+        whole = whole if resume else weights(trainer.model)
+        assert all_gathered(weights(trainer.model)) == [whole] * 2
     _auto.Chooser._busy = busy
+    links.append(0.0)
     trainer = trainer_for("auto", f"{folder}/unequal", max_steps=2 * STEPS)
     trainer.model.delay = 0.1 * tw.rank()
     trainer.train()

@@ -77,6 +77,7 @@ def trainings(rank, size, folder):
         "unequal": train(FAST, slowdown=3),
         "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
         "more rounds": train(FAST, slowdown=3, rounds=True, stop=60, folder=folder / "rounds"),
+        "first round": train(SLOW, slowdown=3, rounds=True, stop=40, lr=1e-6, steps=10**5),
         "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
         "hidden": train(HIDDEN, steps=400),
     }
@@ -164,6 +165,11 @@ class TestTwoRanks:
         for name in ("rounds", "more rounds"):
             assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
 
+    def test_the_first_round_goes_by_the_speeds_that_were_timed_for_the_choice(self, ranks):
+        fast, slow = (each["first round"][3] - _auto.TIMED_STEPS for each in ranks)
+        assert fast + slow == 2 * (ranks[0]["first round"][1].every - _auto.TIMED_STEPS)
+        assert fast / slow == pytest.approx(3, rel=0.1)
+
 
 def test_one_process_is_the_plain_loop():
     weights, _, said, _ = train(SLOW, stop=40)
@@ -177,6 +183,15 @@ def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
     assert found[0] == found[size - 1]
     assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
     assert world.elapsed < 1
+
+
+def test_a_distant_link_is_timed_in_twenty_round_trips():
+    world = World(quick_cluster(2, 2.5e6, latency=0.05)[0])
+    latency, exchange = world.run(lambda comm: _auto.time_all_reduce(comm, 2_400_000))[0]
+    assert latency == pytest.approx(0.1, rel=0.01)
+    # It takes 1.01 s. Bytes hide one way of the latency in the probe of a quarter of them.
+    assert 1.01 - 3 * 0.05 <= exchange <= 1.01
+    assert world.elapsed < 20 * latency
 
 
 def test_the_exchange_inside_the_hosts_is_timed_apart_from_the_slow_link():

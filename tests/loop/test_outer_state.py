@@ -16,14 +16,14 @@ from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
-STREAMING = "streaming:every=2:fragments=2"
+STREAMING = "streaming:every=2:fragments=2", "streaming:every=2:fragments=2:merge=keep"
 EQUAL = [
     "diloco:every=2",
     "diloco:every=2:site_every=1:site_size=2",
     "localsgd:every=2:up=int8",
     "sparseloco:every=2",
     "slowmo:every=2",
-    STREAMING,
+    *STREAMING,
 ]
 PACED = ["diloco:every=2:pace=speed", "sparseloco:every=2:pace=speed"]
 
@@ -111,7 +111,7 @@ def ranks():
 def test_adamw_needs_at_most_17_bytes_of_device_memory_a_parameter(ranks, method):
     peaks, digests = zip(*(found["peak", method] for found in ranks), strict=True)
     assert 16 <= min(peaks) <= max(peaks) <= 17
-    assert digests[0] == digests[1] or method == STREAMING
+    assert digests[0] == digests[1] or method in STREAMING
 
 
 @pytest.mark.parametrize("method", EQUAL)
@@ -126,4 +126,4 @@ def test_a_thaw_and_a_resume_on_a_device_give_the_bits_of_one_run_on_the_cpu(ran
 def test_a_frozen_layer_stays_and_replicas_agree_whoever_freezes(ranks, method, dtype):
     before, after = ranks[1][dtype, method]
     assert [a == b for a, b in zip(before, after, strict=True)] == [False, True, False]
-    assert after == ranks[0][dtype, method][1] or method == STREAMING
+    assert after == ranks[0][dtype, method][1] or method in STREAMING

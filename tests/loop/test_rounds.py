@@ -62,6 +62,14 @@ def test_streaming_mixes_each_fragment_in_after_its_delay():
     torch.testing.assert_close(found, x)
 
 
+def test_streaming_can_keep_the_steps_of_its_delay():
+    """With an outer step that changes nothing, one worker then trains as it would by itself."""
+    plain = {"every": 6, "fragments": 2, "delay": 2, "outer_lr": 1.0, "outer_momentum": 0.0}
+    wanted = START - LR * GRADIENTS.sum(0)
+    torch.testing.assert_close(trained("streaming", merge="keep", **plain), wanted)
+    assert not torch.allclose(trained("streaming", **plain), wanted, atol=0.01)
+
+
 def test_sparseloco_keeps_what_it_does_not_send():
     theta, error = START.clone(), torch.zeros(4, 8)
     for gradients in GRADIENTS.split(3):

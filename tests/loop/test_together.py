@@ -30,6 +30,7 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("diloco", {"every": 3}),
     ("diloco", {"every": 4, "site_every": 1, "site_size": 2}),
     ("streaming", {"every": 4, "fragments": 2, "delay": 2}),
+    ("streaming", {"every": 4, "fragments": 2, "delay": 2, "merge": "keep"}),
     ("streaming", {"every": 4, "fragments": 2, "delay": 2, "bits": 32}),
     ("sparseloco", {"every": 3, "density": 0.2}),
     ("slowmo", {"every": 3}),

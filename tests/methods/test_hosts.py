@@ -66,6 +66,7 @@ def train(method, layout, *, host=True, shares=None, done=0):
         ("localsgd", {"every": 4}, 1e-6),
         ("diloco", {"every": 4}, 1e-6),
         ("streaming", {"every": 4, "bits": 32}, 1e-6),
+        ("streaming", {"every": 4, "bits": 32, "merge": "keep"}, 1e-6),
         ("ssgd", {"compress": "bf16"}, 2**-7),
         ("localsgd", INT8, 2**-7),
         ("diloco", INT8, 2**-7),

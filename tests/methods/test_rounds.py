@@ -13,7 +13,8 @@ from thinwire.cluster import load_cluster
 from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError, WorkerFailedError
-from thinwire.methods.background import start_sum_in_pieces
+from thinwire.methods import StreamingDiLoCo
+from thinwire.methods.background import start_sum_in_pieces, start_sum_with_feedback
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.reproduce._rounds_bed import scene_of
@@ -38,6 +39,7 @@ def method(text):
         ("diloco:every=4:site_every=2:site_size=1", "diloco:every=4"),
         ("diloco:every=4:site_every=4:site_size=2:pace=speed", "diloco:every=4:pace=speed"),
         ("streaming:every=4:fragments=1:delay=0:mixing=0:bits=32", "diloco:every=4"),
+        ("streaming:every=4:fragments=1:delay=0:merge=keep:bits=32", "diloco:every=4"),
         ("sparseloco:every=4:density=1:bits=32", "localsgd:every=4"),
         ("slowmo:every=4:outer_momentum=0", "localsgd:every=4"),
         ("postlocal:after=0:every=4", "localsgd:every=4"),
@@ -53,7 +55,8 @@ def test_special_settings_give_a_simpler_method(run_method, special, simple):
 
 
 @pytest.mark.parametrize(
-    "name", ["diloco", "slowmo", "localsgd", "sparseloco", "streaming:bits=32"]
+    "name",
+    ["diloco", "slowmo", "localsgd", "sparseloco", "streaming:bits=32", "streaming:merge=keep"],
 )
 def test_the_size_of_pieces_changes_no_bit(run_method, monkeypatch, name):
     wanted = run_method(method(f"{name}:every=4"), 2, steps=10).params
@@ -77,6 +80,24 @@ def test_a_sum_in_four_bits_can_be_formed_and_read_in_pieces(monkeypatch):
     wanted = summed(lambda w, x: start_sum_in_pieces(w, x, 4, "sum")()(slice(0, len(x))))
     monkeypatch.setattr(flat, "PIECE", 256)
     assert all(map(torch.equal, summed(in_pieces), wanted))
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("numel", [1, 2003])
+def test_the_sum_in_four_bits_is_of_what_the_workers_read_as_sent(size, numel):
+    def program(comm):
+        w = SimpleNamespace(comm=comm, rank=comm.rank, size=size, phase=comm.phase)
+        x = torch.randn(numel, generator=torch.Generator().manual_seed(comm.rank))
+        wait, sent = start_sum_with_feedback(w, x, 4, "sum")
+        return x, sent(slice(0, numel)), wait()(slice(0, numel))
+
+    vectors, sent, sums = zip(*World(quick_cluster(size, 1e6)[0]).run(program), strict=True)
+    assert all(torch.equal(each, sums[0]) for each in sums)
+    assert (sent[0] - vectors[0]).norm() < 0.25 * vectors[0].norm()
+    if size == 2:
+        assert torch.equal(sums[0], sum(sent))
+    else:  # rounded once more
+        assert (sums[0] - sum(sent)).norm() <= 0.8 * (sums[0] - sum(vectors)).norm() + 1e-6
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -140,3 +161,10 @@ def test_two_levels_without_sites_say_what_to_give(run_method):
 def test_a_setting_out_of_range_is_named(text):
     with pytest.raises(InputError, match=text.partition(":")[2].replace("=", " = ")):
         method(text)
+
+
+def test_a_merge_that_is_unknown_or_ignores_mixing_is_refused():
+    with pytest.raises(InputError, match="valid: mix, keep"):
+        StreamingDiLoCo(merge="add")
+    with pytest.raises(InputError, match="mixing has no effect"):
+        StreamingDiLoCo(merge="keep", mixing=0.25)

@@ -89,7 +89,7 @@ def test_a_full_fine_tune_keeps_two_machines_busy(steps):
 
 def test_a_short_training_gets_neither_sparse_rounds_nor_longer_ones_than_were_measured():
     best = advise(replace(SCRATCH, exchange=200)).best
-    assert (best.method, best.every) == ("diloco", 32)
+    assert (best.method, best.every) == ("streaming", 32)
 
 
 def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_round():
@@ -110,8 +110,15 @@ def test_a_low_learning_rate_lowers_no_price_on_more_than_two_machines():
 
 def test_a_high_learning_rate_gets_short_rounds_without_outer_momentum():
     usual, high = (advise(replace(SCRATCH, exchange=200, rate=x)).best for x in (0.08, 0.16))
-    assert (usual.method, high.method) == ("diloco", "localsgd")
+    assert [x.settings.get("outer_momentum", 0) for x in (usual, high)] == [0.3, 0]
     assert high.every <= usual.every / 4
+
+
+def test_rounds_by_speed_are_longer_where_the_times_of_steps_vary():
+    unequal = replace(LORA, step_times=(0.3, 0.6), exchange=1.0, steps=240)
+    steady, varying = (advise(replace(unequal, varying=x)).best for x in (False, True))
+    assert varying.settings["pace"] == "speed"
+    assert varying.every > steady.every
 
 
 def test_local_steps_of_adam_are_scaled_and_those_of_sgd_are_not():

@@ -69,6 +69,7 @@ CASES = [
     Case("ddp", {"bucket_bytes": 300, "compress": "fp16"}),
     Case("diloco", {"every": 4, "pace": "speed", "site_every": 2, "site_size": 2}),
     Case("streaming", {"every": 4, "fragments": 2, "delay": 2}),
+    Case("streaming", {"every": 4, "fragments": 2, "delay": 2, "merge": "keep"}),
     Case("streaming", {"every": 4, "fragments": 2, "bits": 32}),
     Case("sparseloco", {"every": 3, "density": 0.2}),
 ]

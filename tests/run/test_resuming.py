@@ -23,6 +23,7 @@ HERE = f"_program_{Path(__file__).stem}"  # what `run_processes` calls this modu
 SHORT = {"train.epochs": 2, "train.evals": 2, "train.momentum": 0.9}
 METHODS = ["ssgd", "ssgd:accumulate=3", "gtopk:density=0.1", "powersgd:rank=1", "localsgd:every=4",
            "wfbp:groups=buckets:bucket_bytes=100", "bytescheduler", "lags:density=0.1",
+           "streaming:every=4:fragments=2:delay=2:merge=keep",
            "streaming:every=4:fragments=2:delay=2", "sparseloco:every=3",
            "diloco:every=2:pace=speed"]  # fmt: skip
 

@@ -42,6 +42,9 @@ TIMED_STEPS = 7
 _PROBE_SECONDS, _PROBE_BYTES = 0.1, 16 << 20
 """A probe of the links grows until it reaches either."""
 
+_PROBE_GROWTH = 8
+"""The most by which a probe is larger than the one before."""
+
 
 class Chooser:
     """Chooses one method for the loops of a model. See `Choosing` for when it is called.
@@ -58,6 +61,7 @@ class Chooser:
         self._auto, self._rules = auto, (1, clipping, non_finite)
         self.pending = self._comm.size > 1
         self.pacing_hint = "write the loop with tw.rounds()"
+        self.speeds: Sequence[float] = ()
         self._gather = self._first.control.gather("auto")
         self._apart = self._checked = self._in_step = False
         self._stepped: set[Loop] = set()
@@ -127,7 +131,7 @@ class Chooser:
             self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
 
     def _choose(self, situation: Situation, room: float) -> None:
-        self.pending = False
+        self.pending, self.speeds = False, [1 / each for each in situation.step_times]
         advice = self._advise(situation, room)
         text = advice.announcement
         paced = self._advise(replace(situation, by_speed=True), room).best
@@ -200,6 +204,7 @@ class Chooser:
             embeddings=mostly_embeddings(first.model),
             hosts=comm.hosts,
             inside=self._links[3],
+            varying=not comm.simulated,
         )
         return situation, min(spare) / numel
 
@@ -240,21 +245,24 @@ def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
         x.uniform_(generator=torch.Generator())
         began = comm.now()
         collectives.all_reduce(comm, x, algorithm, tag="auto probe")
-        return _slowest(comm, comm.now() - began)
+        return comm.now() - began
 
-    latency = min(probe(4 * comm.size) for _ in range(3))
+    latency = _slowest(comm, min(probe(4 * comm.size) for _ in range(3)))
     size, before = min(nbytes, 16 << 10), (0, latency)
     most = max(size, min(nbytes // 4, _PROBE_BYTES))
+    enough = max(_PROBE_SECONDS, 4 * latency)
     while True:
-        took, enough = probe(size), max(_PROBE_SECONDS, 4 * latency)
+        took = _slowest(comm, probe(size))
         if size == most or took >= enough:
-            took = min(took, probe(size))  # one stall must not count
+            took = min(took, _slowest(comm, probe(size)))  # one stall must not count
             if size == most or took >= enough:
                 # The slope sees through a shaper's first burst, and latency that bytes hide.
                 slope = (took - before[1]) / (size - before[0])
                 return latency, took + max(slope, (took - latency) / size, 0) * (nbytes - size)
         before = size, took
-        size = min(most, size * (4 if 4 * took < enough else 2))
+        # Each probe costs round trips, so aim at the last one. A shaper's burst may be misleading.
+        growth = math.ceil(enough / max(took - latency, enough / _PROBE_GROWTH))
+        size = min(most, size * max(growth, 2))
 
 
 def _time_inside(comm: Comm, nbytes: int) -> float:

@@ -28,7 +28,7 @@ On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -77,10 +77,12 @@ class Choosing(Protocol):
     Attributes:
         pending: whether the method may still change.
         pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
+        speeds: each rank's steps a second, as timed for the choice; empty if there was none.
     """
 
     pending: bool
     pacing_hint: str
+    speeds: Sequence[float]
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""

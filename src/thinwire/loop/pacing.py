@@ -27,6 +27,9 @@ _FIRST_ROUND, _LONGEST_ROUND = 8, 128
 """Steps of a round, for a method that has no rounds of its own. The first ones are short, because
 the speeds are still unknown. Later ones are long, because all ranks meet after each."""
 
+_NOISE = 0.2
+"""The share by which a steady rank's speed may seem to change from one round to the next."""
+
 
 def rounds(steps: int) -> Iterator[Iterator[int]]:
     """Iterate over rounds of steps; with `pace="speed"` or `ashl`, faster ranks take more steps.
@@ -73,7 +76,7 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
 
 
 class Pacer:
-    """Divides each round's steps by the speeds measured in the round before.
+    """Divides each round's steps by the speeds measured in the rounds before, or by `auto`.
 
     Args:
         loops: of one model, one for each optimizer.
@@ -89,7 +92,8 @@ class Pacer:
         self._steps = steps
         self._began = 0.0
         self._first = loops[0]
-        self._equal = self._speeds = [1.0] * self._first.comm.size
+        self._equal = [1.0] * self._first.comm.size
+        self._speeds: Sequence[float] = ()
         self._seconds: list[float] = []
         self._before: dict[int, tuple[int, int]] = {}
 
@@ -97,14 +101,16 @@ class Pacer:
         """The next round's length in steps of the plan, and each rank's number of steps in it."""
         for loop in self.loops:
             loop.follow_changes()
-        first, size = self._first, len(self._speeds)
+        first, size = self._first, len(self._equal)
+        self._speeds = self._speeds or (first.chooser.speeds if first.chooser else ())
+        speeds = self._speeds or self._equal
         if first.method.paced:
-            self._restart(self._speeds)
+            self._restart(speeds)
             length = first.worker.ahead[0]
         else:
             length = min(max(first.steps, _FIRST_ROUND), _LONGEST_ROUND)
             length = int(min(length, self._steps - first.steps))
-        counts = split_batch(length * size, self._speeds, size)
+        counts = split_batch(length * size, speeds, size)
         for loop in self.loops:
             stride = length / counts[first.comm.rank]
             loop.body.place = Place(loop.steps, stride, until=loop.steps + length)
@@ -154,7 +160,10 @@ class Pacer:
                 "different numbers of steps: step a torch scheduler after every optimizer.step(), "
                 "or compute the rate from the step that tw.rounds() gives"
             )
-        self._speeds, self._seconds = [1 / max(each, 1e-9) for each, _ in told], []
+        speeds = [1 / max(each, 1e-9) for each, _ in told]
+        if self._speeds and self._first.method.paced:
+            speeds = list(map(_steadied, self._speeds, speeds))
+        self._speeds, self._seconds = speeds, []
 
     def _step_time(self) -> float:
         """Seconds of one of this rank's steps in the round that has just ended."""
@@ -174,6 +183,16 @@ class Pacer:
             body.plan = replace(body.plan, speeds=tuple(speeds))
             generators = worker.rng.get_state(), worker.shared_rng.get_state()
             loop.restart(loop.steps, vars(worker.state), *generators)
+
+
+def _steadied(before: float, measured: float) -> float:
+    """A rank's speed for the next round. A small change is mostly noise, and following all of it
+    would make the ranks wait for each other by turns. A large one is followed at once.
+
+    >>> _steadied(10.0, 11.0), _steadied(10.0, 5.0)
+    (10.5, 5.0)
+    """
+    return (before + measured) / 2 if abs(measured / before - 1) < _NOISE else measured
 
 
 def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:

@@ -38,13 +38,48 @@ def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Call
         What waits for the sum: the same bits on all workers, with the device and dtype of `x`.
         Its pieces are decoded when they are read.
     """
+    return _start_sum(w, x, bits, key)[0]
+
+
+def start_sum_with_feedback(
+    w: Worker, x: torch.Tensor, bits: int, key: str
+) -> tuple[Callable[[], Reader], Reader]:
+    """As `start_sum_in_pieces`, but `x` must stay as it is until both results have been read.
+
+    Two workers swap their vectors. That takes as many bytes, and their sum isn't rounded again.
+
+    Returns:
+        What waits for the sum, and what reads `x` as this worker has sent it. The caller can send
+        the difference later. A host that adds several vectors before it rounds can't tell that
+        difference by worker, so there `x` is read as it is.
+    """
+    if bits == 32 or w.size != 2 or ranks_by_host(w.comm.hosts):
+        return _start_sum(w, x, bits, key)
+    with w.phase("encode"):
+        coded = to_host(*to_e3m0(x))
+        w.comm.spend(quantise_work(len(x)))
+    task = w.comm.start(lambda comm: all_gather_buffers(comm, coded, tag="swap"), key)
+
+    def wait() -> Reader:
+        first, second = task.wait()
+        with w.phase("merge"):
+            w.comm.spend(dequantise_work(2 * len(x)))
+        return lambda piece: _decode(first, piece).add_(_decode(second, piece)).to(x)
+
+    return wait, _reader([coded], [len(x)], x)
+
+
+def _start_sum(
+    w: Worker, x: torch.Tensor, bits: int, key: str
+) -> tuple[Callable[[], Reader], Reader]:
+    sent: Reader = x.__getitem__
     if w.size == 1:
         alone = x.clone()
-        return lambda: alone.__getitem__
+        return lambda: alone.__getitem__, sent
     if bits == 32:
         (own,) = Packet.of(x).buffers
         dense = w.comm.start(lambda comm: all_reduce(comm, own), key)
-        return lambda: dense.wait().to(x.device).__getitem__
+        return lambda: dense.wait().to(x.device).__getitem__, sent
     num_hosts = len(ranks_by_host(w.comm.hosts))
     parts = x.tensor_split(num_hosts or w.size)
     counts = [len(part) for part in parts]
@@ -55,25 +90,32 @@ def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Call
         with w.phase("encode"):
             coded = [to_host(*to_e3m0(part)) for part in parts]
             w.comm.spend(quantise_work(len(x)))
-        mine = pieces(parts[w.rank]) or [slice(0, 0)]
+        mine, sent = pieces(parts[w.rank]) or [slice(0, 0)], _reader(coded, counts, x)
         task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
 
     def wait() -> Reader:
         sums = task.wait()
         with w.phase("merge"):
             w.comm.spend(dequantise_work(len(x)))
+        return _reader(sums, counts, x)
 
-        def read(piece: slice) -> torch.Tensor:
-            found, start, stop = [], piece.start, piece.stop
-            for each, count in zip(sums, counts, strict=True):
-                if stop >= 0 and start <= count:
-                    found.append(_decode(each, slice(max(start, 0), min(stop, count))))
-                start, stop = start - count, stop - count
-            return (found[0] if len(found) == 1 else torch.cat(found)).to(x)
+    return wait, sent
 
-        return read
 
-    return wait
+def _reader(
+    coded: Sequence[Sequence[torch.Tensor]], counts: Sequence[int], like: torch.Tensor
+) -> Reader:
+    """Of a vector whose parts have these codes and lengths."""
+
+    def read(piece: slice) -> torch.Tensor:
+        found, start, stop = [], piece.start, piece.stop
+        for each, count in zip(coded, counts, strict=True):
+            if stop >= 0 and start <= count:
+                found.append(_decode(each, slice(max(start, 0), min(stop, count))))
+            start, stop = start - count, stop - count
+        return (found[0] if len(found) == 1 else torch.cat(found)).to(like)
+
+    return read
 
 
 def _decode(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:

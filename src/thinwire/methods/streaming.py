@@ -5,14 +5,14 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import torch
 
 from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
 from thinwire.errors import InputError
-from thinwire.methods.background import Reader, start_sum_in_pieces
+from thinwire.methods.background import Reader, start_sum_in_pieces, start_sum_with_feedback
 from thinwire.methods.base import (
     LONGER,
     Look,
@@ -39,6 +39,10 @@ class StreamingDiLoCo(Method):
     Update rule, for each fragment every H steps: start `Δ = Σ_r s_r · (θ − x_r)`; τ steps later
     `u ← μ·u + Δ`, `θ ← θ − η · (Δ + μ·u)` and `x_r ← α·x_r + (1 − α)·θ`.
 
+    That mixing drops a part of the τ steps, and what 4 bits have rounded away. `merge="keep"` isn't
+    in the paper, and keeps both for the next round: x_r gets the change of θ in place of the change
+    that it has sent. It then learns nearly as `diloco` does with the same settings.
+
     Departures from the paper: fragments are equal parts of the flat parameters, not sets of
     blocks; with 4 bits the sum is rounded, too, so that traffic doesn't grow with the workers.
     The default η is DiLoCo's 0.7; the paper's experiments use 0.4.
@@ -52,6 +56,7 @@ class StreamingDiLoCo(Method):
         outer_lr: η, above 0.
         outer_momentum: μ, at least 0 and below 1.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        merge: how a worker takes in the new θ: "mix" by `mixing`, or "keep".
 
     Example:
         >>> StreamingDiLoCo(every=100, delay=5).fragments
@@ -66,6 +71,7 @@ class StreamingDiLoCo(Method):
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
     lr_scale: float = 1.0
+    merge: Literal["mix", "keep"] = "mix"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard and others",
@@ -96,9 +102,13 @@ class StreamingDiLoCo(Method):
             raise InputError(f"mixing = {self.mixing}: at least 0 and below 1 is needed")
         if self.bits not in (4, 32):
             raise InputError(f"bits = {self.bits}; valid: 4, 32")
+        if self.merge not in ("mix", "keep"):
+            raise InputError(f"merge = {self.merge!r}; valid: mix, keep")
+        if self.merge == "keep" and self.mixing != StreamingDiLoCo.mixing:
+            raise InputError('mixing has no effect with merge="keep": leave one of them out')
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale")
+        return repr_without_defaults(self, "lr_scale", "merge")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -149,9 +159,12 @@ class _Stream:
         )
         self._fragment = w.remember("fragment", torch.tensor(-1, device="cpu"), ranks="alike")
         self._steps_left = w.remember("steps_left", torch.tensor(0, device="cpu"), ranks="alike")
+        self._senders = torch.tensor(w.size, device="cpu")
+        if method.merge == "keep":
+            w.remember("senders", self._senders, ranks="alike")
         ends = [len(theta) * f // method.fragments for f in range(method.fragments + 1)]
         self._parts = [slice(a, b) for a, b in itertools.pairwise(ends)]
-        self._wait: Callable[[], Reader] | None = None
+        self._under_way: tuple[Callable[[], Reader], Reader | None] | None = None
         self._remember_sent()
 
     def _remember_sent(self) -> None:
@@ -175,33 +188,52 @@ class _Stream:
         part = self._parts[fragment]
         self._write_delta(part)
         self._fragment.fill_(fragment)
+        self._senders.fill_(self._w.size)
         self._steps_left.fill_(self._method.delay)
-        self._wait = self._start_sum(part)
+        self._under_way = self._start_sum(part)
 
     def wait_if_due(self, passed: int) -> None:
-        """Count steps that have passed; after the delay, take the outer step and mix."""
+        """Count steps that have passed; after the delay, take the outer step and merge."""
         fragment = int(self._fragment)
         if fragment < 0 or int(self._steps_left.sub_(passed)) > 0:
             return
-        w, part, frozen = self._w, self._parts[fragment], self._w.frozen
-        read = (self._wait or self._start_sum(part))()
+        w, part = self._w, self._parts[fragment]
+        wait, sent = self._under_way or self._start_sum(part)
+        read = wait()
         with w.phase("apply"):
             for piece in pieces(self._theta[part]):
                 place = slice(part.start + piece.start, part.start + piece.stop)
-                theta = torch.empty_like(w.params[place])
-                self._outer.step_and_copy(read(piece), place, theta)
-                for span in outside(place, frozen):
-                    w.params[span].lerp_(theta[within(place, span)], 1 - self._method.mixing)
-                del theta  # or the device would hold two pieces
+                # A resume on another number of workers has dealt out anew what was sent.
+                if sent is None or int(self._senders) != w.size:
+                    self._mix(place, read(piece))
+                else:
+                    self._keep(place, read(piece), sent(piece))
             w.comm.spend(step_work(self._theta[part]))
-        self._wait = None
+        self._under_way = None
         self._fragment.fill_(-1)
+
+    def _mix(self, place: slice, delta: torch.Tensor) -> None:
+        w = self._w
+        theta = torch.empty_like(w.params[place])
+        self._outer.step_and_copy(delta, place, theta)
+        for span in outside(place, w.frozen):
+            w.params[span].lerp_(theta[within(place, span)], 1 - self._method.mixing)
+
+    def _keep(self, place: slice, delta: torch.Tensor, sent: torch.Tensor) -> None:
+        """`x ← x + (θ_new − θ) + sent / s`. Then x differs from θ by all that it hasn't sent."""
+        w, theta = self._w, self._theta[place]
+        before, change = theta.clone(), torch.empty_like(theta)
+        self._outer.step_and_copy(delta, place, change)
+        change.sub_(before).add_(sent, alpha=1 / self._share)
+        for span in outside(place, w.frozen):
+            x = w.params[span]
+            x.add_(change[within(place, span)].to(x))
 
     def exchange_rest(self) -> None:
         """Make all replicas their mean."""
         for part in self._parts:
             self._write_delta(part)
-            theta, read = self._theta[part], self._start_sum(part)()
+            theta, read = self._theta[part], self._start_sum(part)[0]()
             for piece in pieces(theta):
                 theta[piece].sub_(read(piece))
         self._w.params.copy_(self._theta)
@@ -209,12 +241,19 @@ class _Stream:
     def _sent_of(self, part: slice) -> torch.Tensor:
         return self._sent[: part.stop - part.start]
 
-    def _write_delta(self, part: slice) -> None:
+    @property
+    def _share(self) -> float:
         w = self._w
-        share = w.plan.shares[w.rank] / w.plan.global_batch
-        difference(self._theta, w.params, share, part, self._sent_of(part))
+        return w.plan.shares[w.rank] / w.plan.global_batch
 
-    def _start_sum(self, part: slice) -> Callable[[], Reader]:
+    def _write_delta(self, part: slice) -> None:
+        difference(self._theta, self._w.params, self._share, part, self._sent_of(part))
+
+    def _start_sum(self, part: slice) -> tuple[Callable[[], Reader], Reader | None]:
+        """What waits for the sum and, with `merge="keep"`, what reads this worker's part of it."""
         # With the length: a sum from before layers were unfrozen may still be under way.
         key = f"fragment of {len(self._theta)}"
-        return start_sum_in_pieces(self._w, self._sent_of(part), self._method.bits, key)
+        arguments = self._w, self._sent_of(part), self._method.bits, key
+        if self._method.merge == "keep":
+            return start_sum_with_feedback(*arguments)
+        return start_sum_in_pieces(*arguments), None

@@ -105,7 +105,8 @@ _GPT = Measured(
         "localsgd:lr_scale=1.4": {4: 0.4, 16: 1.6, 32: 2.0},
         "localsgd": {4: 1.4, 16: 2.0, 32: 2.3},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 0.9, 16: 1.7, 32: 2.0},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 1.5, 32: 2.6},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: 1.0, 16: 1.9, 32: 2.5},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.9, 16: 1.8, 32: 2.5},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 1.5, 32: 2.4},
     },
 )
@@ -122,7 +123,8 @@ _MLP = Measured(
         "localsgd:lr_scale=1.4": {4: -1.1, 16: 0.2, 32: 1.0},
         "localsgd": {4: 3.3, 16: 4.3, 32: 5.0},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -2.5, 16: -1.9, 32: -0.8},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.9, 32: 2.4},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: -2.2, 16: -1.3, 32: -0.5},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: -0.8, 16: 0.3, 32: 1.3},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 0.4, 32: 0.7},
     },
 )
@@ -139,7 +141,8 @@ _VIT = Measured(
         "localsgd:lr_scale=1.4": {4: 0.0, 16: 0.9, 32: 1.2},
         "localsgd": {4: 1.8, 16: 2.5, 32: 2.7},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -0.6, 16: 0.2, 32: 0.5},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 1.2, 32: 2.0},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: -0.2, 16: 0.3, 32: 0.8},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.4, 16: 1.0, 32: 1.5},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 0.6, 32: 2.3},
     },
 )
@@ -156,7 +159,8 @@ _CODER = Measured(
         "localsgd:lr_scale=1.4": {4: -2.4, 16: -1.3, 32: -0.7},
         "localsgd": {4: 3.6, 16: 4.8, 32: 5.2},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -1.7, 16: -1.1, 32: 0.6},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.1, 32: 1.0},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: -1.1, 16: 0.0, 32: 1.7},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: -1.7, 16: -0.2, 32: 0.9},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 13.5},
     },
 )
@@ -173,7 +177,8 @@ _CLOZE = Measured(
         "localsgd:lr_scale=1.4": {4: 0.1, 16: 1.0, 32: 1.8},
         "localsgd": {4: 3.8, 16: 4.5, 32: 5.3},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -1.0, 16: -0.3, 32: 0.4},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 2.0, 32: 3.5},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: -0.7, 16: -0.2, 32: 0.7},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.5, 16: 1.2, 32: 2.1},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 1.9, 32: 4.2},
     },
 )
@@ -190,7 +195,8 @@ _GPT_4 = Measured(
         "localsgd:lr_scale=1.4": {4: 2.2, 16: 6.9},
         "localsgd": {4: 3.0, 16: 5.0, 32: 6.1},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 4.4, 16: 8.1},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 5.3, 32: 9.1},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: 6.2},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 4.4, 16: 6.8},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 4.2, 32: 6.5},
     },
 )
@@ -206,7 +212,8 @@ _MLP_3 = Measured(
         "localsgd:lr_scale=1.4": {4: 0.9, 16: 6.4},
         "localsgd": {4: 3.8, 16: 7.8},
         "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: 1.5, 16: 4.9, 32: 6.5},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 6.3},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: 3.3, 16: 5.7, 32: 8.5},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 3.8, 16: 7.1},
         "sparseloco:density=0.25:outer_lr=1.5": {8: 3.7, 32: 8.2},
     },
 )
@@ -217,10 +224,11 @@ _REC = Measured(
     rate=0.284,
     halved=26.6,
     alone=0.92,
-    by_speed=1.9,
+    by_speed=1.0,
     prices={
         "localsgd": {4: 5.8, 16: 6.9},
-        "diloco:outer_lr=1.0:outer_momentum=0.5": {4: -0.1, 16: 1.5, 32: 3.4},
+        "diloco:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {4: -0.3, 16: 0.9, 32: 2.3},
+        "streaming:outer_lr=0.85:outer_momentum=0.3:lr_scale=1.4": {8: 0.5, 16: 1.2, 32: 3.6},
     },
 )
 """A recommender with AdamW; 97 % of its parameters are embeddings."""
@@ -256,6 +264,7 @@ _LORA = Measured(
     prices={
         "localsgd:lr_scale=1.4": {4: 0.0, 16: 0.1, 32: 0.3},
         "localsgd": {4: 0.7, 16: 0.7, 32: 0.9},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.0, 16: 0.2, 32: 0.3},
     },
 )
 """A small LoRA fine-tune. Its outer steps are left out: on distilgpt2's adapters a larger one
@@ -271,7 +280,7 @@ _FULL = Measured(
     prices={
         "localsgd:lr_scale=1.4": {4: -0.2, 16: -0.2, 32: -0.2},
         "localsgd": {4: 0.9, 16: 0.9, 32: 0.9},
-        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: 0.2, 32: 0.2},
+        "streaming:outer_lr=1.0:outer_momentum=0.0:lr_scale=1.4": {8: -0.1, 16: -0.1, 32: -0.1},
     },
 )
 """A small fine-tune of all weights. Outer momentum is left out: on distilgpt2 it needed more

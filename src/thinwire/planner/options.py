@@ -58,6 +58,7 @@ class Situation:
         embeddings: whether most parameters are rows of which a sample uses few.
         hosts: a number for the host of each machine, here a rank; None: each is its own.
         inside: the part of `exchange` that sums and spreads inside the hosts.
+        varying: whether the times of steps vary, as they do on real machines.
     """
 
     step_times: tuple[float, ...]
@@ -76,6 +77,7 @@ class Situation:
     embeddings: bool = False
     hosts: tuple[int, ...] | None = None
     inside: float = 0.0
+    varying: bool = False
 
     @property
     def ranks_of_hosts(self) -> tuple[int, ...]:
@@ -197,7 +199,7 @@ def _rounds(
     at: Situation, every: int, replicas: int, levels: Mapping[str, int]
 ) -> Iterator[Option]:
     """With rounds of one length, in which so many models drift apart."""
-    paced, uneven = _paced_step(at.step_times, every), max(at.step_times) / min(at.step_times)
+    paced, uneven = _paced_step(at, every), max(at.step_times) / min(at.step_times)
     for family in _tables(at, replicas)[0].prices:
         method, *pairs = family.split(":")
         own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
@@ -206,7 +208,8 @@ def _rounds(
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
         equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
-        delay = {"delay": every // (2 * _FRAGMENTS)} if method == "streaming" else {}
+        streamed = {"delay": every // (2 * _FRAGMENTS), "merge": "keep"}
+        delay = streamed if method == "streaming" else {}
         forms = _NARROW if method in ("localsgd", "diloco") else ()
         for bits in ({}, *({"up": form, "down": form} for form in forms)):
             settings = {"every": every, **delay, **own, **levels, **bits}
@@ -256,11 +259,15 @@ def _suits(at: Situation, method: str, every: int, settings: Mapping[str, float]
     return rounds >= max(fewest, 2 / (1 - momentum), 2.5 / density)
 
 
-def _paced_step(times: tuple[float, ...], every: int) -> float:
+def _paced_step(at: Situation, every: int) -> float:
     """Seconds of a mean step, where each machine takes a whole number of a round's steps."""
+    times = at.step_times
     ideal = every * len(times) / sum(1 / time for time in times)
     counts = [max(1, round(ideal / time)) for time in times]
-    return max(n * time for n, time in zip(counts, times, strict=True)) * len(times) / sum(counts)
+    longest = max(n * time for n, time in zip(counts, times, strict=True))
+    # Where times vary, a round ends half a step late, however well these numbers fit.
+    late = (ideal + max(times) / 2) / every if at.varying else 0.0
+    return max(longest * len(times) / sum(counts), late)
 
 
 def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
@@ -302,7 +309,8 @@ def _exchange(
     hosts, numel = len(ranks), at.num_params
     values, outer = 2 * (hosts - 1) / hosts * numel, 5 if method == "diloco" else 0
     if method == "streaming":  # 4 bits and the scales
-        return values * 0.516, _FRAGMENTS, 100 + 65 / hosts
+        swapped = sum(ranks) == 2
+        return values * 0.516, _FRAGMENTS / (1 + swapped), 100 + (0 if swapped else 65 / hosts)
     if method == "sparseloco":
         size, kept = sum(ranks), max(1, int(settings["density"] * numel))
         moved = selection_bytes(numel) + code_bytes((size + 1) * kept) + merge_bytes(size * kept)
