@@ -24,7 +24,7 @@ DOCS = Path(__file__).parent
 README = DOCS.parent / "README.md"
 PICTURE = DOCS / "images/report.png"
 BLOCK = re.compile(r"(<!-- figures: [^\n]* -->\n```text\n).*?(\n```)", re.DOTALL)
-WIDTH, HEIGHT, SCALE = 1080, 1430, 1.5
+WIDTH, HEIGHT, SCALE = 1080, 1372, 1.5
 COLOURS = 96
 
 
