@@ -379,4 +379,4 @@ WORKLOADS = {
     "mixer": Workload(MixedClothes(), 2, 16, 400, "adamw", 0.003, 0.05),
 }
 """The planner's table lacks lstm, coder-4x, denoise and gated, which have shaped its rule. gru and
-mixer first ran when that was fixed."""
+mixer have not."""

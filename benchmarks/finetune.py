@@ -92,6 +92,9 @@ class Scenario(NamedTuple):
     peers: dict[str, Peer]
     targets: tuple[float, float]
     """How many times sooner `auto` is to be than one host, and than the best other peer."""
+    halved: frozenset[str] = frozenset()
+    """Peers that are also timed with half their tuned period. Tuned to a single round, they would
+    train on after the target on a seed that reaches it sooner."""
 
 
 DDP, ACCELERATE, TORCHFT = (
@@ -121,6 +124,7 @@ SCENARIOS = {
             DDP: Peer("bf16", 16),
         },
         targets=(1.4, 1.2),
+        halved=frozenset({ACCELERATE}),
     ),
 }
 DELAY = 0.05
@@ -317,6 +321,10 @@ class Contest:
         alone, target = self.tune_one_host()
         settings = {"auto": Setting("auto"), "one host": alone}
         settings |= {name: self.tune(peer, alone.lr, target) for name, peer in peers.items()}
+        for name in scenario.halved & peers.keys():
+            half = settings[name]._replace(period=settings[name].period // 2)
+            settings[f"{name}, rounds half as long"] = half
+        others = list(settings)[2:]
         settings |= {method: Setting(method) for method in options.also}
         runs = [
             {k: self.train(x, seed, target, 2 * scenario.samples) for k, x in settings.items()}
@@ -327,7 +335,7 @@ class Contest:
             return
         for loss in (target, round(target + 0.03, 2)):
             show(runs, settings, loss, "auto")
-        medians = {name: statistics.median(ratios_of(runs, name, "auto", target)) for name in peers}
+        medians = {x: statistics.median(ratios_of(runs, x, "auto", target)) for x in others}
         rivals = ["one host", *sorted(medians, key=medians.__getitem__)[:1]]
         print()
         for name, least in zip(rivals, scenario.targets, strict=False):

@@ -5,9 +5,7 @@ Every framework trains on the same batches in the same order, with accumulation 
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import io
 import itertools
 import time
 import warnings
@@ -263,6 +261,22 @@ def test_methods_equal_the_plain_loop_show_one_model_and_resume(tmp_path):
     on_two_hosts(every_method, str(tmp_path))
 
 
+def with_adam(folder, shown_every, resume):
+    """The choice of `auto` and the weights, where the Trainer evaluates and saves so often."""
+    from transformers import TrainerCallback
+
+    class SaveOnce(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_save |= state.global_step == 11
+
+    more = {"max_steps": 2 * STEPS, "eval_steps": shown_every, "save_steps": shown_every}
+    trainer = trainer_for("auto", folder, {"steps": 400}, **more)
+    trainer.optimizer = torch.optim.AdamW(trainer.model.layers.parameters(), 0.01)
+    trainer.add_callback(SaveOnce())
+    trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-11")
+    return trainer.callback_handler.callbacks[-1].hook.method, weights(trainer.model)
+
+
 def auto(folder):
     global SAVED_AT
     SAVED_AT, links = 9, []  # after the choice
@@ -279,13 +293,11 @@ def auto(folder):
         assert weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", True)[0]) == whole, name
     links.append(20.0)  # so few steps that they hide the exchange
     for resume in (False, True):
-        trainer = trainer_for("auto", f"{folder}/streamed", {"steps": 400}, max_steps=2 * STEPS)
-        trainer.optimizer = torch.optim.AdamW(trainer.model.layers.parameters(), 0.01)
-        with contextlib.redirect_stderr(io.StringIO()) as said:
-            trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
-        assert ("merge=" in said.getvalue()) == (tw.rank() == 0), said.getvalue()
-        whole = whole if resume else weights(trainer.model)
-        assert all_gathered(weights(trainer.model)) == [whole] * 2
+        method, found = with_adam(f"{folder}/streamed", 400, resume)
+        assert method.merge == "keep"
+        whole = whole if resume else found
+        assert all_gathered(found) == [whole] * 2
+    assert 10 % with_adam(f"{folder}/aligned", 10, False)[0].every == 0
     _auto.Chooser._busy = busy
     links.append(0.0)
     trainer = trainer_for("auto", f"{folder}/unequal", max_steps=2 * STEPS)

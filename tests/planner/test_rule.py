@@ -121,6 +121,23 @@ def test_rounds_by_speed_are_longer_where_the_times_of_steps_vary():
     assert varying.every > steady.every
 
 
+def test_rounds_end_where_the_script_evaluates_and_saves():
+    at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1000)
+    assert advise(at).best.method == "streaming"  # its models are never equal
+    assert advise(replace(at, shown_every=(1000,))).best == advise(at).best
+    aligned = advise(replace(at, shown_every=(50, 100))).best
+    assert (aligned.method, aligned.every) == ("localsgd", 50)
+
+
+def test_an_evaluation_inside_a_round_costs_one_full_exchange():
+    def step_time(*shown_every):
+        found = options_for(replace(LORA, exchange=40.0, steps=1000, shown_every=shown_every))
+        return next(x.step_time for x in found if x.spec == "localsgd:every=20")
+
+    # Of the steps 30, 60, 90 ... every second one ends a round.
+    assert step_time(30, 90) - step_time() == pytest.approx(40 / 60)
+
+
 def test_local_steps_of_adam_are_scaled_and_those_of_sgd_are_not():
     for at in (SCRATCH, LORA, replace(SCRATCH, fine_tune=True)):
         assert advise(at).best.settings["lr_scale"] == 1.4

@@ -35,6 +35,7 @@ from thinwire.units import format_size
 try:
     import accelerate  # noqa: F401
     from transformers import Trainer, TrainerCallback, __version__
+    from transformers.trainer_utils import has_length
 except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
 
@@ -137,7 +138,7 @@ class _RankEvents(TrainerCallback):
             _resume(trainer, hook, Path(checkpoint), loader)
         if hook.comm.size > 1 and not hook.comm.rank:
             _warn_of_broadcast(trainer)
-        hook.expect(state.max_steps, pacing_hint(loader))
+        hook.expect(state.max_steps, pacing_hint(loader), _shown_every(args, state, loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
@@ -206,6 +207,14 @@ class _RankEvents(TrainerCallback):
             self._paced.leave()
         if self.hook is not None:
             self.hook.close(keep_state=keep_state)
+
+
+def _shown_every(args: Any, state: Any, loader: Any) -> list[int]:
+    """Steps between the Trainer's evaluations, and between its checkpoints, where it has them."""
+    epoch = -(-len(loader) // args.gradient_accumulation_steps) if has_length(loader) else 0
+    kinds = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+    periods = (steps if how == "steps" else epoch * (how == "epoch") for how, steps in kinds)
+    return [int(each) for each in periods if each]
 
 
 def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> None:

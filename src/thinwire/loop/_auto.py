@@ -62,6 +62,7 @@ class Chooser:
         self.pending = self._comm.size > 1
         self.pacing_hint = "write the loop with tw.rounds()"
         self.speeds: Sequence[float] = ()
+        self.shown_every: Sequence[int] = ()
         self._gather = self._first.control.gather("auto")
         self._apart = self._checked = self._in_step = False
         self._stepped: set[Loop] = set()
@@ -174,18 +175,18 @@ class Chooser:
             self._weights = size_of_weights(first.model)
         rate = max(peak_rate(loop.optimizer) for loop in self._loops)
         own = [seconds, _spare_memory(), self._length(), self.pacing_hint, rate, self._weights]
-        told = self._gather.share(own)
+        told = self._gather.share([*own, list(self.shown_every)])
         if len(told) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, rates, weights = zip(*told, strict=True)
+        times, spare, lengths, hints, rates, weights, shown = zip(*told, strict=True)
         numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
         comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
         if self._links is None:
             latency, exchange = time_all_reduce(comm, nbytes)
             # A stall in this probe must not make the link between the hosts seem free.
             inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
-            self._links = latency, exchange, _time_byte(comm), inside
+            self._links = latency, exchange, _time_byte(comm, 4 * numel), inside
         situation = Situation(
             step_times=tuple(max(each, 1e-9) for each in times),
             num_params=numel,
@@ -205,6 +206,7 @@ class Chooser:
             hosts=comm.hosts,
             inside=self._links[3],
             varying=not comm.simulated,
+            shown_every=tuple(shown[0]),
         )
         return situation, min(spare) / numel
 
@@ -274,9 +276,10 @@ def _time_inside(comm: Comm, nbytes: int) -> float:
     return _slowest(comm, max(seconds - latency, 0.0))
 
 
-def _time_byte(comm: Comm) -> float:
-    """Seconds in which the slowest host reads a byte of its memory. Blocks."""
-    x, times = torch.ones(1 << 20, device="cpu"), []
+def _time_byte(comm: Comm, nbytes: int) -> float:
+    """Seconds in which the slowest host reads a byte of a vector of `nbytes`, which may be too
+    large for the processor's cache. Blocks."""
+    x, times = torch.ones(min(max(nbytes // 4, 1 << 20), 1 << 25), device="cpu"), []
     for _ in range(3):
         began = comm.now()
         x.sum()

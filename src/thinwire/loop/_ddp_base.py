@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Self, TypeAlias
 
 from torch import nn
@@ -71,10 +71,12 @@ class AbstractHook(ABC):
         """The method at work; under `auto` it changes during the first steps."""
         return self.loops[0].method if self.loops else self._method
 
-    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
+    def expect(
+        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
+    ) -> None:
         """See `Loop.expect`."""
         if self.loops:
-            self.loops[0].expect(steps, pacing_hint)
+            self.loops[0].expect(steps, pacing_hint, shown_every)
         else:
             self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
             self._cautions.length(steps)

@@ -78,11 +78,13 @@ class Choosing(Protocol):
         pending: whether the method may still change.
         pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
         speeds: each rank's steps a second, as timed for the choice; empty if there was none.
+        shown_every: steps between the script's evaluations, and between its checkpoints.
     """
 
     pending: bool
     pacing_hint: str
     speeds: Sequence[float]
+    shown_every: Sequence[int]
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""
@@ -244,12 +246,15 @@ class Loop:
             if self.comm.rank == 0:
                 tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
 
-    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
-        """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
+    def expect(
+        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
+    ) -> None:
+        """Learn the training's length, whether it can go by speed, and when it needs one model on
+        all ranks (see `Choosing`)."""
         self.length = int(steps) if 0 < steps < float("inf") else 0
         self.cautions.length(steps)
         if self.chooser is not None and pacing_hint is not None:
-            self.chooser.pacing_hint = pacing_hint
+            self.chooser.pacing_hint, self.chooser.shown_every = pacing_hint, shown_every
 
     def choose(self) -> None:
         """Let `auto` settle this step's method, before the gradient is touched. May block."""

@@ -59,6 +59,7 @@ class Situation:
         hosts: a number for the host of each machine, here a rank; None: each is its own.
         inside: the part of `exchange` that sums and spreads inside the hosts.
         varying: whether the times of steps vary, as they do on real machines.
+        shown_every: steps between the script's evaluations, and between its checkpoints.
     """
 
     step_times: tuple[float, ...]
@@ -78,6 +79,7 @@ class Situation:
     hosts: tuple[int, ...] | None = None
     inside: float = 0.0
     varying: bool = False
+    shown_every: tuple[int, ...] = ()
 
     @property
     def ranks_of_hosts(self) -> tuple[int, ...]:
@@ -288,6 +290,8 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
         shown = every / at.steps if at.steps else 0.0
         cover = compute * settings["delay"] * _FRAGMENTS / every
         hidden = min((latency + transfer) * (1 - shown), cover)
+    if method != "ssgd":
+        transfer += at.exchange * _averagings(at, 0 if method == "streaming" else every)
     return Option(
         method=method,
         settings=settings,
@@ -299,6 +303,14 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
         hidden=hidden,
         sent=(hosts * sent * exchanges + 2 * (size - hosts) * dense * inside) / size,
     )
+
+
+def _averagings(at: Situation, every: int) -> float:
+    """How often in a step the script evaluates or saves while the ranks' models differ, which
+    takes a full exchange. They are equal after `every` steps, or never if that is 0."""
+    periods = {each for each in at.shown_every if each < (at.steps or math.inf)}
+    own = (each for each in periods if all(each % other for other in periods - {each}))
+    return sum(1 / each - (1 / math.lcm(each, every) if every else 0) for each in own)
 
 
 def _exchange(
