@@ -62,7 +62,7 @@ def _panel(left: int, machines: int) -> Iterator[str]:
                 f'<rect x="{x + 1}" y="{y + 1}" width="{CELL_WIDTH - 2}" '
                 f'height="{CELL_HEIGHT - 2}" rx="3" fill="{COLOURS[choice]}"/>'
             )
-            yield _text(middle, y + 17, "one machine" if choice == "alone" else choice, 11)
+            yield _text(middle, y + 17, "1 machine" if choice == "alone" else choice, 11)
             yield _text(middle, y + 37, f"{max(advice.speedup, 1):.1f}×", 17, "bold")
             if best.every > 1:
                 yield _text(middle, y + 53, f"every {best.every}", 10)
