@@ -11,7 +11,7 @@ import torch
 
 from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
-from thinwire.errors import InputError
+from thinwire.errors import InputError, check_choices
 from thinwire.methods.background import Reader, start_sum_in_pieces, start_sum_with_feedback
 from thinwire.methods.base import (
     LONGER,
@@ -102,8 +102,7 @@ class StreamingDiLoCo(Method):
             raise InputError(f"mixing = {self.mixing}: at least 0 and below 1 is needed")
         if self.bits not in (4, 32):
             raise InputError(f"bits = {self.bits}; valid: 4, 32")
-        if self.merge not in ("mix", "keep"):
-            raise InputError(f"merge = {self.merge!r}; valid: mix, keep")
+        check_choices(self)
         if self.merge == "keep" and self.mixing != StreamingDiLoCo.mixing:
             raise InputError('mixing has no effect with merge="keep": leave one of them out')
 

@@ -35,7 +35,7 @@ def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:
     >>> moves_little("adamw", 5e-5, 200, 0.13), moves_little("adamw", 1e-3, 200, 0.05)
     (True, False)
     """
-    return "adam" in optimizer and 0 < rate * steps < _LITTLE * size
+    return 0 < relative_rate(optimizer, rate, size) * steps < _LITTLE
 
 
 def relative_rate(optimizer: str, rate: float, size: float) -> float:

@@ -210,11 +210,11 @@ def _rounds(
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
         equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
-        streamed = {"delay": every // (2 * _FRAGMENTS), "merge": "keep"}
-        delay = streamed if method == "streaming" else {}
+        if method == "streaming":
+            own = {"delay": every // (2 * _FRAGMENTS), "merge": "keep", **own}
         forms = _NARROW if method in ("localsgd", "diloco") else ()
         for bits in ({}, *({"up": form, "down": form} for form in forms)):
-            settings = {"every": every, **delay, **own, **levels, **bits}
+            settings = {"every": every, **own, **levels, **bits}
             option = replace(_timed(at, method, settings), **equal)
             yield option
             if at.by_speed and method != "streaming" and not levels:
@@ -256,7 +256,7 @@ def _suits(at: Situation, method: str, every: int, settings: Mapping[str, float]
         return rounds >= 1
     momentum, density = settings.get("outer_momentum", 0), settings.get("density", 1)
     if momentum and at.rate > 1.25 * max(each.rate or math.inf for each in at.tables):
-        return False  # at such rates it cost an autoencoder 3 to 7 % even in the shortest rounds
+        return False  # at twice its rate, momentum cost an autoencoder 2 % in rounds of 8 steps
     fewest = 2.5 if at.adapters or at.fine_tune else 4
     return rounds >= max(fewest, 2 / (1 - momentum), 2.5 / density)
 
