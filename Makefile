@@ -11,7 +11,7 @@ READY := $(VENV)/.ready
 TORCH ?= auto
 CPU_INDEX ?= https://download.pytorch.org/whl/cpu
 GPU := $(wildcard /dev/nvidiactl /dev/dxg)
-WANTS_CPU_auto := test -z "$(GPU)" && ! $(PIP) config list | grep -qE 'index|find-links'
+WANTS_CPU_auto := test -z "$(GPU)" && ! $(PIP) config list | grep -E 'index|find-links' >/dev/null
 WANTS_CPU_cpu := true
 WANTS_CPU_default := false
 WANTS_CPU := $(or $(WANTS_CPU_$(TORCH)),$(error TORCH=$(TORCH); allowed: auto, cpu, default))
@@ -86,6 +86,6 @@ $(RUNTIME): requirements.txt pyproject.toml
 
 # torchvision only imports beside the build of torch that it was made for.
 $(READY): $(RUNTIME) requirements-dev.txt
-	@if $(PIP) list --format freeze | grep -q '^torch==.*+cpu'; then $(INSTALL_CPU) torchvision; fi
+	@if $(PIP) list --format freeze | grep '^torch==.*+cpu' >/dev/null; then $(INSTALL_CPU) torchvision; fi
 	$(PIP) install -r requirements.txt -r requirements-dev.txt
 	@touch $@
