@@ -93,8 +93,8 @@ def support_page() -> str:
 
 def _methods() -> str:
     """Which method runs where, by the rules that refuse it."""
-    from thinwire.loop._ddp_buckets import by_buckets
-    from thinwire.loop._refuse import why_not_in_loops
+    from thinwire.loop.core._refuse import why_not_in_loops
+    from thinwire.loop.hooks._buckets import by_buckets
     from thinwire.methods import METHODS
 
     methods = {name: cls() for name, cls in METHODS.items()}

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import thinwire as tw
 from thinwire.errors import InputError
 from thinwire.loop import checkpoint
-from thinwire.loop._running import running
+from thinwire.loop.core._running import running
 from thinwire.run.script import Scripting, run_script
 from thinwire.testing.processes import Ended, run_processes
 

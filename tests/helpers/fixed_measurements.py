@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from unittest import mock
 
-from thinwire.loop import _auto
+from thinwire.loop.core import _auto
 from thinwire.planner.rule import advise
 
 

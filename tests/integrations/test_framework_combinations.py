@@ -25,7 +25,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop._refuse import why_not_in_loops
+from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.methods import METHODS
 
 loops = SimpleNamespace(

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.loop import _auto
-from thinwire.loop._refuse import why_not_in_loops
+from thinwire.loop.core import _auto
+from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.methods import METHODS, load_method
 from thinwire.testing.processes import run_processes
 

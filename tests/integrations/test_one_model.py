@@ -35,7 +35,8 @@ from torch import nn
 from torch import save as imported_save
 
 import thinwire as tw
-from thinwire.loop import _ddp_checkpoints, _ddp_group, _ddp_mean
+from thinwire.loop.hooks import _checkpoints, _group
+from thinwire.loop.shared import _mean
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
 
@@ -150,7 +151,7 @@ def too_late():
 
     with said() as told, pytest.MonkeyPatch.context() as patch:
         script.train(10, save_late)
-        patch.setattr(_ddp_mean, "_PATIENCE", 0.0)
+        patch.setattr(_mean, "_PATIENCE", 0.0)
         if tw.rank() == 0:
             torch.save(script.model.state_dict(), "own10")
             store.set("written", "")
@@ -245,7 +246,7 @@ def resumes_on_every_host():
 
     from thinwire.integrations.transformers import last_checkpoint
 
-    _ddp_group._PIECE = 5000
+    _group._PIECE = 5000
     saving, unbroken = {"save_strategy": "steps", "save_steps": 3}, trained()
     trained(max_steps=6, **saving, output_dir="each", save_on_each_node=True)
     with said() as told:
@@ -378,7 +379,7 @@ def test_a_trainer_resumes_and_ends_with_one_model_and_one_scale(tmp_path):
 def lightning_resumes_from_rank_0s_file():
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    _ddp_checkpoints._PIECE = 500
+    _checkpoints._PIECE = 500
     for resume in ("last", "saved/last.ckpt"):
         shutil.rmtree("saved", ignore_errors=True)
         fitted([ModelCheckpoint("saved", save_last=True)], max_steps=6)

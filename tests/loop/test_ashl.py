@@ -14,7 +14,7 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.loop import pacing
-from thinwire.loop._running import running_loop
+from thinwire.loop.core._running import running_loop
 from thinwire.methods.ashl import _Rule
 from thinwire.methods.meetings import Meetings, Place, numbers_of
 from thinwire.report import read_record, render

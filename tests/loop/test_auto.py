@@ -13,8 +13,9 @@ import torch
 
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.loop import _auto, pacing
-from thinwire.loop._running import running
+from thinwire.loop import pacing
+from thinwire.loop.core import _auto
+from thinwire.loop.core._running import running
 from thinwire.measure.host import memory_facts
 from thinwire.methods import LocalSGD, StreamingDiLoCo
 from thinwire.planner import quick_cluster

@@ -17,8 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop import _beginning, _loop
-from thinwire.loop._control import disconnect
+from thinwire.loop.core import _loop
+from thinwire.loop.core._control import disconnect
+from thinwire.loop.shared import _equalize
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -43,7 +44,7 @@ def disconnect_together(folder, comm, error):
 
 
 def started(rank, size, folder):
-    _beginning._PIECE, found = 16_000, []
+    _equalize._PIECE, found = 16_000, []
     for differs in (False, rank == 2):
         model, said = network(), io.StringIO()
         model[0].weight.data = (model[0].weight.data + differs).T.contiguous().T

@@ -15,7 +15,7 @@ from torch import nn
 import thinwire as tw
 from thinwire._base.flat import FiniteLayers, Flat
 from thinwire.errors import NonFiniteError
-from thinwire.loop._refuse import why_not_in_loops
+from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import METHODS, SSGD, GTopK, TopK
 from thinwire.testing.processes import run_processes

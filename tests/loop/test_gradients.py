@@ -13,7 +13,7 @@ from torch.nn.utils import clip_grad_norm_
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.loop._running import running_loop
+from thinwire.loop.core._running import running_loop
 from thinwire.testing.processes import run_processes
 
 AREA = "The training step"

@@ -14,8 +14,8 @@ from torch import nn
 
 import thinwire as tw
 from thinwire._base.flat import for_mean
-from thinwire.loop._local_files import LocalModelWarning
-from thinwire.loop._running import running_loop
+from thinwire.loop.core._running import running_loop
+from thinwire.loop.shared._local_files import LocalModelWarning
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]

@@ -18,7 +18,7 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.errors import InputError, PeerDiedError
-from thinwire.loop._recording import Counted, counters
+from thinwire.loop.record._recording import Counted, counters
 from thinwire.report import read_record, render
 from thinwire.testing.processes import run_processes
 from thinwire.wire._address import interface_of
@@ -234,7 +234,9 @@ def test_a_training_ends_well_whatever_that_observes_it_breaks(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     by = BrokenWriter if name == "event_writer" else None
-    monkeypatch.setattr(f"thinwire.loop._recording.{name}", (lambda _: by()) if by else broken)
+    monkeypatch.setattr(
+        f"thinwire.loop.record._recording.{name}", (lambda _: by()) if by else broken
+    )
     train(12, record=tmp_path, progress=True, tensorboard=tmp_path if by else None)
     assert read_record(tmp_path).runs[0].status == "ok"
     told = capsys.readouterr().err

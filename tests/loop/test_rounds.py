@@ -10,7 +10,7 @@ from scipy.fft import dctn, idctn
 from torch import nn
 
 import thinwire as tw
-from thinwire.loop._refuse import warn_of_lora
+from thinwire.loop.core._refuse import warn_of_lora
 from thinwire.methods import build_method
 
 GRADIENTS = torch.randn(12, 4, 8, generator=torch.Generator().manual_seed(0))

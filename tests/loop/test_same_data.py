@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import thinwire as tw
-from thinwire.loop._data_checks import SameData, UnequalDataWarning
+from thinwire.loop.data._checks import SameData, UnequalDataWarning
 from thinwire.testing.processes import run_processes
 
 DATA = TensorDataset(torch.arange(64.0).view(32, 2), torch.ones(32, 1))

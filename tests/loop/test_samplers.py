@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import thinwire as tw
-from thinwire.loop._data_checks import SameOrder
+from thinwire.loop.data._checks import SameOrder
 
 ROWS = torch.randn(16, 3)
 

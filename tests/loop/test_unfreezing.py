@@ -11,8 +11,8 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.loop._refuse import check
-from thinwire.loop._running import running_loop
+from thinwire.loop.core._refuse import check
+from thinwire.loop.core._running import running_loop
 from thinwire.testing.processes import run_processes
 
 STEPS, AT = 8, 4

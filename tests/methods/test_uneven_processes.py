@@ -16,7 +16,7 @@ from torch import nn
 import thinwire as tw
 from thinwire._base.flat import digest
 from thinwire.errors import InputError
-from thinwire.loop._refuse import check_method
+from thinwire.loop.core._refuse import check_method
 from thinwire.methods import build_method
 from thinwire.report import read_record
 from thinwire.run.real import Running, run_here

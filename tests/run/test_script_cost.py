@@ -35,7 +35,7 @@ SCRIPT = """
 import json, types, torch, thinwire as tw
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from thinwire.loop._running import running
+from thinwire.loop.core._running import running
 
 class Foreign(nn.Linear):
     def forward(self, x):

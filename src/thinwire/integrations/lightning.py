@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
-from thinwire.loop._ddp_base import AbstractHook, Part
-from thinwire.loop._ddp_checkpoints import KEY, gather_parts
-from thinwire.loop._ddp_files import complete_file
-from thinwire.loop._ddp_group import end_with_one_model
-from thinwire.loop._ddp_waits import between_rounds
-from thinwire.loop._wrappers import keep_frozen, release_frozen, replaced
 from thinwire.loop.ddp import HookSettings
+from thinwire.loop.hooks._base import AbstractHook, Part
+from thinwire.loop.hooks._checkpoint_files import complete_file
+from thinwire.loop.hooks._checkpoints import KEY, gather_parts
+from thinwire.loop.hooks._group import end_with_one_model
+from thinwire.loop.hooks._waits import between_rounds
+from thinwire.loop.hooks._wrappers import keep_frozen, release_frozen, replaced
 from thinwire.methods import Method
 
 try:

@@ -16,18 +16,23 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop._data_checks import warn_of_unequal
-from thinwire.loop._ddp_base import open_hooks
-from thinwire.loop._extras import Randomness, has_state, inner, restore, state_of
-from thinwire.loop._local_files import holds_shared_model, when_to_save
-from thinwire.loop._loop import Loop
-from thinwire.loop._running import running, running_loop
-from thinwire.loop._settings import apply_settings, ignored_arguments, note_settings, settings_of
-from thinwire.loop._states import State
-from thinwire.loop._stats import own_grads
+from thinwire.loop.core._extras import Randomness, has_state, inner, restore, state_of
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running, running_loop
+from thinwire.loop.core._settings import (
+    apply_settings,
+    ignored_arguments,
+    note_settings,
+    settings_of,
+)
+from thinwire.loop.core._states import State
+from thinwire.loop.data._checks import warn_of_unequal
+from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
+from thinwire.loop.record._stats import own_grads
 from thinwire.loop.sharding import ShardedLoader
+from thinwire.loop.shared._local_files import holds_shared_model, when_to_save
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.frozen import listed, unwrapped
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping

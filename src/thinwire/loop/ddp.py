@@ -14,22 +14,22 @@ from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._control import Control
-from thinwire.loop._data_checks import divided_data, warn_of_unequal
-from thinwire.loop._ddp_base import AbstractHook, close_hooks, open_hooks
-from thinwire.loop._ddp_buckets import (
+from thinwire.loop.core._control import Control
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.core._refuse import refuse_sharded
+from thinwire.loop.data._checks import divided_data, warn_of_unequal
+from thinwire.loop.hooks._base import AbstractHook, close_hooks, open_hooks
+from thinwire.loop.hooks._buckets import (
     DDPHook,
     bucket_hook,
     by_buckets,
     open_hook,
     refuse_other_hook,
 )
-from thinwire.loop._ddp_checkpoints import KEY, ScriptCheckpoints
-from thinwire.loop._ddp_loop import LoopHook
-from thinwire.loop._hooks import add_forward_pre_hook
-from thinwire.loop._optimizer import optimized
-from thinwire.loop._refuse import refuse_sharded
-from thinwire.loop._wrappers import (
+from thinwire.loop.hooks._checkpoints import KEY, ScriptCheckpoints
+from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._wrappers import (
     ddp_in,
     optimizers_of,
     ranks_of,

@@ -20,10 +20,10 @@ import torch
 from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
-from thinwire.loop._loop import Loop
-from thinwire.loop._running import ended, running, running_loops
-from thinwire.loop._states import State
-from thinwire.loop._stats import Stats, together
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import ended, running, running_loops
+from thinwire.loop.core._states import State
+from thinwire.loop.record._stats import Stats, together
 
 
 def exchange(optimizer: torch.optim.Optimizer | None = None) -> None:

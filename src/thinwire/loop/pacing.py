@@ -11,11 +11,11 @@ from typing import Any
 
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
-from thinwire.loop._ddp_base import open_hooks
-from thinwire.loop._loop import Loop
-from thinwire.loop._running import running_loops
-from thinwire.loop._settings import settings_of
-from thinwire.loop._wrappers import alive, replaced, unwrapped
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running_loops
+from thinwire.loop.core._settings import settings_of
+from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.hooks._wrappers import alive, replaced, unwrapped
 from thinwire.loop.launch import current_launch
 from thinwire.methods.meetings import Place
 from thinwire.worker.batches import split_batch

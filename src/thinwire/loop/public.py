@@ -16,15 +16,10 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.loop._auto import Chooser
-from thinwire.loop._control import connect_ranks
-from thinwire.loop._ddp_base import close_hooks, open_hooks
-from thinwire.loop._ddp_saving import end_last_watch
-from thinwire.loop._journal import Asked, Journal, VirtualSink, asked
-from thinwire.loop._local_files import watch_local_files
-from thinwire.loop._loop import Loop
-from thinwire.loop._one_model import keep_one_model
-from thinwire.loop._refuse import (
+from thinwire.loop.core._auto import Chooser
+from thinwire.loop.core._control import connect_ranks
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._refuse import (
     Unexchanged,
     check,
     check_free,
@@ -34,10 +29,15 @@ from thinwire.loop._refuse import (
     sparse_parameters,
     warn_of_lora,
 )
-from thinwire.loop._running import Ended, at_exit, ended, running, running_loop
-from thinwire.loop._steps import rules_for
+from thinwire.loop.core._running import Ended, at_exit, ended, running, running_loop
+from thinwire.loop.core._steps import rules_for
 from thinwire.loop.gradients import watch_gradients
+from thinwire.loop.hooks._base import close_hooks, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
+from thinwire.loop.record._journal import Asked, Journal, VirtualSink, asked
+from thinwire.loop.shared._files import end_last_watch
+from thinwire.loop.shared._local_files import watch_local_files
+from thinwire.loop.shared._model import keep_one_model
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
@@ -296,7 +296,7 @@ def _start_journal(
     if not wanted.anything:
         return
     # What reports are made of takes half a second to load.
-    from thinwire.loop._recording import RankSink, RootSink, run_line
+    from thinwire.loop.record._recording import RankSink, RootSink, run_line
 
     if comm.rank:
         sink = RankSink(wanted, comm, loop.flat)

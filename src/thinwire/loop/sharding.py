@@ -28,10 +28,16 @@ from torch.utils.data import (
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._data_checks import sharded_loaders
-from thinwire.loop._generators import Generators, States
-from thinwire.loop._loaders import Division, check_undivided, is_plain, order_generators, tell_epoch
-from thinwire.loop._position import Cursor, Pass, Position
+from thinwire.loop.core._generators import Generators, States
+from thinwire.loop.data._checks import sharded_loaders
+from thinwire.loop.data._loaders import (
+    Division,
+    check_undivided,
+    is_plain,
+    order_generators,
+    tell_epoch,
+)
+from thinwire.loop.data._position import Cursor, Pass, Position
 from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest

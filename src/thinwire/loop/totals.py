@@ -16,16 +16,16 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.errors import InputError
-from thinwire.loop._control import Control
-from thinwire.loop._data_checks import warn_of_unequal
-from thinwire.loop._ddp_base import open_hooks
-from thinwire.loop._generators import Generators
-from thinwire.loop._journal import num_samples
-from thinwire.loop._loaders import Division, check_undivided, is_plain, made_generators
-from thinwire.loop._one_model import shared_model
-from thinwire.loop._running import running
+from thinwire.loop.core._control import Control
+from thinwire.loop.core._generators import Generators
+from thinwire.loop.core._running import running
+from thinwire.loop.data._checks import warn_of_unequal
+from thinwire.loop.data._loaders import Division, check_undivided, is_plain, made_generators
+from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.public import rank, size
+from thinwire.loop.record._journal import num_samples
 from thinwire.loop.sharding import ShardedLoader
+from thinwire.loop.shared._model import shared_model
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_fingerprint
 

@@ -24,11 +24,11 @@ from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.passes import step_bytes
 from thinwire._base.torch_internals import SIMULATED_DDP, find, overwrite, patch, require
 from thinwire.errors import InputError
-from thinwire.loop._cost import ForwardCost
-from thinwire.loop._ddp_base import open_hooks
-from thinwire.loop._journal import Journal, VirtualSink
-from thinwire.loop._running import running
+from thinwire.loop.core._running import running
 from thinwire.loop.ddp import open_hook
+from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.record._cost import ForwardCost
+from thinwire.loop.record._journal import Journal, VirtualSink
 from thinwire.methods import SSGD
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm, Session

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from thinwire import collectives
 from thinwire._base.torch_internals import overwrite
 from thinwire.errors import ThinwireError
-from thinwire.loop._cost import charging_backward
+from thinwire.loop.record._cost import charging_backward
 from thinwire.run._ddp import replace_reducer
 from thinwire.wire.virtual.remote import RemoteComm, Session
 

@@ -22,9 +22,9 @@ from thinwire._base.importing import when_imported
 from thinwire._base.torch_internals import DDP_IGNORED, patch
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop import ddp_hook, keep_frozen, log
-from thinwire.loop._ddp_base import open_hooks
-from thinwire.loop._ddp_checkpoints import watch_loads
-from thinwire.loop._wrappers import optimizers_of
+from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.hooks._checkpoints import watch_loads
+from thinwire.loop.hooks._wrappers import optimizers_of
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import load_method
 from thinwire.run._frameworks import LIGHTNINGS
@@ -71,8 +71,10 @@ def _add_to_transformers(module: Any) -> None:
 
     @functools.wraps(train)
     def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        integration = _give_callback("transformers", trainer.callback_handler.callbacks)
-        return integration.resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
+        from thinwire.integrations.transformers._callback import resuming
+
+        _give_callback("transformers", trainer.callback_handler.callbacks)
+        return resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
 
     def scoring(plain: Callable[..., Any]) -> Callable[..., Any]:
         """A score before the training must have the scale of those after it."""

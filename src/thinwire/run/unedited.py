@@ -21,8 +21,8 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import overwrite
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
-from thinwire.loop._ddp_base import close_hooks
-from thinwire.loop._running import running
+from thinwire.loop.core._running import running
+from thinwire.loop.hooks._base import close_hooks
 from thinwire.loop.public import choose_method, end_loops
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._imposed import impose

@@ -29,11 +29,11 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.torch_internals import CLIP, find, inner_schedulers, mark_stepped, patch
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.loop._hooks import add_forward_pre_hook
-from thinwire.loop._loaders import order_generators, tell_epoch
-from thinwire.loop._loop import Loop
-from thinwire.loop._optimizer import Takeover, optimized
-from thinwire.loop._wrappers import replaced
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._optimizer import Takeover, optimized
+from thinwire.loop.data._loaders import order_generators, tell_epoch
+from thinwire.loop.hooks._wrappers import replaced
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.runtime import Runner

@@ -18,8 +18,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import thinwire.loop as tw
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop._loop import Loop
-from thinwire.loop._wrappers import alive
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.hooks._wrappers import alive
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.loop.pacing import _schedulers_of
 from thinwire.loop.public import begin_loops, end_loops

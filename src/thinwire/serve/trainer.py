@@ -14,8 +14,8 @@ from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallbac
 from transformers.trainer_utils import has_length
 
 from thinwire.errors import InputError
-from thinwire.integrations.transformers import _caller
-from thinwire.loop._wrappers import refresh_scaled_steps, replaced, unwrapped
+from thinwire.integrations.transformers._callback import _caller
+from thinwire.loop.hooks._wrappers import refresh_scaled_steps, replaced, unwrapped
 from thinwire.loop.public import end_loops
 from thinwire.serve.facts import trainer_facts
 from thinwire.serve.pacing import Pacing, Training

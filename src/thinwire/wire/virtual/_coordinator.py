@@ -23,7 +23,7 @@ class Shared(NamedTuple):
 
 
 class _Progress(NamedTuple):
-    """How far a rank is, see `loop/_unequal_lengths.py`."""
+    """How far a rank is, see `loop/core/_unequal_lengths.py`."""
 
     ended: bool
     step: int

@@ -1,0 +1,315 @@
+"""`ThinwireCallback`: has a Trainer train by a method."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import math
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from thinwire._process_groups import watch_process_groups
+from thinwire.errors import InputError
+from thinwire.integrations.transformers._checkpoints import (
+    agreed_checkpoint,
+    remove_orphans,
+    tell_of_other_place,
+)
+from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
+from thinwire.integrations.transformers._steps import TrainerSteps
+from thinwire.loop.core._control import Control
+from thinwire.loop.ddp import HookSettings
+from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._checkpoints import read_parts, write_part
+from thinwire.loop.hooks._group import end_with_one_model
+from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._wrappers import alive, ddp_in, replaced
+from thinwire.loop.launch import current_launch
+from thinwire.methods import Method
+from thinwire.units import format_size
+
+try:
+    import accelerate  # noqa: F401
+    from transformers import Trainer, TrainerCallback, __version__
+    from transformers.trainer_utils import has_length
+except ImportError as error:
+    raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
+
+__all__ = ["ThinwireCallback"]
+
+_PREPARED = "_thinwire_prepared"
+
+
+class ThinwireCallback(TrainerCallback):
+    """Has a Trainer train by a method, in place of DDP's all-reduce.
+
+        Trainer(model, args, train_dataset=data, callbacks=[ThinwireCallback(method="auto")])
+
+    The Trainer evaluates and saves one model that all ranks share, and its checkpoints carry the
+    method's state. Weights that are equal on all hosts are never sent. In one process it changes
+    nothing.
+
+    Args:
+        method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk", and
+            "auto" under `thinwire serve`. A launcher's `--method` takes its place.
+        deadline: seconds that a wait for another rank may take.
+        interface: name or address of the network to use.
+        settings: of the method.
+
+    Raises:
+        InputError: an unknown method or setting.
+    """
+
+    def __init__(
+        self,
+        *,
+        method: str | Method | None = None,
+        deadline: float = 300.0,
+        interface: str | None = None,
+        **settings: Any,
+    ):
+        arguments = {"deadline": deadline, "interface": interface, **settings}
+        if (role := current_launch().role) is not None:
+            self._events = role.trainer_events(self, {"method": method or "auto", **arguments})
+        else:
+            self._events = _RankEvents(self, HookSettings.of(method, **arguments))
+            watch_process_groups(interface)
+
+    @property
+    def hook(self) -> AbstractHook | None:
+        """The hook of the last training; None before the first, and in a served run."""
+        return self._events.hook if isinstance(self._events, _RankEvents) else None
+
+
+def _passed_on(event: str) -> Callable[..., Any]:
+    def method(self: ThinwireCallback, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return getattr(self._events, event)(args, state, control, **kwargs)
+
+    return method
+
+
+for _event in vars(TrainerCallback):
+    if _event.startswith("on_"):
+        setattr(ThinwireCallback, _event, _passed_on(_event))
+
+
+class _RankEvents(TrainerCallback):
+    """What a `ThinwireCallback` does at the Trainer's events, in a rank of a distributed run."""
+
+    def __init__(self, callback: ThinwireCallback, settings: HookSettings):
+        self._callback, self._settings = callback, settings
+        self.hook: AbstractHook | None = None
+        self._paced: PacedTrainer | None = None
+        self._steps: TrainerSteps | None = None
+        self._sharing = contextlib.ExitStack()
+        # `add_callback` tells a callback nothing before the model is wrapped.
+        for trainer in alive("transformers.trainer", "Trainer"):
+            _prepare(trainer)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Prepare the Trainer for what happens before and after the training."""
+        _prepare(_caller()["self"])
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Start the method on the model that the Trainer has just wrapped, or resume it."""
+        caller = _caller()
+        trainer, checkpoint = caller["self"], caller.get("resume_from_checkpoint")
+        self._sharing.close()
+        if self.hook is not None:  # the Trainer tells callbacks of no exception
+            self.hook.leave(InputError("the Trainer has started again after an error"))
+        wrapped = trainer.model_wrapped if ddp_in(trainer.model_wrapped) else trainer.model
+        hook = self.hook = self._settings.begin(wrapped, [trainer.optimizer])
+        self._paced, self._folder = None, Path(trainer._get_output_dir(caller.get("trial")))
+        # Last, to see what the others have asked for.
+        handler, ours = trainer.callback_handler, self._callback
+        handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
+        steps = Control(hook.comm).share(state.global_step, "first step")
+        if len(set(steps)) > 1:
+            raise InputError(
+                f"the ranks resume at different steps, by rank: {steps}. Name the same checkpoint "
+                "on all ranks, or pass resume_from_checkpoint=True for the newest"
+            )
+        loader = kwargs["train_dataloader"]
+        if checkpoint and state.global_step:
+            _resume(trainer, hook, Path(checkpoint), loader)
+        if hook.comm.size > 1 and not hook.comm.rank:
+            _warn_of_broadcast(trainer)
+        hook.expect(state.max_steps, pacing_hint(loader), _shown_every(args, state, loader))
+        auto = bool(hook.loops) and hook.loops[0].chooser is not None
+        if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
+            hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
+        self._steps = TrainerSteps(trainer, hook)
+        may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
+        if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
+            self._paced = PacedTrainer(trainer, hook, loader)
+        if args.eval_on_start:
+            self._sharing.enter_context(hook.shared())
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Give each rank its own model back, and have backward write into the flat vector."""
+        self._sharing.close()
+        if self._steps is not None:
+            self._steps.end_log()
+        for loop in self.hook.loops if self.hook and not self.hook.closed else ():
+            # The Trainer calls the model's `zero_grad`, after which backward allocates anew.
+            if all(param.grad is None for param in loop.flat.params):
+                loop.optimizer.zero_grad()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Give all ranks one model if the Trainer is about to evaluate, save or stop."""
+        if self._paced is not None:
+            self._paced.take_over()
+        if control.should_training_stop:
+            self._close(keep_state=control.should_save or args.save_strategy != "no")
+        elif self.hook is not None and (control.should_evaluate or control.should_save):
+            if control.should_evaluate and hasattr(kwargs.get("optimizer"), "eval"):
+                kwargs["optimizer"].eval()  # a schedule-free one: its weights for evaluating count
+            self._sharing.enter_context(self.hook.shared())
+        elif self._steps is not None and control.should_log:
+            self._steps.log_own_loss()
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """As after a step."""
+        self.on_step_end(args, state, control, **kwargs)
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Add this rank's state to the checkpoint."""
+        if self.hook is not None and not args.save_only_model:
+            write_part(self.hook, self._folder / f"checkpoint-{state.global_step}")
+            if not args.should_save and args.local_process_index == 0:
+                remove_orphans(self._folder, args.save_total_limit)
+
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Put the Trainer's evaluation loss into thinwire's record."""
+        logs = kwargs.get("logs") or {}
+        if self._steps is not None:
+            self._steps.end_log()
+        tested = next((k for k in logs if k.startswith("eval_") and k.endswith("_loss")), None)
+        if "train_runtime" in logs:  # the last event before the best model is loaded
+            self._close()
+        elif self.hook is not None and tested:
+            loss = logs.get("eval_loss", logs[tested])
+            self.hook.log({"loss": loss, "accuracy": math.nan})
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Say goodbye to the other ranks, and check that all of them end with one model."""
+        self._close()
+        if self.hook is not None and self.hook.comm.size > 1:
+            end_with_one_model(self.hook.model)
+
+    def _close(self, keep_state: bool = False) -> None:
+        self._sharing.close()
+        if self._paced is not None:
+            self._paced.leave()
+        if self.hook is not None:
+            self.hook.close(keep_state=keep_state)
+
+
+def _shown_every(args: Any, state: Any, loader: Any) -> list[int]:
+    """Steps between the Trainer's evaluations, and between its checkpoints, where it has them."""
+    epoch = -(-len(loader) // args.gradient_accumulation_steps) if has_length(loader) else 0
+    kinds = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+    periods = (steps if how == "steps" else epoch * (how == "epoch") for how, steps in kinds)
+    return [int(each) for each in periods if each]
+
+
+def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> None:
+    parts = read_parts(hook, checkpoint)
+    if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
+        parts = {}  # another run has left this checkpoint on this host
+    hook.resume(parts, trainer.state.global_step)
+    tell_of_other_place(trainer, loader)
+
+
+def _prepare(trainer: Any) -> None:
+    """Change what a Trainer does outside its callbacks' reach, whenever it has our callback."""
+    if "callback_handler" not in vars(trainer) or vars(trainer).get(_PREPARED):
+        return
+    vars(trainer)[_PREPARED] = True
+    _spare_broadcast(trainer)
+    for name, around in ("train", resuming), ("prediction_step", _predict), ("save_model", _save):
+        setattr(trainer, name, _wrapped(trainer, getattr(trainer, name), around))
+
+
+def _wrapped(trainer: Any, plain: Callable[..., Any], around: Callable[..., Any]) -> Any:
+    @functools.wraps(plain)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
+
+    return call
+
+
+def _ours(trainer: Any) -> bool:
+    return any(isinstance(each, ThinwireCallback) for each in trainer.callback_handler.callbacks)
+
+
+def resuming(trainer: Any, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a Trainer's `train` so that all ranks resume from one checkpoint that each host has."""
+    if trainer.args.world_size > 1 and not ddp_in(trainer.model_wrapped):
+        # After an `evaluate` or `predict`, Accelerate takes the model for prepared and would never
+        # wrap it in DDP.
+        vars(trainer.model).pop("_is_accelerate_prepared", None)
+        trainer.model_wrapped = trainer.model
+    asked = args[0] if args else kwargs.get("resume_from_checkpoint")
+    agreed = agreed_checkpoint(trainer.args.output_dir, asked)
+    if agreed is asked:
+        return train(*args, **kwargs)
+    if args:
+        return train(agreed, *args[1:], **kwargs)
+    return train(**kwargs | {"resume_from_checkpoint": agreed})
+
+
+def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Score as one process would. With `average_tokens_across_devices` the Trainer multiplies a
+    classifier's loss by the number of ranks."""
+    with replaced(trainer.args, average_tokens_across_devices=False):
+        return step(*args, **kwargs)
+
+
+def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Honour `save_on_each_node`. Some versions of `save_pretrained` write on rank 0 only."""
+    with contextlib.ExitStack() as undo:
+        for module in trainer.model.modules() if trainer.args.save_on_each_node else ():
+            if hasattr(type(module), "should_save_on_this_rank"):
+                undo.enter_context(replaced(module, should_save_on_this_rank=bool))
+        return save(*args, **kwargs)
+
+
+def _warn_of_broadcast(trainer: Any) -> None:
+    if "to_kwargs" not in getattr(trainer.accelerator.ddp_handler, "__dict__", ()):
+        size = format_size(sum(param.nbytes for param in trainer.model.parameters()))
+        warnings.warn(
+            f"thinwire: with transformers {__version__}, DDP sends the whole model ({size}) to "
+            "every rank at each start, frozen weights too. With 5.3 or later only weights that "
+            "differ are sent: pip install -U transformers",
+            stacklevel=2,
+        )
+
+
+def _spare_broadcast(trainer: Any) -> None:
+    """Have a Trainer build DDP with `init_sync=False` whenever it has our callback."""
+    handler = getattr(vars(trainer).get("accelerator"), "ddp_handler", None)
+    if handler is None:
+        return
+
+    def to_kwargs() -> dict[str, Any]:
+        with replaced(handler, to_kwargs=None):  # Accelerate passes on all its attributes
+            del handler.to_kwargs
+            plain = handler.to_kwargs()
+        return plain | ({"init_sync": False} if _ours(trainer) else {})
+
+    handler.to_kwargs = to_kwargs
+
+
+def _caller() -> dict[str, Any]:
+    """The variables of the Trainer's method that is calling: callbacks aren't given the Trainer,
+    its wrapped model, or the checkpoint that it resumes from."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(frame.f_locals.get("self"), Trainer):
+            return dict(frame.f_locals)
+        frame = frame.f_back
+    raise InputError("ThinwireCallback works in the callbacks of a Trainer only")

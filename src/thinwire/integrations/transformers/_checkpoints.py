@@ -1,0 +1,121 @@
+"""The checkpoints of Transformers' Trainer on hosts that share no folder."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from thinwire._base.observing import tell
+from thinwire.errors import InputError
+from thinwire.loop.hooks._checkpoint_files import (
+    complete_folder,
+    is_complete,
+    part_name,
+    readable_files,
+)
+from thinwire.loop.hooks._group import group_rank, share
+
+_STATE = "trainer_state.json"
+
+_WEIGHTS = {
+    "model.safetensors", "model.safetensors.index.json", "adapter_model.safetensors",
+    "pytorch_model.bin", "pytorch_model.bin.index.json", "adapter_model.bin",
+}  # fmt: skip
+"""The Trainer loads one of these, from the checkpoint's folder or from an adapter's below it."""
+
+
+def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
+    """The newest checkpoint that a run can resume from, for `resume_from_checkpoint`.
+
+    A host that was killed may have only half of the last one, and without `save_on_each_node` only
+    rank 0 writes the model. A host that lacks files of the checkpoint gets them from one that has
+    them. All ranks call, after `TrainingArguments`.
+
+    Returns:
+        Its path; None where no host has one.
+
+    Raises:
+        InputError: checkpoints were completed, but no host can read the weights of any.
+    """
+    found = {step: readable_files(path) for step, path in _checkpoints(Path(folder)).items()}
+    own = part_name(group_rank())
+    told = share({s: (_STATE in x, _resumable(x), own in x) for s, x in found.items()})
+    whole = sorted({step for each in told for step, (_, able, _) in each.items() if able})
+    if not whole:
+        if saved := sorted({s for each in told for s, (ended, _, _) in each.items() if ended}):
+            raise InputError(
+                f"{folder}: no host can read the weights of the checkpoints at steps {saved}. "
+                "Restore one of them, or remove them to start over"
+            )
+        return None
+    # A rank's own state is written last, and only with all of them does a run resume exactly.
+    exact = [s for s in whole[-2:] if all(s in each and each[s][2] for each in told)]
+    path = Path(folder, f"checkpoint-{max(exact or whole)}")
+    complete_folder(path, _resumable)
+    return str(path)
+
+
+def agreed_checkpoint(output_dir: str, asked: Any) -> Any:
+    """What `Trainer.train` is to resume from, after every host has got it. All ranks call. Blocks.
+
+    Args:
+        output_dir: the Trainer's.
+        asked: this rank's `resume_from_checkpoint`. Scripts find it by `get_last_checkpoint`, which
+            gives each host its newest folder, whatever is in it, or None.
+    """
+    path = Path(asked) if isinstance(asked, str | os.PathLike) else None
+    newest = path is None or [path] == list(_checkpoints(path.parent).values())[-1:]
+    told = share((bool(asked), path and path.name, newest))
+    if len(told) == 1 or not any(resumes for resumes, _, _ in told):
+        return asked
+    folder, names = path.parent if path else Path(output_dir), {name for _, name, _ in told if name}
+    if len(names) == 1 and complete_folder(named := path or folder / min(names), _resumable):
+        return str(named)
+    if not all(newest for _, _, newest in told):  # the ranks' steps are compared later
+        return asked
+    found = last_checkpoint(folder)
+    if found and names and not group_rank():
+        tell(f"{max(names)} is not whole on all hosts, so the run resumes from {found}")
+    return found or asked
+
+
+def _resumable(files: Mapping[str, int]) -> bool:
+    return _STATE in files and any(PurePosixPath(name).name in _WEIGHTS for name in files)
+
+
+def _checkpoints(folder: Path) -> dict[int, Path]:
+    paths = {path.name.removeprefix("checkpoint-"): path for path in folder.glob("checkpoint-*")}
+    return dict(sorted((int(step), path) for step, path in paths.items() if step.isdecimal()))
+
+
+def remove_orphans(folder: Path, keep: int | None) -> None:
+    """On a host where the Trainer neither saves nor removes checkpoints, remove our old files."""
+    for old in list(_checkpoints(folder).values())[:-keep] if keep else ():
+        if not is_complete(old / _STATE):
+            for file in old.glob("thinwire_*.pt"):
+                file.unlink(missing_ok=True)
+
+
+def tell_of_other_place(trainer: Any, loader: Any) -> None:
+    """Say what a resumed Trainer skips or repeats. It takes the checkpoint's steps for steps of
+    today's size, as under DDP, also where the number of ranks or the batch has changed."""
+    args, state = trainer.args, trainer.state
+    try:
+        steps = -(-len(loader) // args.gradient_accumulation_steps)
+    except TypeError:  # a stream
+        return
+    # The last step of an epoch may have fewer batches than the others.
+    epochs, done = divmod(state.global_step, max(steps, 1))
+    place = epochs + done * args.gradient_accumulation_steps / max(len(loader), 1)
+    if state.epoch is None or math.isclose(place, state.epoch, abs_tol=1e-6) or group_rank():
+        return
+    tell(
+        f"the checkpoint had trained {state.epoch:.2f} epochs in its {state.global_step} steps, "
+        f"but with {args.world_size} ranks and today's batch the Trainer resumes at epoch "
+        f"{place:.2f}. It {'skips' if place > state.epoch else 'repeats'} "
+        f"{abs(place - state.epoch):.2f} epochs. To keep the place in the data, keep the product "
+        "of ranks, per_device_train_batch_size and gradient_accumulation_steps as it was"
+    )

@@ -1,0 +1,174 @@
+"""Steps by speed in the Trainer of transformers.
+
+A step of the Trainer stays what it is under DDP: one batch for each rank, and one step of the
+scheduler. So logs, evaluations, checkpoints and epochs come alike on all ranks. But its batches are
+dealt out by speed: a rank takes an optimizer step for each one that it gets, which may be none or
+several. Every sample is still trained on once an epoch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from typing import Any
+
+import torch
+
+from thinwire._base.torch_internals import STEP_SCHEDULED, tree_map_only
+from thinwire.errors import InputError
+from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._wrappers import replaced
+from thinwire.loop.pacing import Pacer
+
+
+def deal(counts: Sequence[int]) -> list[int]:
+    """The rank for each batch of a round, evenly spread. Every rank's last batch is in the round's
+    last step, so that no rank waits in the exchange while another waits in the Trainer's log.
+
+    >>> deal([4, 2]), deal([2, 2])
+    ([0, 0, 1, 0, 0, 1], [0, 1, 0, 1])
+    """
+    due = [(Fraction(k + 1, n), rank) for rank, n in enumerate(counts) for k in range(n)]
+    return [rank for _, rank in sorted(due)]
+
+
+def pacing_hint(loader: Any) -> str:
+    """What the user must change for batches to be dealt out by index; "" if nothing."""
+    shard: Any = getattr(loader, "batch_sampler", None)
+    if type(shard).__name__ == "BatchSamplerShard" and not shard.split_batches:
+        return ""
+    return "use a dataset with a length, without dispatch_batches and split_batches"
+
+
+def _no_step(closure: Any = None) -> None:
+    """In place of the Trainer's own optimizer step."""
+
+
+_no_step.__dict__[STEP_SCHEDULED] = True  # or the scheduler warns that the step was replaced
+
+
+class _AllBatches:
+    """The batch sampler that Accelerate divides among the ranks, noting what it gives."""
+
+    def __init__(self, batches: Any):
+        self._batches = batches
+        self.given: list[list[int]] = []
+
+    def __iter__(self) -> Iterator[list[int]]:
+        self.given = []
+        for indices in self._batches:
+            self.given.append(indices)
+            yield indices
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batches, name)
+
+
+class PacedTrainer:
+    """Takes a Trainer's optimizer steps, once the method goes by speed, until the hook is closed.
+
+    Raises:
+        InputError: data of which a rank can't read the others' batches.
+    """
+
+    def __init__(self, trainer: Any, hook: LoopHook, loader: Any):
+        if hint := pacing_hint(loader):
+            raise InputError(f'pace="speed" deals the batches out by index: {hint}')
+        shard, self._undo, self._active = loader.batch_sampler, hook.undo, False
+        self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]
+        self._pacer = Pacer(hook.loops)
+        self._all = _AllBatches(shard.batch_sampler)
+        self._ranks: list[int] = []
+        self._own: list[Any] = []
+        self._epoch: Any = None
+        self._place = 0
+        self._loss = self._norm = torch.zeros((), device=trainer.args.device)
+        self._samples, self._backward = trainer.get_batch_samples, trainer.training_step
+        self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
+        hook.undo.enter_context(replaced(shard, batch_sampler=self._all))
+        hook.undo.enter_context(replaced(trainer, get_batch_samples=self._fetch))
+        self.take_over()
+
+    def take_over(self) -> None:
+        """Start between two steps, if the method goes by speed by now."""
+        if self._active or not self._loop.method.follows_speed:
+            return
+        trainer, self._active = self._trainer, True
+        for patch in (
+            replaced(trainer, training_step=self._train),
+            replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._norm),
+            replaced(trainer.optimizer, step=_no_step),
+        ):
+            self._undo.enter_context(patch)
+
+    def leave(self) -> None:
+        """The training ends, maybe inside a round."""
+        if self._ranks:
+            self._ranks = []
+            self._pacer.leave_round()
+
+    def _fetch(self, epoch: Any, num_batches: int, device: torch.device) -> Any:
+        if epoch is not self._epoch:
+            args, resumes = self._trainer.args, self._epoch is None
+            passes = args.gradient_accumulation_steps
+            done = self._trainer.state.global_step % -(-len(self._loader) // passes)
+            self._epoch = epoch
+            self._place = done * passes if resumes and not args.ignore_data_skip else 0
+        else:
+            self._place += len(self._own)
+        self._own, num_items = self._samples(epoch, num_batches, device)
+        return self._own, num_items
+
+    def _train(self, model: Any, *_: Any, **__: Any) -> torch.Tensor:
+        """In the Trainer's last pass of a step, train on this rank's share of all batches."""
+        trainer, comm = self._trainer, self._loop.comm
+        if not trainer.accelerator.sync_gradients:
+            return torch.zeros_like(self._loss)
+        done = trainer.state.global_step + 1
+        ranks = self._ranks or deal(self._pacer.begin_round()[1])
+        self._ranks = ranks[comm.size :]
+        for owner in (i for i, rank in enumerate(ranks[: comm.size]) if rank == comm.rank):
+            batches = self._own if owner == comm.rank else self._batches_of(owner)
+            for _try in self._pacer.tries(done):
+                with _without_collectives(trainer.accelerator):
+                    self._local_step(model, batches)
+        self._loop.runner.steps = done
+        if not self._ranks:
+            self._pacer.end_round()
+        return self._loss
+
+    def _batches_of(self, rank: int) -> list[Any]:
+        given, size, loader = self._all.given, self._loop.comm.size, self._loader
+        # Accelerate fills an epoch's last step up from its beginning, too.
+        places = [((self._place + i) * size + rank) % len(given) for i in range(len(self._own))]
+        return [loader.collate_fn([loader.dataset[i] for i in given[place]]) for place in places]
+
+    def _local_step(self, model: Any, batches: list[Any]) -> None:
+        trainer = self._trainer
+        _, num_items = self._samples(iter(batches), len(batches), trainer.args.device)
+        self._loss = torch.stack([self._backward(model, x, num_items) for x in batches]).sum()
+        self._norm = self._clip(model.parameters(), trainer.args.max_grad_norm or float("inf"))
+        self._step()
+        self._loop.optimizer.zero_grad()
+
+
+def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[None]:
+    """TRL's trainers gather metrics in every step; with unlike steps those stay each rank's own."""
+
+    def own(value: Any, *_: Any, **__: Any) -> Any:
+        return value
+
+    def gathered(value: Any, *_: Any, **__: Any) -> Any:
+        return tree_map_only(torch.Tensor, torch.atleast_1d, value)
+
+    return replaced(
+        accelerator,
+        gather=gathered,
+        gather_for_metrics=gathered,
+        reduce=own,
+        pad_across_processes=own,
+    )

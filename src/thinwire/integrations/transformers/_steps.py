@@ -1,0 +1,137 @@
+"""What the callback puts around each step of Transformers' Trainer.
+
+It takes the loss for the record, in the scale that one process would report. With local steps it
+also keeps the Trainer's metrics from making the ranks wait for each other between rounds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
+from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._waits import between_rounds
+from thinwire.loop.hooks._wrappers import replaced
+
+_ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
+"""Packages whose callbacks decide nothing by the training loss."""
+
+
+class _Count(torch.Tensor):
+    """The Trainer's number of labels in a step, which notes whether anything computes with it."""
+
+    used = False
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", "") in ("__get__", "to"):
+            return super().__torch_function__(func, types, args, kwargs)
+        cls.used = True
+        args, kwargs = tree_map_only(cls, lambda x: x.as_subclass(torch.Tensor), (args, kwargs))
+        return func(*args, **kwargs or {})
+
+
+class TrainerSteps:
+    """Wraps a Trainer's `training_step` until the hook is closed."""
+
+    def __init__(self, trainer: Any, hook: AbstractHook):
+        self._trainer, self._hook, self._plain = trainer, hook, trainer.training_step
+        self._excess: int | None = None
+        self._only_metrics: bool | None = None
+        self._logging = hook.undo.enter_context(contextlib.ExitStack())
+        hook.undo.enter_context(replaced(trainer, training_step=self._step))
+
+    def _step(self, model: Any, inputs: Any, num_items_in_batch: Any = None, **more: Any) -> Any:
+        trainer, count = self._trainer, num_items_in_batch
+        averaged = trainer.args.average_tokens_across_devices and self._hook.comm.size > 1
+        if not (averaged and isinstance(count, torch.Tensor)):
+            averaged = False
+        elif self._excess is None and any(map(may_be_compiled, model.modules())):
+            # A compiler would trace `_Count`, so here the name must tell.
+            classifies = any("Classification" in type(m).__name__ for m in model.modules())
+            self._excess = self._hook.comm.size if classifies else 1
+        elif self._excess is None:
+            count, _Count.used = count.as_subclass(_Count), False
+        with self._without_waits():
+            loss = self._plain(model, inputs, count, **more)
+        if averaged:
+            # The Trainer multiplies the loss by the number of ranks, to make up for dividing by all
+            # ranks' labels. A classifier never divides by them.
+            self._excess = self._excess or (1 if _Count.used else self._hook.comm.size)
+            loss = loss / self._excess
+        self._hook.log({"loss": loss * trainer.current_gradient_accumulation_steps})
+        return loss
+
+    @contextlib.contextmanager
+    def _without_waits(self) -> Iterator[None]:
+        """Within, with local steps, numbers that are gathered stay on their rank.
+
+        That is safe where a step gathers nothing but numbers and vectors through its accelerator.
+        One that gathers more, such as embeddings for a contrastive loss, may need all of it to fit
+        together, and waits anyway. So the first step gathers for real, and shows which kind it is.
+        """
+        hook = self._hook
+        if not isinstance(hook, LoopHook) or hook.sharing is None or hook.waits is None:
+            yield
+            return
+        if hook.method.follows_speed:  # `PacedTrainer` keeps everything on its rank
+            with hook.sharing.stepping():
+                yield
+            return
+        waits, accelerator = hook.waits, self._trainer.accelerator
+        local = bool(self._only_metrics) and not hook.method.traits.lockstep
+        before, of_metrics = waits.entered, 0
+
+        def standing_in(plain: Callable[..., Any], own: Callable[..., Any]) -> Callable[..., Any]:
+            def call(tensor: Any, *args: Any, **kwargs: Any) -> Any:
+                nonlocal of_metrics
+                small = all(torch.is_tensor(x) and x.dim() < 2 for x in tree_leaves(tensor))
+                if small and local and waits.entered == before:
+                    return tree_map_only(torch.Tensor, lambda x: own(x, *args, **kwargs), tensor)
+                entered, result = waits.entered, plain(tensor, *args, **kwargs)
+                of_metrics += small * (waits.entered - entered)
+                return result
+
+            return call
+
+        # As if every rank had this rank's batch: shapes, means and sums keep their meaning.
+        size = hook.comm.size
+
+        def gathered(x: torch.Tensor) -> torch.Tensor:
+            return x.detach().repeat(size)
+
+        def reduced(x: torch.Tensor, reduction: str = "sum", scale: float = 1.0) -> torch.Tensor:
+            return x.clone() if reduction in ("mean", "max") else x * size
+
+        gather = standing_in(accelerator.gather, gathered)
+        reduce = standing_in(accelerator.reduce, reduced)
+        with replaced(accelerator, gather=gather, reduce=reduce), hook.sharing.stepping():
+            yield
+        if self._only_metrics is not False:
+            self._only_metrics = waits.entered - before == of_metrics
+
+    def log_own_loss(self) -> None:
+        """Until `end_log`, have the Trainer log this rank's own loss if a round is under way.
+
+        A callback of the script's might stop the training for that loss, on one rank only. With
+        such a callback the ranks' losses are gathered as ever.
+        """
+        hook, trainer = self._hook, self._trainer
+        if hook.closed or not between_rounds(hook.method, trainer.state.global_step):
+            return
+        handlers = (type(each).on_log for each in trainer.callback_handler.callbacks)
+        if all(each.__module__.startswith(_ONLY_LOGGING) for each in handlers):
+            module = sys.modules["transformers.trainer"]
+            self._logging.enter_context(replaced(module, nested_gather=lambda x, *_: x))
+            # Operations are counted on, and added up at the next log that gathers.
+            self._logging.enter_context(replaced(trainer, store_flos=lambda: None))
+
+    def end_log(self) -> None:
+        """The Trainer has logged."""
+        self._logging.close()

@@ -1,0 +1,313 @@
+"""What a method works on in somebody's own loop: their model and their optimizer.
+
+Shape suffixes: P all parameters.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from thinwire._base.fibers import pause
+from thinwire._base.flat import Flat, Layer
+from thinwire._base.phases import Phases
+from thinwire._base.torch_internals import mark_stepped
+from thinwire.errors import NonFiniteError
+from thinwire.loop.core._optimizer import Takeover
+from thinwire.loop.core._overlap import Overlap
+from thinwire.loop.core._states import Request, State
+from thinwire.loop.record._journal import Journal, Values
+from thinwire.methods import Method
+from thinwire.methods.meetings import Place
+from thinwire.wire.base import Comm
+from thinwire.worker import Batch, Plan, Server, step_work
+from thinwire.worker.parts import Samples
+from thinwire.worker.stepping import rates_times
+from thinwire.worker.trainee import check_direction
+
+logger = logging.getLogger("thinwire.loop")
+
+
+class LoopBody:
+    """A model and its optimizer; batches and gradients are what the loop around them makes.
+
+    The method's program runs in a fibre: `next_batch` and `gradient` pause it until the loop has
+    come so far.
+
+    Args:
+        model: the loop's.
+        flat: the model's parameters that the optimizer steps.
+        plan: how much there is to do; its length becomes known at the end.
+        comm: for error messages.
+        optimizer: the loop's.
+        overlap: gives gradients away during backward; None where the method works at the step.
+
+    Attributes:
+        state: where the program is paused; IN_METHOD while it isn't.
+        place: where the script is, for a server that must not block the script's barriers.
+        journal: of the loop.
+        served: what the servers beside this rank train.
+        timed: whether anybody reads where the program's time goes.
+        after_exchange: called before each step of the optimizer.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        flat: Flat,
+        plan: Plan,
+        comm: Comm,
+        optimizer: Takeover,
+        overlap: Overlap | None = None,
+    ):
+        self.model = model
+        self.flat = flat
+        self.served: list[ServedBody] = []
+        self.plan = plan
+        self.done = 0
+        self.place = Place(0)
+        self._loss: Any = math.nan
+        self.comm = comm
+        self.overlap = overlap
+        self.state = State.IN_METHOD
+        self._request: Request | None = None
+        self._gradient_ready = False
+        self.timed = comm.size > 1
+        self.after_exchange: list[Callable[[], None]] = []
+        self.journal: Journal | None = None
+        self.optimizer = optimizer.optimizer
+        self._step = optimizer.plain_step
+        nothing = torch.empty(0, device="cpu")
+        self._work = step_work(flat.grad_P)
+        self._batch = Batch(
+            torch.zeros(1, dtype=torch.int64, device="cpu"), nothing, nothing, 1 / comm.size
+        )
+
+    @property
+    def loss(self) -> float:
+        """That the loop has logged last; read only here, for that may wait for an accelerator."""
+        return float(self._loss)
+
+    @property
+    def lr(self) -> float:
+        """See `Trainee`: of the first parameter group."""
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    @property
+    def params(self) -> torch.Tensor:
+        """All parameters as one vector (P,), shared with the model; written in place."""
+        return self.flat.params_P.data
+
+    @property
+    def layers(self) -> tuple[Layer, ...]:
+        """The layer table of `params`."""
+        return self.flat.layers
+
+    def next_batch(self, step: int, stream: Samples | None) -> Batch | None:
+        """Pause until the loop begins its next step; None once it has ended.
+
+        The batch is a stand-in without data that counts as one sample.
+        """
+        request = self._pause(State.BETWEEN_STEPS)
+        self._gradient_ready = request not in (Request.FORWARD, Request.END)
+        if request is not Request.END:
+            return self._batch
+        self.plan = replace(self.plan, steps=step)
+        return None
+
+    @property
+    def _phases(self) -> Phases | None:
+        return self.comm.phases if self.timed else None
+
+    def _pause(self, state: State) -> Request | None:
+        """Hand control to the script's loop, and return the request that resumes the program."""
+        self.state, self._request = state, None
+        phase, phases = "compute" if state is State.COMPUTING else "other", self._phases
+        if phases is None or phases.current == phase:  # a clock is read at each change
+            self._request = pause()
+        else:
+            before = phases.enter(phase)
+            self._request = pause()
+            phases.enter(before)
+        self.state = State.IN_METHOD
+        return self._request
+
+    def gradient(
+        self,
+        batch: Batch,
+        before_layer: Callable[[int], None] | None = None,
+        on_layer: Callable[[int, torch.Tensor], None] | None = None,
+    ) -> torch.Tensor:
+        """The gradient (P,) that the loop has accumulated when it calls the optimizer.
+
+        With a method that works at the step the callbacks come all at once, before the forward pass
+        and after the backward passes, so that accumulation and clipping stay the loop's own. With
+        one that sends during backward, `on_layer` comes as each gradient is complete.
+
+        Raises:
+            NonFiniteError: it is NaN or infinite somewhere. A world of one is spared the look, for
+                which an accelerator would be waited for: the loop sees it, as in plain training.
+        """
+        if before_layer is not None:
+            for index in range(len(self.layers)):
+                before_layer(index)
+        if self.overlap is not None:
+            self.overlap.arm(on_layer)
+            self._pause(State.COMPUTING)
+            self.overlap.complete()
+            return self.flat.grad_P
+        if self._gradient_ready:
+            self._gradient_ready = False
+        else:
+            self._pause(State.COMPUTING)
+        bad = None if self.comm.size == 1 else self.flat.non_finite_layer()
+        if bad is not None:
+            raise NonFiniteError(
+                f"rank {self.comm.rank}, step {self.comm.step}: the gradient of {bad!r} is not "
+                "finite. Lower the learning rate, or clip the gradient before optimizer.step()"
+            )
+        if on_layer is not None:
+            for index in reversed(range(len(self.layers))):
+                on_layer(index, self.flat.layer_grad(index))
+        return self.flat.grad_P
+
+    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+        """Write the direction (P,) where the gradients are and take the optimizer's own step, at a
+        multiple of its learning rates.
+
+        Raises:
+            InputError: a vector of another size.
+        """
+        grad_P = self.flat.grad_P  # the parameters' own gradients since the last collect or clear
+        if direction is not grad_P:
+            check_direction(direction, grad_P)
+            grad_P.copy_(direction)
+        # Momentum would turn a step along zero into a real one.
+        if (self._request is Request.FLUSH or self.flat.discarded) and not bool(grad_P.any()):
+            return
+        for call in self.after_exchange:
+            call()
+        self.flat.offer_grad()
+        if self._request is Request.EXCHANGE and self._pause(State.EXCHANGED) is Request.SKIP:
+            return
+        if self.overlap is not None and not self.overlap.may_apply():
+            return
+        phases = self._phases
+        before = "" if phases is None else phases.enter("apply")
+        self.flat.push()  # the program may have written them
+        with rates_times(self.optimizer, lr_scale):
+            self._step()
+        self.flat.pull()
+        if phases is not None:
+            phases.enter(before)
+        self.comm.spend(self._work)
+
+    def evaluate(self, steps: int, samples: int, *, final: bool = False) -> None:
+        """Nothing: the loop tests its model when it likes."""
+
+    def see(self, values: Values) -> None:
+        """Take note of the loss, if it is among what the loop has logged."""
+        if "loss" in values and "accuracy" not in values:  # with one it is a test's
+            loss = values["loss"]
+            self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
+    def log(self, values: dict[str, float]) -> None:
+        """To the journal, if there is one, and to the logger "thinwire.loop", at level DEBUG."""
+        logger.debug("rank %d, step %d: %s", self.comm.rank, self.comm.step, values)
+        if self.journal is not None:
+            self.journal.log(self.comm.step, values)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `StatefulBody`."""
+        self.flat.pull()
+        return {
+            "trained": {"params": self.params, "optimizers": [self.optimizer.state_dict()]},
+            "own": {"servers": [served.state_dict() for served in self.served]},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """See `StatefulBody`."""
+        self.params.copy_(state["trained"]["params"])
+        self.flat.push()
+        self.optimizer.load_state_dict(state["trained"]["optimizers"][0])
+        mark_stepped(self.optimizer)
+        for served, saved in zip(self.served, state["own"]["servers"], strict=False):
+            served.load_state_dict(saved)
+
+
+class ServedBody:
+    """A server's copy of the parameters, stepped by a copy of the optimizer.
+
+    Args:
+        flat: the parameters of the model beside which the server runs.
+        plan: how much there is to do.
+        optimizer: its settings, such as the learning rate, are followed at each step; its state is
+            copied here once.
+
+    Attributes:
+        comm: the server's, charged with the steps.
+        journal: of the loop.
+    """
+
+    comm: Comm
+    journal: Journal | None = None
+
+    def __init__(self, flat: Flat, plan: Plan, optimizer: torch.optim.Optimizer):
+        self.plan = plan
+        self.done = 0
+        self.params = flat.params_P.data.clone()
+        self._grad_P = torch.zeros_like(self.params)
+        self._leader = optimizer
+        copies: dict[int, Any] = {}
+        for param, layer in zip(flat.params, flat.layers, strict=True):
+            part = slice(layer.start, layer.stop)
+            twin = nn.Parameter(self.params[part].view(param.shape))
+            twin.grad = self._grad_P[part].view(param.shape)
+            copies[id(param)] = twin
+        self._optimizer = copy.deepcopy(optimizer, copies)
+
+    @property
+    def lr(self) -> float:
+        """See `Trainee`."""
+        return float(self._leader.param_groups[0]["lr"])
+
+    def apply(self, direction: torch.Tensor) -> None:
+        """One step of the copied optimizer along (P,)."""
+        check_direction(direction, self.params)
+        self._grad_P.copy_(direction)
+        for own, theirs in zip(
+            self._optimizer.param_groups, self._leader.param_groups, strict=True
+        ):
+            own.update({k: v for k, v in theirs.items() if k != "params"})
+        self._optimizer.step()
+        self.comm.spend(step_work(self._grad_P))
+
+    def evaluate(self, steps: int, samples: int, *, final: bool = False) -> None:
+        """Nothing: the loop tests its model when it likes."""
+
+    def log(self, values: dict[str, float]) -> None:
+        """See `LoopBody.log`."""
+        logger.debug("server %d, step %d: %s", self.comm.rank, self.comm.step, values)
+        if self.journal is not None:
+            self.journal.served(self.comm.rank, self.comm.step, values)
+
+    def serve(self, method: Method, comm: Comm) -> None:
+        """Run a server's program."""
+        self.comm = comm
+        method.server(Server(comm, self))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Parameters and optimizer, in tensors that it goes on to write."""
+        return {"params": self.params, "optimizer": self._optimizer.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from there; called while no worker has sent anything."""
+        self.params.copy_(state["params"])
+        self._optimizer.load_state_dict(state["optimizer"])

@@ -1,0 +1,645 @@
+"""`Loop`: the state machine that runs a method inside a script's own training loop.
+
+A method is a blocking program. It runs in a fibre of the script's thread and pauses whenever it
+needs something that the script computes. The script's calls resume it:
+
+        begin()
+           │
+           ▼             model(x)                 clipping, tw.exchange()
+      BETWEEN_STEPS ────────────────► COMPUTING ────────────┬─────────────────┐
+       │   ▲                              │                 ▼                 ▼
+       │   │       optimizer.step()       │             EXCHANGED         STEP_TAKEN
+       │   └──────────────────────────────┴─────────────────┴─────────────────┘
+       │ finish()
+       ▼
+     CLOSED ◄──── close(error), from any state
+
+* BETWEEN_STEPS: the method waits for a batch. Checkpoints are saved and loaded here.
+* COMPUTING: the method waits for the gradient, which backward passes accumulate. Where no forward
+  pass is seen, as on a single rank, the loop goes through this state without stopping.
+* EXCHANGED: `grad` holds what the method will apply, and the script may clip it. If `zero_grad()`
+  or a forward pass comes in place of `optimizer.step()`, the update is skipped.
+* STEP_TAKEN: the method had no update to hold back, for example because it accumulates. Its step is
+  complete, and `optimizer.step()` only returns to BETWEEN_STEPS.
+
+On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.py` has its pauses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.flat import Flat
+from thinwire._base.observing import tell
+from thinwire._base.torch_internals import mark_stepped
+from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.core._body import LoopBody, ServedBody
+from thinwire.loop.core._control import Control, LoopComm, disconnect
+from thinwire.loop.core._losses import BackwardLoss
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._optimizer import Takeover
+from thinwire.loop.core._overlap import Overlap
+from thinwire.loop.core._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
+from thinwire.loop.core._settings import adopt, settings_of
+from thinwire.loop.core._states import Request, State
+from thinwire.loop.core._steps import Decisions, Rules
+from thinwire.loop.core._unequal_lengths import AbstractEnds, watch_ends
+from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
+from thinwire.loop.data._checks import FirstBatches, own_samples, watch_samplers
+from thinwire.loop.hooks._wrappers import how_to_begin_again
+from thinwire.loop.record._cost import ForwardCost
+from thinwire.loop.record._journal import Journal, Values
+from thinwire.loop.record._stats import Counts, Stats
+from thinwire.loop.shared._equalize import compare_models, equalize, rounds_alike, send_missing
+from thinwire.methods import Auto, Method
+from thinwire.methods.harm import Cautions
+from thinwire.runtime import MethodState, Runner
+from thinwire.runtime.frozen import note_origin
+from thinwire.wire.meter import Meter
+from thinwire.wire.virtual.remote import RemoteComm, RemoteTask
+from thinwire.worker import Optimizer, Plan, Worker
+
+_MAX_ROUNDS = 100
+"""Times that a program may ask for batches after their end before it is taken for endless."""
+
+
+class Choosing(Protocol):
+    """Switches a loop's method during its first steps. All ranks call alike; calls may block.
+
+    Attributes:
+        pending: whether the method may still change.
+        pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
+        speeds: each rank's steps a second, as timed for the choice; empty if there was none.
+        shown_every: steps between the script's evaluations, and between its checkpoints.
+    """
+
+    pending: bool
+    pacing_hint: str
+    speeds: Sequence[float]
+    shown_every: Sequence[int]
+
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""
+
+    def on_forward(self) -> None:
+        """A training forward pass begins."""
+
+    def before_step(self) -> None:
+        """The gradient is complete and not yet exchanged. May be called again for one step."""
+
+    def after_step(self, loop: Loop) -> None:
+        """An optimizer has stepped."""
+
+    def leave(self) -> None:
+        """This rank's loop has ended."""
+
+
+class Loop:
+    """Runs one method for one optimizer of a model. The states are drawn at the top of the file.
+
+    Args:
+        method: the training method.
+        model: the script's model.
+        optimizer: the script's optimizer. Its `step` and `zero_grad` are replaced until the end.
+        flat: the parameters that the optimizer steps.
+        comm: this rank's endpoint.
+        seed: of the method's generators.
+        rules: how gradients are accumulated, clipped and checked.
+
+    Attributes:
+        runner: runs the method's program.
+        body: what the program sees of the model and the optimizer.
+        control: carries the ranks' control messages, beside the method's own exchange.
+        decisions: what the ranks settle together before a step, such as skipping it.
+        chooser: switches the method under `method="auto"`; otherwise None.
+        cautions: warns of settings that harm the training.
+        journal: takes the lines of the record and the progress display; None without either.
+        servers: the byte meters of the parameter servers that run in this process.
+        stride: global steps that the next local step counts for. With steps by speed,
+            `tw.rounds()` sets it, and it is None between two rounds.
+        length: steps of the whole training; 0 if unknown.
+        samples: the size of this rank's data set, if the script has given it.
+        inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
+        before_step: called first in `optimizer.step()` and in an early exchange.
+        after_step: called after each step.
+        after_last_step: called when the method has ended and the ranks are still connected.
+        stops: called in reverse order when the loop closes, also after an error.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        flat: Flat,
+        comm: LoopComm,
+        seed: int,
+        rules: Rules,
+    ):
+        self.method = method
+        self.model = model
+        self.optimizer = optimizer
+        self.flat = flat
+        self.comm = comm
+        self.control = Control(comm)
+        self.chooser: Choosing | None = None
+        self.cautions = Cautions(method, comm.rank, comm.size)
+        self.journal: Journal | None = None
+        self.servers: list[Meter] = []
+        self.stride = None if method.paced else 1
+        self.length = 0
+        self.samples: int | None = None
+        self.inside_ddp = False
+
+        self.before_step: list[Callable[[], None]] = []
+        self.after_step: list[Callable[[], None]] = []
+        self.after_last_step: Callable[[Loop], None] = lambda loop: None
+        self.stops: list[Callable[[], None]] = []
+
+        # STEP_TAKEN or CLOSED, which a restart of the program must not change; otherwise None.
+        self._state: State | None = None
+        self._rules = rules
+        self._counts = Counts(method, flat, comm)
+        self._watches_forward = False
+        self._loss: BackwardLoss | None = None
+        self._changes = Changes(model, optimizer)
+        self._takeover = Takeover(optimizer)
+        self._plan = Plan(
+            shares=(1,) * comm.size,
+            steps=float("inf"),  # pyright: ignore[reportArgumentType]
+            speeds=(1.0,) * comm.size,
+            optimizer=Optimizer.of(optimizer),
+            seed=seed,
+            evaluate_at="call",
+        )
+        self._overlap: Overlap | None = None
+        if method.traits.kind == "overlapped":
+            self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
+        self.body = LoopBody(model, flat, self._plan, comm, self._takeover, self._overlap)
+        self.runner = Runner(method, self.body)
+        self._first_batches = FirstBatches(comm, method.traits.lockstep)
+        self._ends: AbstractEnds | None = None
+        self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
+        self.decisions = Decisions(self.control, flat, optimizer, rules, method)
+        self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
+        self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
+
+    @property
+    def state(self) -> State:
+        """Where the loop is; see the diagram at the top of the file."""
+        return self._state or self.body.state
+
+    @property
+    def closed(self) -> bool:
+        """Whether the model and the optimizer are ordinary again."""
+        return self._state is State.CLOSED
+
+    @property
+    def steps(self) -> int:
+        """Steps done."""
+        return self.runner.steps
+
+    # The beginning.
+
+    def begin(self) -> None:
+        """Give all ranks rank 0's model, start the servers, and run the program to its first
+        batch. Blocks."""
+        if self.comm.size > 1:
+            missing = compare_models(self.control, self.model)
+            with self._counts.first_transfer():
+                send_missing(self.control, missing)
+            self.flat.pull()
+            warn = self.method.traits.agree and self.comm.rank == 0
+            self.decisions.round_alike = rounds_alike(self.control, self.flat.params_P.device, warn)
+        note_origin(self.model, {})
+        if self.comm.rank == 0:
+            for index in range(self.method.servers(self.comm.size)):
+                body = ServedBody(self.flat, self._plan, self.optimizer)
+                self.body.served.append(body)
+                served = self.comm.serve(partial(body.serve, self.method), index)
+                if not isinstance(served, RemoteTask):
+                    self.servers.append(served.comm.meter)
+        if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
+            self._ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
+        if self.method.weighs_by_data:
+            self.decisions.before_first_step.append(self._share_data_sizes)
+        self.runner.advance()
+        self._attach()
+        self._counts.begin()
+        if not isinstance(self.method, Auto):
+            self.cautions.begin(self.model)
+            self.cautions.unknown_links()
+
+    def _share_data_sizes(self) -> None:
+        """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""
+        sizes = self.control.share(self.samples or own_samples(self.comm.size), "data sizes")
+        if all(sizes) and len(set(sizes)) > 1:
+            self.body.plan = replace(self.body.plan, data_sizes=tuple(sizes))
+            if self.comm.rank == 0:
+                tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
+
+    def expect(
+        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
+    ) -> None:
+        """Learn the training's length, whether it can go by speed, and when it needs one model on
+        all ranks (see `Choosing`)."""
+        self.length = int(steps) if 0 < steps < float("inf") else 0
+        self.cautions.length(steps)
+        if self.chooser is not None and pacing_hint is not None:
+            self.chooser.pacing_hint, self.chooser.shown_every = pacing_hint, shown_every
+
+    def choose(self) -> None:
+        """Let `auto` settle this step's method, before the gradient is touched. May block."""
+        if self.chooser is not None:
+            self.chooser.before_step()
+
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """Let `auto` take the method of a checkpoint; see `Choosing`."""
+        if self.chooser is not None:
+            self.chooser.adopt(saved, size, steps)
+
+    def switch(self, method: Method, rules: Rules) -> None:
+        """Continue by another synchronous method that works at the step. All ranks call."""
+        self.method, self._rules, self.stride = method, rules, None if method.paced else 1
+        self.cautions = Cautions(method, self.comm.rank, self.comm.size, guessed=not self.length)
+        self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
+        self.decisions.follow(method)
+        self.runner.switch(method)
+
+    def keep(self, journal: Journal) -> None:
+        """Write the training's steps and logged values to this journal from now on."""
+        self.journal = self.body.journal = journal
+        for served in self.body.served:
+            served.journal = journal
+        self.body.timed = True
+        self._watch_forward()
+        journal.count(self.model)
+
+    def log(self, values: Values) -> None:
+        """Log numbers for the step that is under way, or else for the one just taken."""
+        self.body.see(values)
+        if self.journal is not None:
+            under_way = self.state in (State.COMPUTING, State.EXCHANGED)
+            self.journal.log(self.steps + under_way, values)
+
+    def _attach(self) -> None:
+        """Hook into the forward pass, `optimizer.step` and `optimizer.zero_grad`."""
+        self._takeover.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
+        self.stops += [self._takeover.end, watch_samplers(self._training)]
+        if several or self._overlap is not None:
+            self._watch_forward()
+        if self.method.takes_loss:
+            self._loss = BackwardLoss()
+            self.stops.append(self._loss.stop)
+        if self._cost is not None:
+            self._cost.attach(self.model)
+            self.stops.append(self._cost.detach)
+        if self._overlap is not None:
+            self._overlap.watch(self._on_ready)
+            self.stops.append(self._overlap.unwatch)
+        self.flat.mark_unused()
+
+    def _training(self) -> int | None:
+        return self.steps if self.model.training and torch.is_grad_enabled() else None
+
+    def _watch_forward(self) -> None:
+        """Let the program run on to where it needs the gradient as soon as a step begins.
+
+        A single rank has nothing to send meanwhile. There `optimizer.step()` is early enough, and
+        saves one switch to the program.
+        """
+        if not self._watches_forward:
+            self._watches_forward = True
+            self.stops.append(add_forward_pre_hook(self.model, self._on_forward, with_kwargs=True))
+
+    # The steps.
+
+    def _on_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
+        if not model.training or not torch.is_grad_enabled() or inside_backward():
+            return
+        if not self.inside_ddp:
+            refuse_wrapped(self.comm.size)
+        self._skip_exchanged()
+        if self.chooser is not None:
+            self.chooser.on_forward()
+        self._first_batches.see((args, kwargs))
+        if self.state is State.BETWEEN_STEPS:
+            if self._changes.unfrozen:  # now, before the method sends anything for this step
+                self.follow_changes()
+            self.runner.advance(Request.FORWARD)
+
+    def hold_gradients(self, held: bool) -> None:
+        """Say whether further backward passes follow the next one before the step."""
+        if self._overlap is not None:
+            self._overlap.held = held
+
+    def _on_ready(self, layer: int) -> None:
+        """A backward pass has added to a gradient; called inside it."""
+        assert self._overlap is not None
+        self._check_alive()
+        with self.runner.recording_errors():
+            self._overlap.ready(layer)
+
+    def _on_zero_grad(self, set_to_none: bool) -> None:
+        if self.closed:
+            self._takeover.plain_zero_grad(set_to_none)
+            return
+        self._skip_exchanged()
+        if self._overlap is not None:
+            self._overlap.refuse_given("zero_grad() was called")
+        follow_moves(self.flat)
+        self.flat.begin_step()
+        if self._loss is not None:
+            self._loss.take()  # of a step that was skipped
+        self.decisions.zeroed(set_to_none)
+
+    def on_step(self, closure: Any) -> Any:
+        """What `optimizer.step()` does now.
+
+        Args:
+            closure: computes the loss and its gradient; called once.
+
+        Returns:
+            What the closure returned, or None.
+        """
+        if self.closed:
+            return self._takeover.plain_step(closure)
+        refuse_in_backward("optimizer.step()")
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        self._check()
+        if self.state is State.EXCHANGED:
+            self.runner.advance(Request.STEP)
+            self._count_step()
+        elif self.state is State.STEP_TAKEN:
+            self._state = None
+        elif self._prepare():
+            self._run_step(Request.STEP)
+            self._count_step()
+        self.decisions.stepped()
+        mark_stepped(self.optimizer)
+        return loss
+
+    def _check_alive(self) -> None:
+        if (error := self.runner.error) is not None:
+            raise InputError(f"rank {self.comm.rank}: training has already failed: {error}")
+        if not self.runner.paused:
+            raise InputError(
+                f"rank {self.comm.rank}: the program of {type(self.method).__name__} ended by "
+                f"itself after {self.worker.steps} steps; call tw.finish()"
+            )
+
+    def _check(self) -> None:
+        """Follow what the script has changed since the last step, or refuse it. May block."""
+        for call in self.before_step:
+            call()
+        self._check_alive()
+        if self.stride is None:
+            refuse_outside_rounds(self.method)
+        self.follow_changes()
+        self.choose()
+
+    def follow_changes(self) -> None:
+        """Follow parameters that the script has moved, unfrozen or added. May block."""
+        self._changes.check(self._how_to_begin_again)
+        follow_moves(self.flat)
+        if self._changes.unfrozen:
+            self.unfreeze()
+
+    def _how_to_begin_again(self) -> str:
+        return how_to_begin_again(self.model, self.optimizer, self.inside_ddp)
+
+    def _prepare(self) -> bool:
+        """Collect the gradient in the flat vector; return whether the ranks take this step."""
+        if self._overlap is not None:
+            self._overlap.take_back()
+        self.flat.collect_grad()
+        return self.decisions.before_step()
+
+    def _run_step(self, request: Request) -> None:
+        """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
+        self._first_batches.step()
+        self.body.place = self.body.place._replace(step=self.steps + (self.stride or 0))
+        if self._loss is not None and (loss := self._loss.take()) is not None:
+            self.body.see({"loss": loss})
+        if self._ends is not None and not self.method.paced:
+            self._ends.begin(self.steps + 1)
+        self._advance_step(request)
+
+    def _advance_step(self, request: Request) -> None:
+        """Resume the program until it is past the gradient of one step. Blocks."""
+        if self.body.state is State.BETWEEN_STEPS:
+            self.runner.advance(request)
+        if self.body.state is State.COMPUTING:
+            self.runner.advance(request)
+
+    def _count_step(self) -> None:
+        self.flat.settle()
+        self.runner.steps += self.stride or 0
+        if self.journal is not None:
+            self.journal.stepped(self.steps, self.stride or 0)
+        for call in self.after_step:
+            call()
+        if self.chooser is not None:
+            self.chooser.after_step(self)
+
+    # Between backward and step.
+
+    def exchange(self) -> None:
+        """Exchange the gradients now instead of in `optimizer.step()`. Blocks.
+
+        What comes out lies in the parameters' `grad`, in the tensors that were there, and may be
+        changed until the step.
+        """
+        if self.state in (State.EXCHANGED, State.STEP_TAKEN, State.CLOSED):
+            return
+        self._check()
+        grads = [param.grad for param in self.flat.params]
+        if not self._prepare():
+            return
+        self._run_step(Request.EXCHANGE)
+        if self.state is State.EXCHANGED:
+            self.flat.return_grad(grads)
+        else:
+            self._state = State.STEP_TAKEN
+            self._count_step()
+
+    def _skip_exchanged(self) -> None:
+        """End a step whose gradients were exchanged, but for which no `optimizer.step()` came."""
+        if self.state is State.EXCHANGED:
+            self.runner.advance(Request.SKIP)
+            self._count_step()
+        elif self.state is State.STEP_TAKEN:
+            self._state = None
+
+    def before_clipping(self, grads: list[torch.Tensor]) -> None:
+        """Exchange first, if torch is about to clip these gradients and the rules say so."""
+        choosing = self.chooser is not None and self.chooser.pending
+        if (self._rules.clipping == "own" and not choosing) or self.decisions.skipping:
+            return
+        own = {id(param.grad) for param in self.flat.params}
+        # A norm that is read after the step is of what has been exchanged before.
+        if any(id(grad) in own for grad in grads) and self.flat.has_news():
+            self.choose()
+            if self._rules.clipping != "own":
+                self.exchange()
+
+    def weigh(self, amount: float) -> None:
+        """See `thinwire.loop.weigh`."""
+        traits = self.method.traits
+        if not traits.synchronous or traits.evaluate_at == "call" or self._overlap is not None:
+            raise InputError(
+                f"weigh() can't be used with {type(self.method).__name__}, which does not add up "
+                "the gradients of a step after its backward pass"
+            )
+        self.decisions.weigh(amount)
+
+    def stats(self) -> Stats:
+        """See `thinwire.loop.stats`."""
+        return self._counts.stats(self.steps, self.decisions.skipped)
+
+    # Checkpoints.
+
+    @property
+    def worker(self) -> Worker:
+        """What the method's program was given."""
+        return self.runner.worker
+
+    @property
+    def inside_step(self) -> bool:
+        """Whether the method is anywhere but before its next batch."""
+        return self.body.state is not State.BETWEEN_STEPS
+
+    def compare_steps(self, steps: int) -> None:
+        """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
+        told = self.control.share(steps, "resumed steps")
+        if len(set(told)) > 1 and self.method.traits.synchronous:
+            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {told}")
+
+    def restart(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
+        """Restart the method from a state; see `MethodState`. May block."""
+        saved = MethodState(steps=steps, state=state, ranks={}, rng=rng, shared_rng=shared_rng)
+        self.runner.restart(saved)
+
+    def unfreeze(self) -> None:
+        """Take in parameters that have become trainable. All ranks call, at the same step."""
+        if not can_unfreeze(self.method, between_rounds=self.stride is None):
+            refuse_unfreezing(self.method, self._how_to_begin_again())
+        if self.comm.size > 1 and (created := self._changes.created()):
+            equalize(self.control, created)  # each rank has drawn their values by itself
+        if self._overlap is not None:
+            self._overlap.release()
+        state = take_in_unfrozen(self.worker, self.flat, self.optimizer)
+        if self._overlap is not None:
+            self._overlap.watch(self._on_ready)
+        self.decisions.forget_unused()
+        self._changes = Changes(self.model, self.optimizer)
+        generators = self.worker.rng.get_state(), self.worker.shared_rng.get_state()
+        self.restart(self.steps, state, *generators)
+
+    # The end.
+
+    def finish(self) -> None:
+        """Run the program to its end, together with the other ranks. Blocks.
+
+        Raises:
+            ThinwireError: what ended it otherwise; the others are told.
+        """
+        if self.closed:
+            return
+        try:
+            if self.runner.error is not None:
+                raise self.runner.error
+            self._run_to_end()
+            self.cautions.length(self.steps)
+            self.after_last_step(self)
+            if self.journal is not None:
+                self.journal.end()
+        except BaseException as error:
+            self.close(error)
+            raise
+        self.close(None)
+
+    def _run_to_end(self) -> None:
+        own_steps = self.steps
+        if self.method.paced and self.stride is not None:
+            raise InputError(
+                "the training ended inside a round: break out of tw.rounds() only between two "
+                "rounds"
+            )
+        self._skip_exchanged()
+        if self._overlap is not None:
+            self._overlap.end()
+        if self.chooser is not None:
+            self.chooser.leave()
+        self.decisions.leave()
+        self._first_batches.end()
+        if self._ends is not None:
+            self._take_empty_steps(self._ends)
+        self._end_program()
+        if self._ends is not None and self.method.traits.agree:
+            self.decisions.bring_together(own_steps)
+
+    def _end_program(self) -> None:
+        """Tell the program that no more batches come, and run it to its end. Blocks."""
+        for _ in range(_MAX_ROUNDS):
+            if not self.runner.paused:
+                return
+            self.flat.clear_grad()
+            # A last forward pass may have begun a step that never came.
+            self.runner.advance(Request.FLUSH if self.state is State.COMPUTING else Request.END)
+        raise ThinwireError(
+            f"the program of {type(self.method).__name__} keeps asking for batches after the last "
+            "one; make it return when batches() is exhausted, or at w.plan.steps"
+        )
+
+    def _take_empty_steps(self, ends: AbstractEnds) -> None:
+        """Take empty steps for as long as another rank takes real ones.
+
+        If some rank's last forward pass had no `optimizer.step()`, its method has begun a step and
+        may have sent messages for it. All ranks complete that step, without an update.
+        """
+        ends.leave(self.steps, self.steps + (self.state is State.COMPUTING))
+        while True:
+            further, settings, begun = ends.wait_for_step(self.steps)
+            if len(settings) != len(self.optimizer.param_groups):
+                raise InputError(
+                    f"rank {self.comm.rank} has ended its loop after {self.steps} steps, and "
+                    "another rank has added a parameter group. Give all ranks as many batches"
+                )
+            adopt(self.optimizer, settings)  # also at the end: a method may still apply something
+            if not further:
+                break
+            self._empty_step(Request.STEP)
+        if begun > self.steps:
+            self._empty_step(Request.FLUSH)
+
+    def _empty_step(self, request: Request) -> None:
+        self.flat.clear_grad()
+        self._advance_step(request)
+        self.runner.steps += 1
+
+    def close(self, error: BaseException | None) -> None:
+        """Make model and optimizer ordinary again and leave the run: with a goodbye, or telling
+        the others what went wrong."""
+        if self.closed:
+            return
+        self._state = State.CLOSED
+        for stop in reversed(self.stops):
+            stop()
+        if error is not None:
+            if self.journal is not None:
+                self.journal.fail(error)
+            with contextlib.suppress(Exception):
+                self.runner.kill()
+        disconnect(self.comm, error)

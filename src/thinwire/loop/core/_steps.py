@@ -1,0 +1,304 @@
+"""A loop's rules for gradients, and what its ranks settle together before each step."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+
+from thinwire._base.flat import Flat, digest, is_finite
+from thinwire.errors import InputError, nearest
+from thinwire.loop.core._control import AbstractGather, Control, OwnGather
+from thinwire.methods import Method
+
+_ONLY = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
+"""What some ranks may do and others not, by the kind of fact that comes of it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rules:
+    """How a loop treats its gradients.
+
+    Args:
+        accumulate: backward passes before each step, for a method that sends during the last.
+        clipping: "exchanged" where it acts on what has been exchanged, "own" on the rank's own.
+        non_finite: "skip" where a gradient that isn't finite on some rank skips the step on all.
+    """
+
+    accumulate: int = 1
+    clipping: Literal["exchanged", "own"] = "own"
+    non_finite: Literal["raise", "skip"] = "raise"
+
+
+def rules_for(method: Method, accumulate: int, clipping: str, non_finite: str) -> Rules:
+    """How gradients are treated, if it can be done with this method."""
+    for name, value, valid in (
+        ("clipping", clipping, ("auto", "exchanged", "own")),
+        ("non_finite", non_finite, ("raise", "skip")),
+    ):
+        if value not in valid:
+            raise InputError(f"{name} = {value!r}; {nearest(str(value), valid)}")
+    early, what = method.traits.kind == "overlapped", type(method).__name__
+    if early and (clipping == "own" or non_finite == "skip"):
+        raise InputError(
+            f"{what} sends gradients during backward: they can't be clipped or held back on one "
+            'rank. Leave out clipping="own" and non_finite="skip", or use a method that exchanges '
+            "in optimizer.step(), such as ssgd"
+        )
+    if clipping == "exchanged" and method.num_servers:
+        raise InputError(
+            f'clipping = "exchanged": with {what} a server takes the steps; valid: auto, own'
+        )
+    exchanged = clipping == "exchanged" or (clipping == "auto" and (method.exact or early))
+    return Rules(
+        accumulate=accumulate,
+        clipping="exchanged" if exchanged else "own",
+        non_finite="skip" if non_finite == "skip" else "raise",
+    )
+
+
+class Decisions:
+    """Whether a step is taken, what each rank's gradient weighs, which layers none has used.
+
+    Args:
+        control: between the ranks.
+        flat: the parameters and gradients.
+        optimizer: whose settings are to be equal.
+        rules: for gradients that aren't finite.
+        method: where its ranks don't take their steps together, each rank decides by itself.
+
+    Attributes:
+        skipping: whether no rank takes the step that is under way.
+        own_overflow: whether this rank's scaler leaves out the update of a local step.
+        skipped: updates that this rank has left out for gradients that weren't finite.
+        savers: told when this rank's loop ends, where checkpoints are saved.
+        round_alike: whether equal steps keep the replicas equal on these processors.
+        before_first_step: called on all ranks together, also on one that ends without a step.
+    """
+
+    def __init__(
+        self,
+        control: Control,
+        flat: Flat,
+        optimizer: torch.optim.Optimizer,
+        rules: Rules,
+        method: Method,
+    ):
+        self.skipping = self.own_overflow = False
+        self.skipped = 0
+        self.savers: AbstractGather | None = None
+        self.round_alike = True
+        self.before_first_step: list[Callable[[], None]] = []
+        self._control = control
+        self._comm = control.comm
+        self._flat = flat
+        self._optimizer = optimizer
+        self._skip = rules.non_finite == "skip"
+        self._together = self._scales_compared = False
+        self._gather: AbstractGather = OwnGather()
+        self.follow(method)
+        self._telling = False
+        self._factor = 1.0
+        self._compared = control.comm.size == 1
+        self._some_unused: bool | None = None
+        self._sets_to_none = True
+        self._never_used: set[int] | None = None
+
+    def follow(self, method: Method) -> None:
+        """Decide as this method needs from now on. All ranks call, between two steps."""
+        several, before = self._comm.size > 1, self._together
+        self._together = method.traits.synchronous and not method.paced and several
+        self._local = self._together and _steps_locally(method)
+        self._alike = method.traits.lockstep and several
+        if self._together != before:
+            self._gather = (
+                self._control.gather("facts of a step") if self._together else OwnGather()
+            )
+
+    def compare(self) -> None:
+        """Once, before the first step: hold the ranks to equal settings. Blocks.
+
+        Raises:
+            InputError: naming what differs.
+        """
+        if not self._compared:
+            self._compared = True
+            self._control.compare_settings(self._optimizer)
+            for call in self.before_first_step:
+                call()
+
+    def _share(self, kind: str, value: Any) -> list[Any]:
+        """A value of every rank whose loop goes on. Blocks."""
+        self._drop_told()
+        self._gather.post([kind, value])
+        return self._heard()
+
+    def _heard(self) -> list[Any]:
+        """What the ranks have told, if all were at the same.
+
+        Raises:
+            InputError: naming those that do what others don't.
+        """
+        told = self._gather.wait()
+        for kind, what in _ONLY.items():
+            count = sum(each == kind for each, _ in told)
+            if 0 < count < len(told):
+                ranks = ", ".join(str(r) for r, (each, _) in enumerate(told) if each == kind)
+                raise InputError(f"only rank {ranks} {what}: do so on all ranks, or on none")
+        return [value for _, value in told]
+
+    def _drop_told(self) -> None:
+        if self._telling:
+            self._telling = False
+            self._heard()
+
+    def weigh(self, amount: float) -> None:
+        """Let this rank's next gradient, a mean over so many samples, count by them. Blocks.
+
+        Raises:
+            InputError: no amount, or none on any rank.
+        """
+        if not 0 <= amount < float("inf"):
+            raise InputError(f"weigh({amount!r}): a number of samples or tokens is needed")
+        total = sum(self._share("weight", float(amount)))
+        if not total:
+            raise InputError("weigh(0) on all ranks: at least one needs samples")
+        self._factor = amount * self._comm.size / total
+
+    def zeroed(self, set_to_none: bool) -> None:
+        """The loop has zeroed its gradients."""
+        self.skipping = False
+        self._sets_to_none = set_to_none
+
+    def before_step(self) -> bool:
+        """The gradient is in the flat vector: make it what this rank gives. Blocks where the ranks
+        have something to settle.
+
+        Returns:
+            Whether the step is taken.
+        """
+        if self.skipping:
+            return False
+        flat = self._flat
+        self.compare()
+        if self._factor != 1.0:
+            flat.grad_P.mul_(self._factor)
+            self._factor = 1.0
+        flat.unused = self._none_there()
+        finite = not self._skip or is_finite(flat.grad_P)
+        if self._local:
+            if not finite and not self.own_overflow:
+                self._count_skip()
+            if not finite or self.own_overflow:
+                flat.discard_grad()
+            return True  # it counts, so that all ranks end the round together
+        if self._skip:
+            finite = all(self._share("step", finite))
+        if not finite:
+            self.skipping = True
+            self._count_skip()
+        elif self._alike and self._some_unused is not False and not self._telling:
+            # Where a method adds up several gradients, those of its first step count.
+            self._gather.post(["step", flat.unused])
+            self._telling = True
+        return finite
+
+    def exchanged(self) -> None:
+        """The optimizer is about to step: a layer that has no gradient on any rank is to have none.
+        Blocks where there is such a layer, and in the first step."""
+        if not self._telling:
+            return
+        self._telling = False
+        told = self._heard()
+        self._some_unused = any(told)
+        self._flat.unused = [i for i in told[0] if all(i in theirs for theirs in told)]
+
+    def _none_there(self) -> list[int]:
+        """Layers whose gradient would be None in a plain loop."""
+        unused = self._flat.unused
+        if self._never_used is None:
+            self._never_used = set(unused)
+        elif self._never_used:
+            self._never_used.intersection_update(unused)
+        return unused if self._sets_to_none else [i for i in unused if i in self._never_used]
+
+    def forget_unused(self) -> None:
+        """The layers have new indices, so find out anew which of them are used."""
+        self._never_used = self._some_unused = None
+
+    def _count_skip(self) -> None:
+        self.skipped += 1
+        if self.skipped == 1:
+            everywhere = self._together and not self._local
+            warnings.warn(
+                f"rank {self._comm.rank}, step {self._comm.step}: a gradient is not finite"
+                f"{' on some rank; all ranks skip' if everywhere else '; the rank skips'} such "
+                "steps (further ones are counted in tw.stats())",
+                stacklevel=6,
+            )
+
+    def overflow(self, found: bool) -> bool:
+        """Whether this rank's GradScaler is to skip the update. Blocks unless steps are local."""
+        self.compare()
+        if self._local:
+            self.own_overflow = found
+        else:
+            self.skipping = found = any(self._share("overflow", found))
+        self.skipped += found
+        return found
+
+    def compare_scales(self, scale: Callable[[], float]) -> None:
+        """Before scaled gradients are first summed, refuse unequal scales. Blocks once."""
+        if not self._scales_compared:
+            self._scales_compared = True
+            self.compare()
+            if len(set(scales := self._share("overflow", scale()))) > 1:
+                raise InputError(f"the ranks' GradScalers need equal scales, but have {scales}")
+
+    def stepped(self) -> None:
+        """The loop has called the optimizer."""
+        self.skipping = self.own_overflow = False
+
+    def leave(self) -> None:
+        """The loop has ended; all ranks call at their ends. Blocks if no step came before."""
+        self.compare()
+        self._gather.leave()
+        if self.savers is not None:
+            self.savers.leave()
+
+    def bring_together(self, steps: int) -> None:
+        """Compare the replicas at the end; where they differ, all take those of the rank that went
+        furthest, the lowest of several. All ranks call. Blocks.
+
+        Args:
+            steps: that this rank's loop has taken.
+        """
+        flat = self._flat
+        digests = self._control.share(digest(flat.params_P), "digest")
+        if len(set(digests)) == 1:
+            return
+        lengths = self._control.share(steps, "steps")
+        root = lengths.index(max(lengths))
+        self._control.broadcast(flat.params_P.data, 0, root)
+        flat.push()
+        # What a loop has done to exchanged gradients, ranks that ended sooner can't know.
+        astray = [
+            r for r, d in enumerate(digests) if d != digests[root] and lengths[r] == max(lengths)
+        ]
+        if astray and self.round_alike:
+            ranks = ", ".join(map(str, astray))
+            warnings.warn(
+                f"the parameters of rank {ranks} differed from rank {root}'s at the end; all ranks "
+                f"have rank {root}'s now. This happens when a script changes parameters, optimizer "
+                "settings or optimizer state on some ranks only",
+                stacklevel=5,
+            )
+
+
+def _steps_locally(method: Method) -> bool:
+    """Whether each rank updates its own model between exchanges, as in rounds and gossip."""
+    own_models = not method.traits.lockstep and method.traits.evaluate_at == "call"
+    return own_models and (method.period > 1 or not method.num_servers)

@@ -1,0 +1,163 @@
+"""Lets the loops of a synchronous method have unequal lengths, as DDP's `join()` does.
+
+A rank whose loop has ended takes empty steps for as long as another rank takes real ones. The
+classes here tell it whether one does.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+
+import msgspec
+
+from thinwire.errors import DeadlineError
+from thinwire.loop.core._settings import Settings
+from thinwire.runtime.control import packed, unpacked
+from thinwire.wire.base import ANY, Comm
+from thinwire.wire.packet import Packet
+from thinwire.wire.virtual.remote import RemoteComm
+
+_START = 60.0
+"""Seconds that a task may take to begin."""
+
+
+def watch_ends(comm: Comm, settings: Callable[[], Settings]) -> AbstractEnds:
+    """Start to listen for ranks whose loops end; `settings` gives this rank's optimizer's."""
+    return ServerEnds(comm, settings) if isinstance(comm, RemoteComm) else WireEnds(comm, settings)
+
+
+class _Progress(msgspec.Struct, array_like=True):
+    """How far a rank is: it has ended after `step` steps, or is about to complete step `step`.
+
+    `begun` is one more than `step` where the last forward pass of an ended rank had no step.
+    `settings` are its optimizer's at that moment.
+    """
+
+    ended: bool
+    step: int
+    begun: int
+    settings: Settings
+
+
+class AbstractEnds(ABC):
+    """Lets loops of unequal length take equally many steps."""
+
+    @abstractmethod
+    def begin(self, step: int) -> None:
+        """This rank is about to complete a step, counted from 1."""
+
+    @abstractmethod
+    def leave(self, step: int, begun: int) -> None:
+        """This rank's loop has ended after so many steps."""
+
+    @abstractmethod
+    def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
+        """Block until it is known whether some rank goes further than `step`.
+
+        Returns:
+            Whether one does. The optimizer settings of its next step, or else the last ones of the
+            lowest rank that went furthest. The steps that some rank's method has begun.
+        """
+
+
+class WireEnds(AbstractEnds):
+    """As `AbstractEnds`, by messages.
+
+    A rank whose loop has ended tells the others and goes on with empty steps for as long as any
+    other takes real ones. While no loop has ended nothing is sent and nobody waits: a task listens
+    beside the training, for a rank may be blocked in the very exchange that the ended one lacks.
+
+    Args:
+        comm: this rank's endpoint; size 2 or more.
+        settings: this rank's optimizer settings now.
+    """
+
+    def __init__(self, comm: Comm, settings: Callable[[], Settings]):
+        self._comm = comm
+        self._settings = settings
+        self._step = 0
+        self._ended_ranks: list[int] = []
+        self._known: dict[int, _Progress] = {}
+        self._settings_at: dict[int, Settings] = {}
+        self._listening = threading.Event()
+        self._inner: Comm | None = None
+        comm.start(self._listen, "loop ends")
+
+    def _listen(self, comm: Comm) -> None:
+        self._inner = comm
+        self._listening.set()
+        for _ in range(comm.size - 1):
+            src = comm.wait(ANY, "ended", math.inf).src
+            # In this order, and the other way round in `begin`: no step goes unreported.
+            self._ended_ranks.append(src)
+            if self._step:
+                self._post([src], self._progress())
+
+    def _post(self, ranks: list[int], progress: _Progress) -> None:
+        assert self._inner is not None
+        packet = packed(progress)
+        for rank in ranks:
+            self._inner.post(rank, packet, "word")
+
+    def begin(self, step: int) -> None:
+        """See `AbstractEnds`."""
+        self._step = step
+        if self._ended_ranks:
+            self._post(self._ended_ranks, self._progress())
+
+    def _progress(self) -> _Progress:
+        return _Progress(False, self._step, self._step, self._settings())
+
+    def leave(self, step: int, begun: int) -> None:
+        """See `AbstractEnds`."""
+        if not self._listening.wait(_START):
+            raise DeadlineError(f"rank {self._comm.rank}: the communication thread does not answer")
+        comm = self._inner
+        assert comm is not None
+        others = [r for r in range(comm.size) if r != comm.rank]
+        own = self._known[comm.rank] = _Progress(True, step, begun, self._settings())
+        self._post(others, own)
+        for rank in others:
+            comm.post(rank, Packet((), kind="control"), "ended")
+
+    def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
+        """See `AbstractEnds`."""
+        comm, known = self._inner, self._known
+        assert comm is not None
+        while all(w.step <= step for w in known.values()):
+            if len(known) == comm.size and all(w.ended for w in known.values()):
+                break
+            arrival = comm.wait(ANY, "word")
+            progress = msgspec.convert(unpacked(arrival.packet), type=_Progress)
+            if not progress.ended:
+                self._settings_at[progress.step] = progress.settings
+            before = known.get(arrival.src)
+            if before is None or not before.ended:
+                known[arrival.src] = progress
+        furthest = max(sorted(known.items()), key=lambda item: item[1].step)[1]
+        settings = self._settings_at.get(step + 1) or furthest.settings
+        return furthest.step > step, settings, max(w.begun for w in known.values())
+
+
+class ServerEnds(AbstractEnds):
+    """As `WireEnds`, through the clock server."""
+
+    def __init__(self, comm: RemoteComm, settings: Callable[[], Settings]):
+        self._comm = comm
+        self._settings = settings
+
+    def begin(self, step: int) -> None:
+        """See `AbstractEnds`."""
+        self._comm.begin_step(step, self._settings())
+
+    def leave(self, step: int, begun: int) -> None:
+        """See `AbstractEnds`."""
+        self._comm.leave_steps(step, begun, self._settings())
+
+    def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
+        """See `AbstractEnds`."""
+        further, coming, last, begun = self._comm.beyond(step)
+        return further, coming if further else last, begun

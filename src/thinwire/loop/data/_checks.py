@@ -1,0 +1,324 @@
+"""Warnings about the ranks' data.
+
+They cover a sampler that repeats its order for lack of `set_epoch`, ranks that divide data sets
+that differ, and ranks that all train on the same samples.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from thinwire._base.torch_internals import patch, tree_leaves
+from thinwire.loop.core._control import AbstractGather, Control, LoopComm
+from thinwire.tasks.fingerprint import data_difference, data_fingerprint
+from thinwire.wire.base import Comm, Task
+from thinwire.wire.virtual.remote import RemoteComm
+
+Training = Callable[[], int | None]
+"""Steps taken by now; None while the loop is not training."""
+
+sharded_loaders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""What `shard` has made for several ranks, in that order."""
+
+_ELEMENTS = 4096
+_ITEMS = 16
+_OBJECTS = 2000
+
+
+class SameOrder(UserWarning):
+    """A `DistributedSampler` is gone through again without `set_epoch`."""
+
+
+_watching: dict[int, Training] = {}
+_undo: list[Callable[[], None]] = []
+_seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
+    weakref.WeakKeyDictionary()
+)
+"""Epoch and steps at which each was last gone through in training."""
+_last: weakref.ref[DataLoader[Any]] | None = None
+
+
+def watch_samplers(training: Training) -> Callable[[], None]:
+    """Warn once for each sampler that shuffles, is gone through a second time after steps were
+    taken, and has had no `set_epoch` between.
+
+    Args:
+        training: of one loop.
+
+    Returns:
+        How to stop; with the last loop the classes are as they were.
+    """
+    key = id(training)
+    if not _watching:
+        _undo.append(patch("utils.data.DistributedSampler.__iter__", _iter))
+        _undo.append(patch("utils.data.DataLoader.__iter__", _loader_iter))
+    _watching[key] = training
+
+    def stop() -> None:
+        global _last
+        _watching.pop(key, None)
+        if not _watching:
+            _last = None
+            while _undo:
+                _undo.pop()()
+
+    return stop
+
+
+def last_loader() -> DataLoader[Any] | None:
+    """The one that a training went through last, if it is still there."""
+    return None if _last is None else _last()
+
+
+def _loader_iter(plain: Callable[..., Any], loader: DataLoader[Any]) -> Any:
+    global _last
+    if any(training() is not None for training in _watching.values()):
+        _last = weakref.ref(loader)
+    return plain(loader)
+
+
+def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterator[Any]:
+    told = [steps for training in _watching.values() if (steps := training()) is not None]
+    if told and sampler.shuffle:
+        epoch, before = _seen.get(sampler, (None, 0))
+        if epoch == sampler.epoch and 0 <= before < max(told):
+            warnings.warn(
+                f"the DistributedSampler repeats the order of epoch {epoch} because set_epoch() "
+                "was not called, so every epoch has the same batches. Call "
+                "sampler.set_epoch(epoch) at the start of each epoch",
+                SameOrder,
+                stacklevel=3,
+            )
+            _seen[sampler] = (sampler.epoch, -1)
+        elif epoch != sampler.epoch or before >= 0:
+            _seen[sampler] = (sampler.epoch, max(told))
+    return plain(sampler)
+
+
+class SameData(UserWarning):
+    """All ranks train on the same samples."""
+
+
+class UnequalDataWarning(UserWarning):
+    """The ranks divide data that are not the same on all of them."""
+
+
+def divided_data(size: int, unused: bool = False) -> list[dict[str, str]]:
+    """The fingerprints of the loaders that `shard` or a DistributedSampler divides."""
+    found = [each.report() for each in sharded_loaders.values() if unused or each.in_use]
+    sampler = getattr(last_loader(), "sampler", None)
+    if isinstance(sampler, DistributedSampler) and sampler.num_replicas == size:
+        found.append(data_fingerprint(sampler.dataset) | {"sampler's seed": str(sampler.seed)})
+    return found
+
+
+def own_samples(size: int) -> int | None:
+    """The samples in this rank's training loader; None if the ranks divide one data set, or if the
+    loader has no length."""
+    loader = last_loader()
+    if loader is None or isinstance(loader.dataset, IterableDataset) or divided_data(size):
+        return None
+    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+    return len(sampler) if isinstance(sampler, Sized) else None
+
+
+def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:
+    """Warn if the ranks' lists of fingerprints differ, and return whether they do."""
+    for rank, theirs in enumerate(told):
+        differences = map(data_difference, told[0], theirs)
+        if len(theirs) == len(told[0]) and (differ := next(filter(None, differences), "")):
+            warnings.warn(
+                f"ranks 0 and {rank} divide different data ({differ}), so samples are repeated or "
+                "never used. Give all ranks the same data in the same order (sort file lists, seed "
+                "splits), or don't divide data that are each rank's own",
+                UnequalDataWarning,
+                stacklevel=3,
+            )
+            return True
+    return False
+
+
+class FirstBatches:
+    """Compares what the ranks train on in their first step.
+
+    Args:
+        comm: of the loop.
+        lockstep: whether the method has all ranks wait for each other in every step.
+    """
+
+    def __init__(self, comm: LoopComm, lockstep: bool):
+        self._comm = comm
+        self._lockstep = lockstep
+        self._steps = 0
+        self._marks: list[str] = []
+        self._first: list[str] = []
+        self._repeated = False
+        self._told: list[Any] | None = None
+        self._task: Task | None = None
+        self._gather: AbstractGather | None = None
+        self._over = comm.size == 1
+
+    def see(self, inputs: Any) -> None:
+        """The model is about to be given these inputs, to train on them."""
+        if self._over or torch.compiler.is_compiling():
+            return
+        tensors = [leaf for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor)]
+        if tensors:
+            self._marks.append(mark_of(tensors) or "")
+
+    def step(self) -> None:
+        """All passes of a step are done, or the loop ends without one. All ranks call."""
+        if self._over:
+            return
+        self._steps += 1
+        marks, self._marks = self._marks, []
+        if self._steps == 1:
+            self._first = marks
+            divided = divided_data(self._comm.size)
+            self._share({"batch": marks, "loader": _loader_mark(), "divided": divided})
+            return
+        # A batch that comes again and again is the whole of the data, and meant.
+        if self._steps == 2:
+            self._repeated = marks == self._first
+        self._look()
+
+    def exchanged(self) -> None:
+        """All ranks have begun their first step."""
+        if self._told is None and self._gather is not None:
+            self._told = self._gather.wait()
+
+    def end(self) -> None:
+        """The loop has ended; all ranks call. Blocks until each has come to a step or its end."""
+        self.step()
+        if self._task is not None:
+            self._task.wait()
+        self.exchanged()
+        self._look()
+
+    def _look(self) -> None:
+        if self._told is not None and not self._over:
+            self._over = True
+            if self._comm.rank == 0:
+                _warn(self._told, self._repeated)
+
+    def _share(self, value: Any) -> None:
+        def share(comm: Comm) -> None:
+            self._told = Control(comm).share(value, "first batches")
+
+        # On the virtual cluster a task would divide the work of a step, and round its time twice.
+        if self._lockstep or isinstance(self._comm, RemoteComm):
+            self._gather = Control(self._comm).gather("first batches")
+            self._gather.post(value)
+        else:  # beside the loop, which waits for nobody
+            self._task = self._comm.start(share, "first batches")
+
+
+def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
+    batches, loaders = ([each[key] for each in told] for key in ("batch", "loader"))
+    if warn_of_unequal([each["divided"] for each in told]) or repeated or not all(batches):
+        return
+    if any("seed of tw.shard()" in each for each in told[0]["divided"]):
+        return  # the last sample of a resumed epoch may go to all ranks
+    if all(batch == batches[0] for batch in batches):
+        seen = f"all {len(told)} ranks train on the same batches, and do the work of one"
+    elif loaders[0] is not None and all(loader == loaders[0] for loader in loaders):
+        seen = (
+            f"each of the {len(told)} ranks iterates over all {loaders[0][0]} samples by itself, "
+            "in its own order, so an epoch takes as long as on one rank"
+        )
+    else:
+        return
+    warnings.warn(
+        f"{seen}. Divide the data: loader = tw.shard(loader), or by tw.rank() and tw.size()",
+        SameData,
+        stacklevel=2,
+    )
+
+
+def _loader_mark() -> list[Any] | None:
+    """The length and a mark of the dataset and the sampler that are being trained on."""
+    loader: DataLoader[Any] | None = last_loader()
+    if loader is None or isinstance(loader.dataset, IterableDataset):
+        return None
+    mark = mark_of([loader.dataset, loader.sampler, loader.batch_sampler])
+    return None if mark is None else [len(loader.dataset), mark]  # pyright: ignore
+
+
+def mark_of(value: Any) -> str | None:
+    """16 hex digits that differ where two objects hold different data, or with luck where large
+    ones do; None for what can't be looked into. Runs none of the objects' own code."""
+    found = _Mark()
+    return found.hash.hexdigest() if found.take(value) else None
+
+
+class _Mark:
+    def __init__(self) -> None:
+        self.hash = hashlib.blake2b(digest_size=8)
+        self._seen: dict[int, Any] = {}
+
+    def _add(self, *words: Any) -> bool:
+        self.hash.update(repr(words).encode())
+        return True
+
+    def take(self, value: Any) -> bool:
+        """Add an object; whether that could be done."""
+        if isinstance(value, str | bytes | int | float | complex | None | Path | range):
+            return self._add(value)
+        if isinstance(value, torch.dtype | torch.device | type | torch.Generator):
+            return self._add(getattr(value, "__qualname__", type(value).__name__))
+        if id(value) in self._seen:
+            return self._add("again")
+        if len(self._seen) >= _OBJECTS:
+            return False
+        self._seen[id(value)] = value  # kept, so that its id stays its own
+        self._add(type(value).__qualname__)
+        if isinstance(value, torch.Tensor):
+            return self._take_tensor(value)
+        if isinstance(value, np.ndarray):
+            return self._take_array(value)
+        return self._take_parts(value)
+
+    def _take_tensor(self, value: torch.Tensor) -> bool:
+        self._add(tuple(value.shape))
+        if value.layout is not torch.strided or value.is_meta:
+            return False
+        some = value.detach().reshape(-1)[:: _stride(value.numel())].cpu().contiguous()
+        self.hash.update(some.view(torch.uint8).numpy().tobytes())
+        return True
+
+    def _take_array(self, value: np.ndarray) -> bool:
+        self._add(value.shape)
+        some = value.reshape(-1)[:: _stride(value.size)]
+        if value.dtype.hasobject:
+            return self.take(some.tolist())
+        self.hash.update(some.tobytes())
+        return True
+
+    def _take_parts(self, value: Any) -> bool:
+        if isinstance(value, dict):
+            value = list(value.items())
+        if isinstance(value, list | tuple):
+            self._add(len(value))
+            return all(self.take(each) for each in value[:: max(1, len(value) // _ITEMS)])
+        if isinstance(value, functools.partial):
+            return self.take([value.func, value.args, value.keywords])
+        if callable(value) and hasattr(value, "__qualname__"):
+            cells = getattr(value, "__closure__", None) or ()
+            self._add(value.__qualname__)
+            return all(self.take(cell.cell_contents) for cell in cells)
+        return hasattr(value, "__dict__") and self.take(vars(value))
+
+
+def _stride(numel: int) -> int:
+    """Odd, so that it doesn't fall on the same column of each row."""
+    return (numel // _ELEMENTS) | 1

@@ -1,0 +1,1 @@
+"""A method inside DistributedDataParallel, and so inside the frameworks."""

@@ -1,0 +1,221 @@
+"""A method inside DistributedDataParallel or a framework: what both ways of running it share."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Self, TypeAlias
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.errors import InputError
+from thinwire.loop.core._control import Control, LoopComm, connect_ranks
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import at_exit
+from thinwire.loop.hooks._wrappers import ranks_of
+from thinwire.loop.record._journal import Values
+from thinwire.methods import SSGD, Method
+from thinwire.methods.harm import Cautions
+
+_FORMAT = 1
+
+Part: TypeAlias = dict[str, Any]
+"""One rank's state in a framework's checkpoint: `format`, `method`, `size`, `weights` (digests of
+the trained weights that the framework saves beside it) and `state`: for each optimizer a dict,
+whose `alike` is equal on all ranks."""
+
+open_hooks: list[AbstractHook] = []
+
+
+def close_hooks(error: BaseException | None = None) -> None:
+    """Close every hook that is still open, the first first."""
+    for hook in list(open_hooks):
+        hook.leave(error)
+
+
+class AbstractHook(ABC):
+    """What `ddp_hook` returns.
+
+    Attributes:
+        loops: that run the method, one for each optimizer; none where it works on buckets.
+        model: the module inside the wrappers.
+        comm: this rank's endpoint; its `meter` counts what is sent.
+        before_training: called before each training forward pass of a script's own loop.
+        undo: closed with the hook.
+    """
+
+    comm: LoopComm
+
+    def __init__(
+        self,
+        method: Method,
+        model: nn.Module,
+        ddp: DistributedDataParallel | None = None,
+        options: Mapping[str, Any] | None = None,
+    ):
+        self._method, self._ddp, self._options = method, ddp, dict(options or {})
+        self.loops: list[Loop] = []
+        self._cautions: Cautions | None = None
+        self.model = model
+        self.before_training: Callable[[], None] = lambda: None
+        self.undo = contextlib.ExitStack()
+        self._closed = False
+        self._last: Part | None = None
+
+    @property
+    def method(self) -> Method:
+        """The method at work; under `auto` it changes during the first steps."""
+        return self.loops[0].method if self.loops else self._method
+
+    def expect(
+        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
+    ) -> None:
+        """See `Loop.expect`."""
+        if self.loops:
+            self.loops[0].expect(steps, pacing_hint, shown_every)
+        else:
+            self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
+            self._cautions.length(steps)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the method has ended."""
+        return self._closed
+
+    def reconnect(self) -> LoopComm:
+        """Meet the other ranks once more, after the hook was closed. All ranks call. Blocks."""
+        options = {k: v for k, v in self._options.items() if k in ("deadline", "interface")}
+        with ranks_of(self._ddp):
+            return connect_ranks(SSGD(), 0, {"purpose": "a checkpoint after the training"}, options)
+
+    def open(self) -> None:
+        """Have `tw.finish()` and the program's end close it."""
+        open_hooks.append(self)
+        at_exit(close_hooks)
+
+    @property
+    @abstractmethod
+    def stateful(self) -> bool:
+        """Whether resuming needs more than the framework saves; equal on all ranks."""
+
+    @abstractmethod
+    def shared(self) -> contextlib.AbstractContextManager[None]:
+        """Within, all ranks have one model, to evaluate or save: the mean of theirs where they
+        differ. The training isn't changed by it. All ranks enter. Blocks."""
+
+    def before_saving(self) -> None:  # noqa: B027
+        """The method's state is about to be saved beside the model. May block."""
+
+    @abstractmethod
+    def log(self, values: Values) -> None:
+        """See `thinwire.log`."""
+
+    @abstractmethod
+    def _state(self, copy: bool) -> Any:
+        """This rank's state; with `copy`, safe from what closing changes."""
+
+    @abstractmethod
+    def _restore(self, own: Any, first: Any, steps: int) -> None:
+        """Resume from this rank's state, else from what another's has for all, else anew."""
+
+    @abstractmethod
+    def _end(self, error: BaseException | None) -> None:
+        """Leave the run."""
+
+    def part(self) -> Part | None:
+        """This rank's part of a checkpoint, in tensors that training writes. Doesn't block."""
+        if self._closed or not self.stateful:
+            return self._last
+        return self._part(self._state(copy=False))
+
+    def _part(self, state: Any) -> Part:
+        about = {"format": _FORMAT, "method": repr(self.method), "size": self.comm.size}
+        return {**about, "weights": self.digests(), "state": state}
+
+    def digests(self) -> list[str]:
+        """Of each trained parameter as it is now."""
+        return [fingerprint(p) for p in self.model.parameters() if p.requires_grad]
+
+    def resume(self, parts: Mapping[int, Part], steps: int = 0) -> None:
+        """Restore the method's state, after the framework has loaded model and optimizers. Warns
+        where the run can't continue exactly. All ranks call. Blocks.
+
+        Args:
+            parts: what this rank has found in the checkpoint, by the rank that saved it.
+            steps: done, by the framework's count; used where there is no state.
+
+        Raises:
+            InputError: a later version wrote the state.
+        """
+        if not self.stateful:
+            return
+        rank, control = self.comm.rank, Control(self.comm)
+        first = parts[min(parts)] if parts else None
+        if self.loops and self.loops[0].chooser is not None:
+            saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
+            if all(found := control.share(saved, "saved method")):
+                self.loops[0].adopt(*found[0])
+        whole = rank in parts and parts[rank]["size"] == self.comm.size
+        told = control.share([next(self._objections(first), ""), whole], "resume")
+        problem = next((text for text, _ in told if text), "")
+        if problem or first is None:
+            self._restore(None, None, steps)
+            self._warn(f"{problem}: the method restarts from the loaded weights")
+        elif all(whole for _, whole in told):
+            self._restore(parts[rank]["state"], first["state"], steps)
+        else:
+            self._restore(None, first["state"], steps)
+            self._warn(
+                f"the checkpoint lacks the per-rank state of some of these {self.comm.size} ranks, "
+                "so all resume from the loaded weights and optimizer and the method's shared "
+                "state. To resume exactly, save on every rank and keep the world size"
+            )
+
+    def _objections(self, part: Part | None) -> Iterator[str]:
+        if part is None:
+            yield f"rank {self.comm.rank} finds no state of {self.method} in the checkpoint"
+        elif part["format"] > _FORMAT:
+            raise InputError("a later version of thinwire wrote this checkpoint: resume with it")
+        elif part["method"] != repr(self.method):
+            yield f"the checkpoint was saved with {part['method']}, but this run uses {self.method}"
+        elif not self.method.traits.resumable:
+            yield f"{self.method} can't be resumed"
+        elif self.comm.rank == 0 and part["weights"] != self.digests():
+            yield "the model's weights are not those that the method's state was saved with"
+
+    def _warn(self, text: str) -> None:
+        if self.comm.rank == 0:
+            warnings.warn(f"thinwire: {text}", stacklevel=3)
+
+    def close(self, *, keep_state: bool = False) -> None:
+        """End the method, with one model on all ranks; from now on it is plain DDP. Blocks.
+
+        Args:
+            keep_state: whether checkpoints that are saved later still get the method's state.
+        """
+        keeps = keep_state and not self._closed and self.stateful
+        state = self._state(copy=True) if keeps else None
+        self.leave(None)
+        if keeps:
+            self._last = self._part(state)
+
+    def leave(self, error: BaseException | None) -> None:
+        """Close, or tell the other ranks of the error that ends this one. Blocks."""
+        if not self._closed:
+            self._closed = True
+            if self in open_hooks:
+                open_hooks.remove(self)
+            with self.undo:
+                self._end(error)
+            if error is None and not self.loops and "comm" in vars(self):
+                self.expect(self.comm.step)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        self.leave(error)

@@ -1,0 +1,98 @@
+"""Looks at a framework's checkpoint before a run resumes, and completes it on hosts that lack it.
+
+Hosts on a slow link seldom share a folder, most frameworks write on rank 0 only, and a host that is
+killed leaves half a file. So no list of expected files is trusted: the ranks compare what they can
+read with what the best-stocked rank can.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import zipfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from thinwire.loop.hooks._group import group_rank, send_files, share
+
+_OF_ONE_RANK = re.compile(r"(thinwire|rng_state|random_states)_\d+\.\w+")
+"""Files that each rank writes for itself."""
+
+
+def part_name(rank: int) -> str:
+    """The file of a rank's state in a checkpoint's folder."""
+    return f"thinwire_{rank}.pt"
+
+
+def readable_files(folder: Path) -> dict[str, int]:
+    """The size of each file below a folder that was written to its end, by its path there."""
+    paths = {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("[!.]*"))}
+    return {name: path.stat().st_size for name, path in paths.items() if is_complete(path)}
+
+
+def is_complete(path: Path) -> bool:
+    """Whether a file exists and was written to its end, as far as its format tells."""
+    try:
+        size = path.stat().st_size
+        with open(path, "rb") as file:
+            head = file.read(8)
+            if path.suffix == ".safetensors":
+                length = int.from_bytes(head, "little")
+                table = json.loads(file.read(min(length, size)))
+                ends = (x["data_offsets"][1] for x in table.values() if "data_offsets" in x)
+                return size == 8 + length + max(ends, default=0)
+        if path.suffix == ".json":
+            shards = json.loads(path.read_bytes())
+            shards = shards.get("weight_map", {}) if isinstance(shards, dict) else {}
+            return all(is_complete(path.with_name(name)) for name in set(shards.values()))
+        return zipfile.is_zipfile(path) if head.startswith(b"PK") else size > 0
+    except (OSError, ValueError):
+        return False
+
+
+def complete_folder(folder: Path, usable: Callable[[Mapping[str, int]], bool] = bool) -> bool:
+    """Give each rank the files of a checkpoint that it lacks. All ranks call. Blocks.
+
+    Args:
+        folder: of the checkpoint on this host; it need not exist.
+        usable: whether a rank with these readable files could resume.
+
+    Returns:
+        Whether any rank could.
+    """
+    own = readable_files(folder)
+    told = share(own)
+    common = [[name for name in each if not _OF_ONE_RANK.fullmatch(name)] for each in told]
+    able = [rank for rank, each in enumerate(told) if usable(each)]
+    if not able:
+        return False
+    root = max(able, key=lambda rank: len(common[rank]))
+    lacking = [name for name in common[root] if name not in own]
+    # Without a state of its own, a rank takes what is equal on all ranks from rank 0's.
+    if part_name(0) in told[root] and not {part_name(0), part_name(group_rank())} & own.keys():
+        lacking.append(part_name(0))
+    send_files(folder, root, told[root], lacking)
+    return True
+
+
+def complete_file(path: str | None) -> str | None:
+    """Give the ranks that lack it a checkpoint that is one file. All ranks call. Blocks.
+
+    Args:
+        path: that this rank was told to resume from; None if it has found none.
+
+    Returns:
+        The path to resume from.
+    """
+    size = Path(path).stat().st_size if path and is_complete(Path(path)) else 0
+    told = share((path, size))
+    root = next((rank for rank, (_, size) in enumerate(told) if size), None)
+    if root is None:  # such as an address on the web
+        return path
+    theirs = Path(told[root][0])
+    if size and path:
+        own, lacking = Path(path), []
+    else:
+        own, lacking = Path(path or theirs).with_name(theirs.name), [theirs.name]
+    send_files(own.parent, root, {theirs.name: told[root][1]}, lacking)
+    return str(own)

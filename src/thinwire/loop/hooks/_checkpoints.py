@@ -1,0 +1,208 @@
+"""How a method's state gets into a framework's checkpoint, and back.
+
+A checkpoint that is a folder (Trainer, Accelerate) gets a file from each rank, so nothing crosses
+the link. One that is a single file (Lightning, Fabric) gets all ranks' states from rank 0. A plain
+DDP script saves what it likes, but always its optimizer: that state dict carries the rank's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import os
+import weakref
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from thinwire._base.observing import tell
+from thinwire._base.torch_internals import tree_map_only
+from thinwire.checkpoints._files import read_file, write_file
+from thinwire.loop.core._control import Control
+from thinwire.loop.hooks._base import AbstractHook, Part
+from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
+from thinwire.loop.hooks._group import share
+from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire, replaced
+from thinwire.loop.launch import current_launch
+from thinwire.wire.base import Comm
+from thinwire.wire.packet import Packet
+
+KEY = "thinwire"
+
+_PIECE = 8 << 20
+"""Bytes of a rank's state that are under way at a time."""
+
+_loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""By Accelerator, the folder of a checkpoint that no hook has read yet."""
+
+
+def part_file(folder: str | os.PathLike[str], rank: int) -> Path:
+    """Where a rank's state lies in a checkpoint's folder."""
+    return Path(folder, part_name(rank))
+
+
+def write_part(hook: AbstractHook, folder: str | os.PathLike[str]) -> None:
+    """Add this rank's state to a checkpoint's folder."""
+    part = hook.part()
+    if part is not None:
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        write_file(part_file(folder, hook.comm.rank), {"part": part})
+
+
+def read_parts(hook: AbstractHook, folder: str | os.PathLike[str]) -> dict[int, Part]:
+    """This rank's state in a checkpoint's folder, or else rank 0's."""
+    for rank in (hook.comm.rank, 0):
+        if part_file(folder, rank).exists():
+            return {rank: read_file(part_file(folder, rank))["part"]}
+    return {}
+
+
+def gather_parts(hook: AbstractHook) -> dict[int, Part]:
+    """All ranks' states, on rank 0. All ranks call. Blocks.
+
+    They go from main memory to main memory over thinwire's own wire, which is opened once more for
+    a save after the training's end. NCCL would hold all of them on rank 0's GPU.
+    """
+    own = hook.part()
+    if own is None:
+        return {}
+    rank, sent = hook.comm.rank, None
+    if rank:
+        lean = [state | {"alike": {}} for state in own["state"]]
+        sent = own | {"state": tree_map_only(torch.Tensor, torch.Tensor.cpu, lean)}
+    if hook.comm.simulated:
+        parts = share(sent)
+    else:
+        with hook.reconnect() if hook.closed else contextlib.nullcontext(hook.comm) as comm:
+            parts = _gather(comm, sent)
+    return {} if rank else dict(enumerate([own, *parts[1:]]))
+
+
+def _gather(comm: Comm, sent: Part | None) -> list[Any]:
+    """What the other ranks have sent, on rank 0. Blocks."""
+    streams = [io.BytesIO() for _ in range(comm.size)]
+    if comm.rank:
+        torch.save(sent, streams[comm.rank])
+    data = streams[comm.rank].getbuffer()
+    sizes = Control(comm).share(len(data), "size of the part")
+    for start in range(0, max(sizes), _PIECE):
+        if start < len(data):
+            piece = torch.frombuffer(data[start : start + _PIECE], dtype=torch.uint8)
+            comm.post(0, Packet((piece,)), "part")
+        for rank in range(comm.size) if comm.rank == 0 else ():
+            if start < sizes[rank]:
+                packet = comm.wait(rank, "part").packet
+                assert packet is not None
+                streams[rank].write(packet.buffers[0].numpy().data)
+        Control(comm).share(None, "piece of the part")  # or all of it would queue for a slow link
+    if comm.rank:
+        return []
+    for stream in streams:
+        stream.seek(0)
+    return [None, *(torch.load(stream, weights_only=True) for stream in streams[1:])]
+
+
+def watch_loads(accelerator: Any) -> None:
+    """Have an Accelerator's `load_state` complete the checkpoint on hosts that lack it, and note
+    the folder for a hook that begins later."""
+    if "load_state" in vars(accelerator):
+        return
+    load = accelerator.load_state
+
+    @functools.wraps(load)
+    def load_state(input_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
+        if input_dir is not None:
+            complete_folder(Path(input_dir).expanduser())
+        return load(input_dir, *args, **kwargs)
+
+    def note(models: Any, folder: str) -> None:
+        _loaded_from[accelerator] = folder
+
+    accelerator.load_state = load_state
+    accelerator.register_load_state_pre_hook(note)
+
+
+class ScriptCheckpoints:
+    """Carries a hook's state in the checkpoints of a script that owns its loop.
+
+    Args:
+        hook: whose state.
+        wrapped: the model as Accelerate, Fabric or the script has wrapped it.
+        optimizers: of the model; at least one.
+    """
+
+    def __init__(self, hook: AbstractHook, wrapped: nn.Module, optimizers: Sequence[Optimizer]):
+        self._hook, self._optimizer = hook, optimizers[0]
+        self._loaded: dict[int, Part] | None = None
+        self._saving: dict[int, Part] | None = None
+        self._trained = self._by_thinwire = False
+        handles = [
+            self._optimizer.register_state_dict_post_hook(self._embed),
+            self._optimizer.register_load_state_dict_post_hook(self._on_load),
+        ]
+        for accelerator in alive("accelerate.accelerator", "Accelerator", hook.model):
+            models = vars(accelerator).get("_models", ())
+            if any(part is hook.model for model in models for part in model.modules()):
+                watch_loads(accelerator)
+                handles.append(accelerator.register_save_state_pre_hook(self._write))
+                handles.append(accelerator.register_load_state_pre_hook(self._read))
+                if (earlier := _loaded_from.pop(accelerator, None)) is not None:
+                    self._read(None, earlier)
+        for handle in handles:
+            hook.undo.callback(handle.remove)
+        strategy = vars(wrapped).get("_strategy")  # Fabric's
+        if strategy is not None:
+            self._save, self._load = strategy.save_checkpoint, strategy.load_checkpoint
+            ours = {"save_checkpoint": self._save_gathered, "load_checkpoint": self._load_completed}
+            hook.undo.enter_context(replaced(strategy, **ours))
+
+    def _write(self, models: Any, weights: Any, folder: str) -> None:
+        self._hook.before_saving()
+        write_part(self._hook, folder)
+        self._saving = {}
+
+    def _read(self, models: Any, folder: str) -> None:
+        self._loaded = read_parts(self._hook, folder)
+        _loaded_from.clear()
+
+    def _save_gathered(self, *args: Any, **kwargs: Any) -> None:
+        with self._hook.shared(), contextlib.ExitStack() as undo:
+            self._saving = gather_parts(self._hook)
+            undo.callback(setattr, self, "_saving", None)
+            self._save(*args, **kwargs)
+
+    def _load_completed(self, path: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._load(complete_file(str(path)), *args, **kwargs)
+
+    def _embed(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
+        """In the first parameter group, whose keys `load_state_dict` keeps: so it doesn't matter
+        whether a script loads before or after its `ddp_hook`."""
+        if self._trained and not asked_by_thinwire():
+            parts, self._saving = self._saving, None
+            if parts is None:
+                self._hook.before_saving()
+                parts = {self._hook.comm.rank: self._hook.part()}
+            if parts:
+                state["param_groups"][0].setdefault(KEY, parts)
+
+    def _on_load(self, optimizer: Optimizer) -> None:
+        self._by_thinwire = asked_by_thinwire()
+
+    def before_training(self) -> None:
+        """Resume from what was loaded since the last step: by now the model is loaded, too."""
+        parts = self._optimizer.param_groups[0].pop(KEY, self._loaded)
+        lacks = not (self._trained or self._by_thinwire) and self._optimizer.state
+        self._loaded, self._trained = None, True
+        if parts is not None:
+            self._hook.resume(parts)
+        elif lacks and self._hook.comm.rank == 0:
+            advice = ". If this run resumes, load its checkpoint after tw.ddp_hook()"
+            tell(
+                f"the optimizer has a state, but {type(self._hook.method).__name__} starts without "
+                f"one{advice if current_launch().method is None else ''}"
+            )

@@ -1,0 +1,169 @@
+"""Any method inside DistributedDataParallel: DDP is muted, and a loop runs on the model inside."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from thinwire._base.torch_internals import tree_map_only
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._waits import Waits
+from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
+from thinwire.loop.public import begin_loops, end_loops
+from thinwire.loop.record._journal import Values
+from thinwire.loop.shared._files import watch_saving
+from thinwire.loop.shared._sharing import Sharing
+from thinwire.methods import Alone, Method
+
+
+class LoopHook(AbstractHook):
+    """Runs a method's program, as `distribute` does. One process trains as without it.
+
+    Args:
+        method: the method.
+        model: the module inside the wrappers.
+        ddp: its wrapper; None in a world of one.
+        options: further arguments of `distribute`.
+
+    Attributes:
+        sharing: shows the model that all ranks share; None alone, and outside the training.
+        waits: counts the script's own collectives; None when `sharing` is.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        model: nn.Module,
+        ddp: DistributedDataParallel | None,
+        options: Mapping[str, Any],
+    ):
+        super().__init__(Alone() if ddp is None else method, model, ddp, options)
+        self._options.setdefault("progress", False)
+        self.sharing: Sharing | None = None
+        self.waits: Waits | None = None
+        if ddp is None:
+            self._options.pop("accumulate", None)
+
+    def begin(self, optimizers: Sequence[Optimizer]) -> None:
+        """Connect the ranks and start the method. All ranks call. Blocks."""
+        with ranks_of(self._ddp):
+            self.loops = begin_loops(self.model, optimizers, method=self.method, **self._options)
+        self.comm = self.loops[0].comm
+        for loop in self.loops:
+            loop.inside_ddp = True
+            refresh_scaled_steps(loop.optimizer)
+            self.undo.callback(refresh_scaled_steps, loop.optimizer)
+        if self._ddp is not None:
+            self.sharing = Sharing(self.model, self.loops, self.undo)
+            self.undo.callback(watch_saving(self.model, self.sharing, self.comm.rank))
+            self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo)
+
+    def mute_ddp(self) -> None:
+        """Keep DDP from exchanging until the hook is closed."""
+        if self._ddp is not None:
+            self.undo.enter_context(mute(self._ddp, self._on_forward))
+
+    def _on_forward(self, accumulates: bool) -> None:
+        if "accumulate" not in self._options:
+            for loop in self.loops:
+                loop.hold_gradients(accumulates)
+
+    def log(self, values: Values) -> None:
+        """See `AbstractHook`."""
+        for loop in self.loops:
+            loop.log(values)
+
+    # One model for all ranks.
+
+    def shared(self) -> contextlib.AbstractContextManager[None]:
+        """See `AbstractHook`."""
+        return contextlib.nullcontext() if self.sharing is None else self.sharing.together()
+
+    def before_saving(self) -> None:
+        """See `AbstractHook`."""
+        if self.sharing is not None:
+            self.sharing.before_saving("method's state")
+
+    # Checkpoints.
+
+    @property
+    def stateful(self) -> bool:
+        """See `AbstractHook`."""
+        return self._ddp is not None and bool(self.loops) and not self._method.exact
+
+    def _state(self, copy: bool) -> Any:
+        def kept(state: Any) -> Any:
+            return tree_map_only(torch.Tensor, _on_host, state) if copy else state
+
+        states = []
+        for loop in self.loops:
+            with contextlib.nullcontext() if self.sharing is None else self.sharing.own():
+                snapshot = loop.runner.snapshot()
+            method, alike = snapshot.method, snapshot.method.only("alike")
+            state = {
+                "steps": method.steps,
+                "alike": kept(alike),
+                "own": kept({k: v for k, v in method.state.items() if k not in alike}),
+                "mergeable": all(map(method.ranks.get, method.state)),
+                "generators": [method.rng, method.shared_rng],
+                "servers": kept(snapshot.own["servers"]),
+            }
+            if not self.method.traits.lockstep:
+                state["params"] = kept(snapshot.params)
+                state["optimizer"] = snapshot.optimizers[0]["state"]
+                if self.method.period == 1:  # may end with a step that it had delayed
+                    state["optimizer"] = kept(state["optimizer"])
+            states.append(state)
+        return states
+
+    def _restore(self, own: Any, first: Any, steps: int) -> None:
+        if self.sharing is not None:
+            self.sharing.hide()
+        for index, loop in enumerate(self.loops):
+            saved = (own or first)[index] if first else {}
+            rng, shared_rng = loop.worker.rng.get_state(), loop.worker.shared_rng.get_state()
+            memory, done = {}, saved.get("steps", steps)
+            loop.compare_steps(done)
+            loop.flat.pull()
+            if own:
+                rng, shared_rng = saved["generators"]
+                memory = first[index]["alike"] | saved["own"]
+                _restore_replica(loop, saved)
+            elif saved and saved["mergeable"]:
+                memory, shared_rng = saved["alike"], saved["generators"][1]
+            for served in loop.body.served:
+                served.params.copy_(loop.flat.params_P.data)
+            if len(saved.get("servers", ())) == len(loop.body.served):
+                for place, served in enumerate(loop.body.served):
+                    served.load_state_dict(saved["servers"][place])
+            loop.control.share(None, "resumed servers")
+            if self.method.traits.resumable:
+                loop.restart(done, memory, rng.cpu(), shared_rng.cpu())
+
+    def _end(self, error: BaseException | None) -> None:
+        sharing, waits, self.sharing, self.waits = self.sharing, self.waits, None, None
+        if sharing is not None and waits is not None:
+            sharing.before_end(failed=error is not None)
+            self.loops[-1].after_last_step = lambda _: sharing.settle()
+            if error is None:
+                waits.tell_cost()
+        end_loops(self.loops, error)
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
+def _restore_replica(loop: Loop, saved: Mapping[str, Any]) -> None:
+    """This rank's own weights and optimizer state. The rates stay as the framework set them."""
+    if "params" in saved:
+        loop.flat.params_P.data.copy_(saved["params"])
+        loop.flat.push()
+        loop.optimizer.load_state_dict(loop.optimizer.state_dict() | {"state": saved["optimizer"]})

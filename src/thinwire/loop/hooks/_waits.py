@@ -1,0 +1,169 @@
+"""Counts the collectives of torch.distributed that a script makes between two rounds.
+
+Local steps are meant to let every rank go at its own speed. A framework that gathers a metric in
+each step makes them wait for each other all the same, so the run says once what that costs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import torch.distributed as dist
+
+from thinwire._base.observing import tell
+from thinwire.loop._intercept import intercept
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.shared._sharing import Sharing
+from thinwire.methods import Method
+from thinwire.units import format_time
+
+_COLLECTIVES = (
+    "all_gather", "all_gather_into_tensor", "all_gather_object", "all_gather_single", "all_reduce",
+    "all_to_all", "all_to_all_single", "barrier", "broadcast", "broadcast_object_list", "gather",
+    "gather_object", "monitored_barrier", "reduce", "reduce_scatter", "reduce_scatter_tensor",
+    "scatter", "scatter_object_list",
+)  # fmt: skip
+
+_WATCHED = 20
+"""Steps between rounds that are counted before anything is said."""
+
+_RARE = 0.02
+"""Waits in a smaller part of the steps aren't worth a word."""
+
+_REMEDIES = {
+    "_maybe_log_save_evaluate": "Set logging_steps to a multiple of {period}",
+    "_track_num_input_tokens": 'Set include_num_input_tokens_seen="no"',
+    "accelerate.data_loader": (
+        'Set dispatch_batches=False, in a Trainer by accelerator_config={{"dispatch_batches": '
+        "False}}"
+    ),
+    "_check_time_remaining": 'Give Lightning\'s Timer interval="epoch", in place of max_time',
+    "check_trigger": "Call check_trigger() only every {period} steps",
+    "torch.nn.modules.batchnorm": "Use BatchNorm in place of SyncBatchNorm",
+    "trainer.connectors.logger_connector.result": (
+        "In training_step, log with sync_dist=False or with on_step=False"
+    ),
+    "torchmetrics.metric": "Give the metric dist_sync_on_step=False, and compute it once an epoch",
+    "trl.trainer.grpo_trainer": "GRPO compares the rewards of all ranks, and no setting stops that",
+}
+"""By a function or the end of a module's name among the callers; the innermost counts."""
+
+_PASSING_ON = ("torch.", "accelerate.", "thinwire.", "lightning.fabric.", "lightning_fabric.")
+"""Packages that make a collective only because their caller asks for one."""
+
+_EACH_EPOCH = "synchronize_rng_states"
+
+
+def between_rounds(method: Method, steps: int) -> bool:
+    """Whether a method lets each rank go on without the others after so many steps."""
+    return not method.traits.lockstep and bool(steps % method.period)
+
+
+class Waits:
+    """Watches torch.distributed for one hook.
+
+    Args:
+        loop: the hook's last, with two ranks or more.
+        sharing: is told of collectives and barriers.
+        close: ends the hook, with the error that ends the script or None.
+        undo: takes what is to be undone at the hook's end.
+
+    Attributes:
+        entered: collectives of all ranks so far, whenever they came.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        sharing: Sharing,
+        close: Callable[[BaseException | None], None],
+        undo: contextlib.ExitStack,
+    ):
+        self.entered = 0
+        self._loop, self._sharing, self._close = loop, sharing, close
+        self._sites: Counter[tuple[str, str, str]] = Counter()
+        self._seconds, self._steps, self._steps_with = 0.0, 0, 0
+        self._began: float | None = None
+        self._this_step: list[tuple[tuple[str, str, str], float]] = []
+        self._told = bool(loop.comm.rank)
+        loop.after_step.append(self._after_step)
+        undo.callback(intercept(dist, (*_COLLECTIVES, "destroy_process_group"), self._around))
+
+    @property
+    def _quiet(self) -> bool:
+        """Whether nothing is counted: all has been said, or the script evaluates or saves."""
+        return self._told or self._sharing.showing
+
+    def _around(self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        groups = [x for x in (*args, *kwargs.values()) if isinstance(x, dist.ProcessGroup)]
+        if any(group.size() != self._loop.comm.size for group in groups):
+            return plain(*args, **kwargs)
+        if name == "destroy_process_group":
+            if all(group is dist.group.WORLD for group in groups):
+                error = sys.exception()  # scripts call it in `finally`
+                self._close(None if isinstance(error, SystemExit) and not error.code else error)
+            return plain(*args, **kwargs)
+        self.entered += 1
+        self._sharing.before_collective()
+        began = time.monotonic()
+        result = plain(*args, **kwargs)
+        seconds = time.monotonic() - began
+        if between_rounds(self._loop.method, self._loop.steps) and not self._quiet:
+            site = _site(name, sys._getframe(1))
+            self._this_step += [(site, seconds)] if site else []
+        if name.endswith("barrier") and result is None:
+            self._sharing.after_barrier()
+        return result
+
+    def _after_step(self) -> None:
+        """Count what came since the step before. What follows the last step costs nothing."""
+        calls, self._this_step = self._this_step, []
+        if self._told or self._loop.method.traits.lockstep or self._loop.method.period == 1:
+            return
+        if self._began is None:
+            self._began = time.monotonic()
+            return
+        self._steps += 1
+        self._steps_with += bool(calls)
+        self._sites.update(site for site, _ in calls)
+        self._seconds += sum(seconds for _, seconds in calls)
+        if self._steps >= _WATCHED:
+            self.tell_cost()
+
+    def tell_cost(self) -> None:
+        """Say what was counted, once, unless the ranks have waited only now and then."""
+        if self._told or self._steps_with < max(2, _RARE * self._steps) or self._began is None:
+            return
+        self._told = True
+        (name, place, remedy), _ = self._sites.most_common(1)[0]
+        cost = ""
+        if not self._loop.comm.simulated:
+            share = self._seconds / (time.monotonic() - self._began)
+            cost = f", which took {format_time(self._seconds)} or {100 * share:.0f} % of the time"
+        tell(
+            f"the ranks waited for each other between rounds in {self._steps_with} of "
+            f"{self._steps} steps: {self._sites.total()} collectives of torch.distributed{cost}. "
+            f"Most are {name} from {place}. {remedy.format(period=self._loop.method.period)}"
+        )
+
+
+def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
+    """A collective's name, the line that asked for it, and how to do without it. None for the one
+    with which Accelerate begins each epoch."""
+    place = remedy = ""
+    while frame is not None and not (place and remedy):
+        module, code = frame.f_globals.get("__name__", ""), frame.f_code
+        if code.co_name == _EACH_EPOCH:
+            return None
+        if not place and not module.startswith(_PASSING_ON):
+            place = f"{code.co_filename.rpartition('site-packages/')[2]}:{frame.f_lineno}"
+        known = (r for key, r in _REMEDIES.items() if key == code.co_name or module.endswith(key))
+        remedy = remedy or next(known, "")
+        frame = frame.f_back
+    return name, place, remedy or "Make that call only every {period} steps, when a round has ended"

@@ -1,0 +1,1 @@
+"""What a loop logs, records and costs."""

@@ -1,0 +1,280 @@
+"""What a loop logs every few steps, and the sinks that take those lines."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+
+from thinwire._base.observing import LastingStream, tell
+from thinwire._base.torch_internals import tree_leaves
+from thinwire.errors import InputError
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.wire.virtual.remote import RemoteComm
+
+RECORD = "THINWIRE_RECORD"
+PROGRESS = "THINWIRE_PROGRESS"
+
+HELD_OUT = ("test_loss", "val_loss", "eval_loss")
+"""Names under which a logged number is the loss of an evaluation."""
+
+Values: TypeAlias = Mapping[str, float | torch.Tensor]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Asked:
+    """Where a loop's lines go.
+
+    Args:
+        record: a run folder.
+        tensorboard: a folder of event files.
+        progress: whether to show the progress.
+        every: steps between lines.
+    """
+
+    record: Path | None
+    tensorboard: Path | None
+    progress: bool
+    every: int
+
+    @property
+    def anything(self) -> bool:
+        """Whether there is anything to tell."""
+        return self.progress or self.record is not None or self.tensorboard is not None
+
+
+def asked(
+    record: str | os.PathLike[str] | None,
+    tensorboard: str | os.PathLike[str] | None,
+    progress: bool | None,
+    every: int,
+) -> Asked:
+    """The arguments, or else the environment, or else what suits where the program runs.
+
+    Raises:
+        InputError: a number of steps, or a variable, that means nothing.
+    """
+    if not isinstance(every, int) or every < 1:
+        raise InputError(f"log_every = {every!r}: a whole number of steps, at least 1, is needed")
+    folder = record or os.environ.get(RECORD)
+    return Asked(
+        record=Path(folder) if folder else None,
+        tensorboard=Path(tensorboard) if tensorboard else None,
+        progress=_progress() if progress is None else progress,
+        every=every,
+    )
+
+
+def _progress() -> bool:
+    said = os.environ.get(PROGRESS, "")
+    if said not in ("", "0", "1"):
+        raise InputError(f"{PROGRESS} = {said!r}; valid: 0, 1")
+    return said == "1" if said else LastingStream().isatty()
+
+
+class Sink(ABC):
+    """Where the lines go."""
+
+    @abstractmethod
+    def measure(self, step: int, samples: int) -> None:
+        """A step that gets a line is over now, after so many samples of this rank."""
+
+    @abstractmethod
+    def step(self, values: dict[str, float]) -> None:
+        """What was logged for the step measured last, whose line is complete now."""
+
+    @abstractmethod
+    def served(self, rank: int, step: int, values: dict[str, float]) -> None:
+        """What a server that runs beside this rank has logged. From another thread."""
+
+    @abstractmethod
+    def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
+        """A test of the model now, after so many steps of this rank and samples of all ranks."""
+
+    def note(self, text: str) -> None:  # noqa: B027 - only rank 0 has a record
+        """Add a remark to the record."""
+
+    @abstractmethod
+    def end(self, steps: int, samples: int) -> None:
+        """All has gone well; all ranks call. May block."""
+
+    @abstractmethod
+    def fail(self, error: BaseException, steps: int) -> None:
+        """What ended the loop instead. Doesn't block."""
+
+
+class VirtualSink(Sink):
+    """For a script on the virtual cluster: `thinwire run` keeps the record, in virtual time.
+
+    Args:
+        comm: rank 0's.
+    """
+
+    def __init__(self, comm: RemoteComm):
+        self._comm = comm
+
+    def measure(self, step: int, samples: int) -> None:
+        """See `Sink`."""
+        self._comm.log("measure", step, {})
+
+    def step(self, values: dict[str, float]) -> None:
+        """See `Sink`."""
+        if values:
+            self._comm.log("step", 0, values)
+
+    def served(self, rank: int, step: int, values: dict[str, float]) -> None:
+        """See `Sink`: among rank 0's, by another name."""
+        self.step({f"server's {key}": value for key, value in values.items()})
+
+    def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
+        """See `Sink`."""
+        told = {"accuracy": accuracy, "loss": loss, "samples": samples}
+        self._comm.log("evaluation", step, told)
+
+    def note(self, text: str) -> None:
+        """See `Sink`."""
+        self._comm.note(text)
+
+    def end(self, steps: int, samples: int) -> None:
+        """See `Sink`: the clock server sees it."""
+
+    def fail(self, error: BaseException, steps: int) -> None:
+        """See `Sink`: the clock server sees it."""
+
+
+class Journal:
+    """What a loop tells: a line at its first step and at every `every`-th, with the numbers logged
+    since the one before, and one for each evaluation.
+
+    The line of a step is complete when the next step is: most loops log a step's loss after it.
+
+    Args:
+        sink: where lines go.
+        size: number of ranks.
+        every: steps.
+
+    Attributes:
+        steps: done.
+    """
+
+    def __init__(self, sink: Sink, size: int, every: int):
+        self._sink = sink
+        self.note, self.served = sink.note, sink.served
+        self._size = size
+        self._every = every
+        self.steps = 0
+        self._samples = self._counted = 0
+        self._held: dict[str, Any] | None = None
+        self._held_step = 0
+        self._pending: dict[str, Any] = {}
+        self._unhook: Callable[[], None] | None = None
+        self._left_out: list[str] = []
+
+    def count(self, model: nn.Module) -> None:
+        """From now on count the samples of its training forward passes."""
+
+        def forward(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
+            if module.training and torch.is_grad_enabled():
+                self._samples += num_samples([*args, kwargs])
+
+        self._unhook = add_forward_pre_hook(model, forward, with_kwargs=True)
+
+    def stepped(self, step: int, stride: int = 1) -> None:
+        """So many steps are done; the last one, with its samples, counts `stride` times."""
+        self._samples = self._counted = self._counted + stride * (self._samples - self._counted)
+        self.steps = step
+        if self._held is not None:
+            self._write()
+        if step % self._every < stride or step == stride:
+            self._held, self._pending = self._pending, {}
+            self._held_step = step
+            self._sink.measure(step, self._samples)
+
+    def log(self, step: int, values: Values) -> None:
+        """Take note of numbers that belong to a step.
+
+        Raises:
+            InputError: something that is no number, naming it, before the first step is done; later
+                it is told once and left out.
+        """
+        found: dict[str, Any] = {}
+        for key, value in values.items():
+            try:
+                found[key] = _checked(key, value)
+            except InputError as error:
+                if not self.steps:
+                    raise
+                self._leave_out(key, error)
+        held_out = next((found[key] for key in HELD_OUT if key in found), None)
+        if "accuracy" in found or held_out is not None:
+            accuracy = float(found.pop("accuracy", math.nan))
+            loss = float(found.pop("loss", math.nan) if held_out is None else held_out)
+            self._sink.evaluation(self.steps, self._samples * self._size, accuracy, loss)
+        if not found:
+            return
+        if self._held is not None and step <= self._held_step:
+            self._held.update(found)
+        else:
+            self._pending.update(found)
+
+    def _leave_out(self, key: str, error: InputError) -> None:
+        if key not in self._left_out:
+            self._left_out.append(key)
+            tell(f"{error}. It is left out, and training continues")
+
+    def _write(self) -> None:
+        held, self._held = self._held, None
+        if held is not None:
+            self._sink.step({key: float(value) for key, value in held.items()})
+
+    def end(self) -> None:
+        """The loop has ended well; all ranks call. May block."""
+        self._stop()
+        self._sink.end(self.steps, self._samples)
+
+    def fail(self, error: BaseException) -> None:
+        """The loop has ended by an error. Doesn't raise: that error is what matters."""
+        with contextlib.suppress(Exception):
+            self._stop()
+        with contextlib.suppress(Exception):
+            self._sink.fail(error, self.steps)
+
+    def _stop(self) -> None:
+        if self._unhook is not None:
+            self._unhook()
+            self._unhook = None
+        self._write()
+
+
+def num_samples(batch: Any) -> int:
+    """The length of the first tensor in a batch; 0 without one."""
+    parts = batch if isinstance(batch, list | tuple) else [batch]
+    # torch looks into dicts, but not into other mappings, such as a tokenizer's output.
+    leaves = tree_leaves([dict(part) if isinstance(part, Mapping) else part for part in parts])
+    return len(next((x for x in leaves if isinstance(x, torch.Tensor) and x.dim()), ()))
+
+
+def _checked(key: str, value: Any) -> Any:
+    """A number, or a tensor of one, which is read only when it is written: that may wait for an
+    accelerator."""
+    if isinstance(value, torch.Tensor):
+        if value.numel() == 1 and not (value.is_complex() or value.is_meta):
+            return value.detach()
+        raise InputError(
+            f"log({key}=...): a tensor of shape {tuple(value.shape)} and {value.dtype}; allowed: "
+            "one real number"
+        )
+    try:
+        return float(value)
+    except Exception:  # objects of any library may come here
+        raise InputError(
+            f"log({key}={value!r}): a {type(value).__name__}; allowed: numbers"
+        ) from None

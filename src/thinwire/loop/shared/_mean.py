@@ -1,0 +1,240 @@
+"""The mean of the ranks' models, found together or at the wish of a single rank.
+
+Scripts evaluate and save on one rank while the others wait in a barrier, go on training or end.
+So each rank *offers* a copy of its weights wherever its script pauses between two steps, and a task
+beside the script answers with it:
+
+    any rank ── ask ──► rank 0 ── call ──► every rank: wait until it has offered, or never will
+                                           all have: compare digests, average what differs
+
+Rank 0 calls one meeting at a time. The tasks touch only the copies, never the model or a GPU.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from thinwire import collectives
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.loop.core._control import Control
+from thinwire.loop.shared._equalize import equalize
+from thinwire.runtime.control import packed, unpacked
+from thinwire.wire.base import ANY, Comm
+
+_KEPT_BYTES = 256 << 20
+"""Older offers are dropped beyond this size; the newest is always kept."""
+
+_PATIENCE = 30.0
+"""Seconds, beside three steps' time, for which a rank's script may do nothing that thinwire sees
+before the rank is given up. It may be waiting for the very file that is to be written."""
+
+
+class Moment(NamedTuple):
+    """Between which steps weights are taken, and whether the optimizer is in its eval mode."""
+
+    steps: int
+    evaluating: bool
+
+
+@dataclass
+class Weights:
+    """What may differ between the ranks' models, by name."""
+
+    params: dict[str, torch.Tensor]
+    buffers: dict[str, torch.Tensor]
+
+    @functools.cached_property
+    def marks(self) -> dict[str, str]:
+        """The digest of each parameter."""
+        return {name: fingerprint(x) for name, x in self.params.items()}
+
+    @property
+    def nbytes(self) -> int:
+        """Size of all tensors."""
+        return sum(x.nbytes for x in (*self.params.values(), *self.buffers.values()))
+
+    def on_host(self) -> Weights:
+        """A copy in main memory."""
+        params, buffers = (
+            {name: x.detach().to("cpu", copy=True) for name, x in group.items()}
+            for group in (self.params, self.buffers)
+        )
+        return Weights(params, buffers)
+
+
+@dataclass
+class Mean:
+    """The model that all ranks share.
+
+    Attributes:
+        own: this rank's weights that it was found from; their buffers are rank 0's now.
+        of: a digest of each rank's weights.
+        params: the means of the parameters that differ, in main memory.
+        unlike: names of parameters that differ but can't be averaged.
+    """
+
+    own: Weights
+    of: list[str]
+    params: dict[str, torch.Tensor] = field(default_factory=dict)
+    unlike: list[str] = field(default_factory=list)
+
+
+def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
+    """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
+    Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
+    summary = torch.frombuffer(bytearray(repr(own.marks).encode()), dtype=torch.uint8)
+    mean = Mean(own, control.share(fingerprint(summary), "own"))
+    equalize(control, own.buffers)
+    if len(set(mean.of)) == 1:
+        return mean
+    told = control.share([own.marks, last is not None and last.of == mean.of], "own tensors")
+    if last is not None and all(unchanged for _, unchanged in told):
+        return Mean(own, mean.of, last.params, last.unlike)
+    differing = []
+    for name in dict.fromkeys(name for marks, _ in told for name in marks):
+        found = {marks.get(name) for marks, _ in told}
+        if len(found) > 1:
+            averaged = None not in found and own.params[name].is_floating_point()
+            (differing if averaged else mean.unlike).append(name)
+    if differing:
+        tensors = [own.params[name] for name in differing]
+        dtype = functools.reduce(torch.promote_types, (x.dtype for x in tensors), torch.float32)
+        sizes = [x.numel() for x in tensors]
+        mean_P = torch.empty(sum(sizes), dtype=dtype, device="cpu")
+        for name, x, part in zip(differing, tensors, mean_P.split(sizes), strict=True):
+            mean.params[name] = part.view(x.shape).copy_(x.detach())
+        collectives.all_reduce(control.comm, mean_P.div_(control.comm.size), tag="shared model")
+    return mean
+
+
+class Meetings:
+    """Finds the mean when a single rank asks for it. On the real wire only.
+
+    Args:
+        comm: this rank's endpoint; size 2 or more.
+
+    Attributes:
+        last: the newest mean, however it was found.
+        collectives: of torch.distributed that the script has entered.
+    """
+
+    def __init__(self, comm: Comm):
+        self.last: Mean | None = None
+        self.collectives = 0
+        self._comm = comm
+        self._offers: dict[Moment, Weights] = {}
+        self._called: Moment | None = None
+        self._asking: Moment | None = None
+        self._answer: Mean | str | None = None
+        self._passed = -1
+        self._ended = False
+        self._seen, self._step_time = time.monotonic(), 0.0
+        self._inner: Comm | None = None
+        self._task = comm.start(self._listen, "meetings")
+
+    # Called by the script's thread.
+
+    def wanted(self, moment: Moment) -> bool:
+        """Whether a meeting waits for this rank's weights of that moment."""
+        return self._called == moment and moment not in self._offers
+
+    def offer(self, moment: Moment, own: Weights) -> None:
+        """Keep a copy in main memory for the other ranks."""
+        older = {at: each for at, each in self._offers.items() if at != moment}
+        kept = list(older.items())[::-1][: _KEPT_BYTES // max(own.nbytes, 1)]
+        self._offers = dict([*kept[::-1], (moment, own)])
+
+    def begin_step(self, steps: int, period: int) -> None:
+        """The weights after so many steps are about to change. No rank is two rounds behind."""
+        if self._passed != steps:
+            now = time.monotonic()
+            self._passed, self._seen, self._step_time = steps, now, now - self._seen
+            kept = self._offers.items()
+            self._offers = {at: x for at, x in kept if 0 <= steps - at.steps <= 2 * period}
+            self.last = None
+
+    def end(self) -> None:
+        """This rank offers nothing further."""
+        self._ended = True
+
+    def ask(self, moment: Moment) -> Mean | str:
+        """The mean of all ranks' offers, this one's among them, or why there is none. Blocks."""
+        last, own = self.last, self._offers[moment]
+        if last is not None and last.own.marks == own.marks and not self._called:
+            return last
+        self._asking, self._answer = moment, None
+        try:
+            self._send(["ask", self._comm.rank, *moment, self.collectives])
+            self._comm.until(lambda: self._answer is not None or self._task.done)
+            if self._answer is None:
+                self._task.wait()
+            assert self._answer is not None
+            return self._answer
+        finally:
+            self._asking = self._answer = None
+
+    def stop(self) -> None:
+        """End the task. All ranks call, once none can ask any more."""
+        if self._comm.rank == 0:
+            self._send(["stop"])
+
+    def _send(self, message: list[Any]) -> None:
+        """To rank 0's task. An endpoint can't post to itself, so rank 0 goes by way of rank 1."""
+        self._comm.until(lambda: self._inner is not None)
+        assert self._inner is not None
+        self._inner.post(0 if self._comm.rank else 1, packed([False, message]), "meet")
+
+    # The task.
+
+    def _listen(self, comm: Comm) -> None:
+        self._inner = comm
+        while True:
+            relayed, message = unpacked(comm.wait(ANY, "meet", math.inf).packet)
+            if comm.rank == 0:
+                for rank in range(1, comm.size):
+                    comm.post(rank, packed([True, message]), "meet")
+            elif not relayed:
+                comm.post(0, packed([False, message]), "meet")
+                continue
+            if message[0] == "stop":
+                return
+            _, asker, steps, evaluating, entered = message
+            answer = self._meet(comm, Moment(steps, evaluating), entered)
+            if asker == comm.rank:
+                self._answer = answer
+
+    def _meet(self, comm: Comm, moment: Moment, entered: int) -> Mean | str:
+        self._called, began = moment, time.monotonic()
+        try:
+            comm.until(lambda: moment in self._offers or bool(self._never(moment, entered, began)))
+            own = self._offers.get(moment)
+            reason = "" if own else self._never(moment, entered, began) or "has gone on training"
+            told = Control(comm).share(reason, "offered")
+            if own is None or any(told):
+                return next(f"rank {rank} {why}" for rank, why in enumerate(told) if why)
+            mean = find_mean(Control(comm), own, self.last)
+            if self._passed < moment.steps:
+                self.last = mean
+            return mean
+        finally:
+            self._called = None
+
+    def _never(self, moment: Moment, entered: int, began: float) -> str:
+        """Why this rank won't offer the weights of a moment; "" while it still may."""
+        if self._passed >= moment.steps:
+            return "has gone on training"
+        if self._ended:
+            return "has ended its training at another step"
+        if self._asking not in (None, moment):
+            return "evaluates or saves at another step"
+        if self.collectives > entered:
+            return "waits in a collective of torch.distributed"
+        if time.monotonic() - max(began, self._seen) > _PATIENCE + 3 * self._step_time:
+            return "is busy with something else"
+        return ""

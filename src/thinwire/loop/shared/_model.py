@@ -1,0 +1,123 @@
+"""One model on all ranks of an own loop: at the first step, in an evaluation, and at the end.
+
+Each of these compares digests tensor by tensor and sends only what differs. Trained parameters
+become the ranks' mean. Frozen parameters and buffers become rank 0's, since a mean of counters or
+of unrelated weights means nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+import torch
+from torch import nn
+
+from thinwire.loop.core._control import Control
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running
+from thinwire.loop.shared._equalize import equalize, find_differing, named_weights
+from thinwire.loop.shared._mean import Weights, find_mean
+from thinwire.runtime.frozen import listed
+from thinwire.wire.packet import DTYPES
+
+
+def keep_one_model(loop: Loop) -> None:
+    """Have a loop of several ranks check its model at the first step and at the end."""
+    loop.decisions.before_first_step.append(partial(_start_alike, loop))
+    loop.after_last_step = _end_alike
+
+
+def _start_alike(loop: Loop) -> None:
+    """Before the first step, follow weights that the script has loaded since `distribute`: give
+    rank 0's to the servers and to ranks that have others. All ranks call. Blocks."""
+    if loop.steps and not loop.method.traits.lockstep:
+        return  # each rank has resumed with its own model
+    flat = loop.flat
+    flat.pull()
+    for served in loop.body.served if not loop.steps else ():
+        served.params.copy_(flat.params_P.data)
+    if loop.comm.simulated:  # a meeting here would change the times that are simulated
+        return
+    missing = find_differing(loop.control, _trained([loop]))
+    if not missing:
+        return
+    _broadcast(loop.control, [x for group in missing.values() for x in group.values()])
+    flat.pull()
+    for name in loop.worker.models:
+        getattr(loop.worker.state, name).copy_(flat.params_P.data)
+    if loop.comm.rank == 0:
+        ranks = ", ".join(map(str, sorted({rank for group in missing for rank in group})))
+        names = [name for group in missing.values() for name in group]
+        warnings.warn(
+            f"at the first step, rank {ranks} had other weights than rank 0 ({listed(names)}); all "
+            "ranks have rank 0's now. Load weights before distribute(), or on every rank",
+            stacklevel=2,
+        )
+
+
+@contextlib.contextmanager
+def shared_model(model: nn.Module, loops: Sequence[Loop]) -> Iterator[None]:
+    """Within, all ranks hold the same model; afterwards each has its own again. Blocks.
+
+    Args:
+        model: any module, also one that no loop trains, such as a moving average.
+        loops: all that run. All ranks call.
+    """
+    control, exchanged = loops[0].control, set(map(id, _trained(loops).values()))
+    trained = {name: p for name, p in model.named_parameters() if id(p) in exchanged}
+    rest = {name: x for name, x in named_weights(model) if name not in trained}
+    with contextlib.ExitStack() as undo:
+        with torch.inference_mode(False):
+            differing = _differing(control, rest)
+            for tensor in differing:
+                undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
+            _broadcast(control, differing)
+            means = find_mean(control, Weights(dict(trained), {})).params
+            # In other memory: a method may be reading the rank's own in the background.
+            for name, mean in means.items():
+                undo.callback(setattr, trained[name], "data", trained[name].data)
+                trained[name].data = mean.to(trained[name], copy=True)
+        yield
+
+
+def _end_alike(loop: Loop) -> None:
+    """Leave the same model on all ranks, once the method has ended. All ranks call. Blocks.
+
+    Trainable parameters that no loop exchanges stay each rank's own, as a warning has said.
+    """
+    trained = _trained([loop])
+    for name, mean in find_mean(loop.control, Weights(dict(trained), {})).params.items():
+        trained[name].data.copy_(mean)
+    loop.flat.pull()
+    if any(other.model is loop.model for other in running if other is not loop):
+        return  # the model's last loop does the rest
+    rest = {name: x for name, x in named_weights(loop.model) if not x.requires_grad}
+    if loop.comm.simulated:
+        _broadcast(loop.control, _differing(loop.control, rest))
+    else:  # in pieces and with progress, for a frozen teacher may be large
+        equalize(loop.control, rest)
+
+
+def _trained(loops: Sequence[Loop]) -> dict[str, nn.Parameter]:
+    return {
+        f"{index}: {layer.name}" if index else layer.name: param
+        for index, loop in enumerate(loops)
+        for layer, param in zip(loop.flat.layers, loop.flat.params, strict=True)
+    }
+
+
+def _differing(control: Control, tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
+    return [x for group in find_differing(control, tensors).values() for x in group.values()]
+
+
+def _broadcast(control: Control, tensors: Sequence[torch.Tensor]) -> None:
+    """Give all ranks rank 0's values, with one message for each dtype. Blocks."""
+    for index, dtype in enumerate(DTYPES):
+        if group := [x for x in tensors if x.dtype == dtype]:
+            joined = torch.cat([x.reshape(-1).cpu() for x in group])
+            control.broadcast(joined, index)
+            for x, part in zip(group, joined.split([x.numel() for x in group]), strict=True):
+                x.copy_(part.view(x.shape))
