@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 from torch import nn
 
+from thinwire._base.advice import advise_flags
 from thinwire.methods import Method, load_method
 
 
@@ -100,3 +101,4 @@ def set_launch(launch: Launch) -> None:
     """Set the launch context of this process. Only launchers call this."""
     global _current
     _current = launch
+    advise_flags(launch.method is not None)

@@ -7,6 +7,7 @@ import warnings
 
 from torch import nn
 
+from thinwire._base.advice import method_words, worded
 from thinwire.methods.base import Method
 from thinwire.methods.choco import ChocoSGD
 from thinwire.methods.easgd import EASGD
@@ -44,7 +45,8 @@ class Cautions:
         if self._size == 1 and _acts_alone(self._method):
             self._warn(
                 "changes the updates even in one process, where nothing is exchanged, and the "
-                'model may learn worse. For the plain loop, use method="auto" or "alone"'
+                f"model may learn worse. For the plain loop, use {method_words('auto')} or "
+                + worded(code='"alone"', flags="alone")
             )
         if self._size > 1 and not self._method.traits.lockstep and _has_statistics(model):
             self._warn(
@@ -60,7 +62,11 @@ class Cautions:
         if by_rate and self._size > 2 and not getattr(method, "measure", 0):
             self._warn(
                 "pairs the ranks at random, because it doesn't know the rates of their links. "
-                'Pass measure=20 to measure them while training, or peers="random" to keep this'
+                + worded(
+                    code='Pass measure=20 to measure them while training, or peers="random"',
+                    flags="Add :measure=20 to --method to measure them, or :peers=random",
+                )
+                + " to keep this"
             )
 
     def length(self, steps: float) -> None:
@@ -69,8 +75,11 @@ class Cautions:
             return
         self._has_length = True
         if text := _too_short(self._method, int(steps)):
-            length = f" with steps={int(steps)}, so that it knows the length" * self._guessed
-            self._warn(f'{text}, or method="auto"{length}')
+            auto = method_words("auto")
+            if self._guessed:
+                auto += f"{worded(code=' with ', flags=':')}steps={int(steps)}"
+                auto += ", so that it knows the length"
+            self._warn(f"{text}, or {auto}")
 
     def _warn(self, text: str) -> None:
         if self._rank == 0:
@@ -93,6 +102,11 @@ def _has_statistics(model: nn.Module) -> bool:
     return any(each.training or not model.training for each in norms)
 
 
+def _local_sgd(every: int) -> str:
+    code = f'method="localsgd" with every={every}'
+    return worded(code=code, flags=method_words("localsgd", every=every))
+
+
 def _too_short(method: Method, steps: int) -> str:
     every = getattr(method, "every", 1)
     momentum, density = getattr(method, "outer_momentum", 0), getattr(method, "density", 1)
@@ -103,7 +117,7 @@ def _too_short(method: Method, steps: int) -> str:
     if every > steps:
         return (
             f"has rounds of {every} steps in a training of {steps}, so the workers train apart. "
-            f'Take method="localsgd" with every={max(1, steps // 5)}'
+            f"Take {_local_sgd(max(1, steps // 5))}"
         )
     if momentum and round(rounds * (1 - momentum), 6) < _MOMENTUM_SPANS:
         return (
@@ -112,7 +126,7 @@ def _too_short(method: Method, steps: int) -> str:
         )
     if rounds * density < _TURNS_NEEDED and getattr(method, "warmup", 0) < steps:
         enough = _TURNS_ADVISED / rounds
-        dense = f'method="localsgd" with every={every if every > 1 else max(1, min(8, steps // 5))}'
+        dense = _local_sgd(every if every > 1 else max(1, min(8, steps // 5)))
         return (
             f"has only {length}: at density={density:.3g} a worker sends at most "
             f"{100 * rounds * density:.2g} % of the entries even once. "

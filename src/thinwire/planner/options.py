@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean, geometric_mean
 from typing import Any
 
+from thinwire._base.advice import method_words
 from thinwire._base.passes import code_bytes, coded_size, merge_bytes, selection_bytes
 from thinwire.planner.losses import Measured, nearest_workloads
 
@@ -164,9 +165,8 @@ class Option:
 
     @property
     def arguments(self) -> str:
-        """As `tw.distribute` and the callbacks take it."""
-        given = {"method": self.method, **self.settings}
-        return ", ".join(f"{k}={v!r}" for k, v in given.items()).replace("'", '"')
+        """As `tw.distribute` and the callbacks take it; in a script with `--method`, that flag."""
+        return method_words(self.method, **self.settings)
 
 
 def state_of(method: str, settings: Mapping[str, Any]) -> str:

@@ -1,0 +1,39 @@
+"""Words advice so that its reader can follow it.
+
+Whoever starts a script with `--method` sets the method on the command line, and may not be able to
+edit the script. Advice to that user names flags. Advice to all others names code.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+_flags = False
+
+
+def advise_flags(flags: bool) -> None:
+    """Say whether the command line gives this process its method. Only launchers call this."""
+    global _flags
+    _flags = flags
+
+
+def worded(*, code: str, flags: str) -> str:
+    """Return the advice for a script that calls thinwire, or for one that got `--method`."""
+    return flags if _flags else code
+
+
+def method_words(name: str, **settings: Any) -> str:
+    """Return a method with its settings, as this user writes them.
+
+    >>> method_words("localsgd", every=20, pace="speed")
+    'method="localsgd", every=20, pace="speed"'
+    >>> advise_flags(True)
+    >>> method_words("localsgd", every=20, pace="speed")
+    '--method localsgd:every=20:pace=speed'
+    >>> advise_flags(False)
+    """
+    arguments = {"method": name, **settings}
+    return worded(
+        code=", ".join(f"{key}={value!r}" for key, value in arguments.items()).replace("'", '"'),
+        flags=":".join([f"--method {name}", *(f"{key}={x}" for key, x in settings.items())]),
+    )
