@@ -119,6 +119,14 @@ def meet(
     return meeting
 
 
+def meet_in(store: Store, place: Place, interface: str | None, deadline: float) -> Meeting:
+    """As `meet`, in a store that all ranks have opened, and apart from the script's meetings."""
+    notes = Notes(store, place)
+    generation = Generation(notes, place, "thinwire-backend", repeats=True)
+    rendezvous = _Rendezvous(place, notes, generation, time.monotonic() + deadline, 20.0, None)
+    return rendezvous.run({}, interface, place.master, allow_late=False)
+
+
 Share = Callable[[str, bytes], list[bytes]]
 """Takes a topic and this rank's note on it, and waits for the notes of all ranks, by rank."""
 

@@ -32,10 +32,11 @@ from thinwire.wire._transport import Endpoint, Loss, Transport
 from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Losses, Posted, Tag, Work
 from thinwire.wire.entrance import Entrance
 from thinwire.wire.faults import FaultPlan, InjectedCrash
+from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
-from thinwire.wire.rendezvous import meet, place_from_environment
+from thinwire.wire.rendezvous import Meeting, meet, place_from_environment
 
-__all__ = ["SocketComm", "connect"]
+__all__ = ["SocketComm", "connect", "open_for_tasks"]
 
 logger = logging.getLogger("thinwire.wire")
 
@@ -117,6 +118,20 @@ def connect(
     comm = SocketComm(run, transport.endpoints[transport.rank])
     if capacity:
         comm.entrance = Entrance(transport, meeting.late_join)
+    return comm
+
+
+def open_for_tasks(meeting: Meeting, meter: Meter, warn_after: float) -> SocketComm:
+    """A second set of connections beside the script's own, on which only started tasks run.
+
+    It leaves SIGTERM to the script's own run, and it adds its traffic to `meter`.
+    """
+    deadline = 300.0
+    transport = Transport(meeting, 0, "strict", 1 << 62, deadline)
+    endpoint = transport.endpoints[transport.rank]
+    endpoint.meter = meter
+    comm = SocketComm(Run(transport, deadline, warn_after, None, None, None), endpoint)
+    transport.loop.begin()
     return comm
 
 
