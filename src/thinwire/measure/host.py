@@ -17,8 +17,9 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from thinwire._base.cgroups import ROOT, limiting_folders, numbers_in
+from thinwire._base.cgroups import ROOT, numbers_in
 from thinwire._base.cores import has_own_cores, num_cores, num_processors
+from thinwire._base.system.memory import memory_facts
 from thinwire._version import __version__
 from thinwire.energy.nvml import nvml_sources
 from thinwire.errors import RendezvousError
@@ -36,12 +37,6 @@ T = TypeVar("T")
 TORCHRUN_PORT = 29500
 _ELSEWHERE = "203.0.113.1"  # an address set aside for documentation: only its route is asked for
 _VIRTUAL = ("docker", "br-", "virbr", "veth", "tun", "tap", "wg", "tailscale", "zt", "cni", "vbox")
-_MEMORY_FILES = (
-    ("memory.max", "memory.current"),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes"),
-)
-"""Limit and use, by version 2 and version 1 of cgroups."""
-_FILES = ("active_file", "inactive_file")
 _RAPL = "CPU energy (RAPL)"
 _TIMEOUT = 5.0
 _abandoned: list[threading.Thread] = []
@@ -200,34 +195,6 @@ def _kind(name: str, address: str, files: Path) -> str:
     if (files / "wireless").exists():
         return "radio"
     return "virtual" if name.startswith(_VIRTUAL) else "wire"
-
-
-def memory_facts(root: Path = ROOT) -> tuple[int, int]:
-    """Total and available bytes, within the limits of a container or batch job."""
-    sizes = {}
-    with contextlib.suppress(OSError):
-        for line in (root / "proc/meminfo").read_text().splitlines():
-            key, _, rest = line.partition(":")
-            sizes[key] = int(rest.split()[0]) * 1024
-    total, available = sizes.get("MemTotal", 0), sizes.get("MemAvailable", 0)
-    for folder in limiting_folders("memory", root):
-        for limit_file, used_file in _MEMORY_FILES:
-            for limit in numbers_in(folder / limit_file):
-                used = sum(numbers_in(folder / used_file)) - _page_cache(folder)
-                total = min(total, limit)
-                available = min(available, max(0, limit - used))
-    return total, available
-
-
-def _page_cache(folder: Path) -> int:
-    """Bytes of cached files, which the system frees on demand."""
-    found: dict[str, int] = {}
-    with contextlib.suppress(OSError):
-        for line in (folder / "memory.stat").read_text().splitlines():
-            key, _, value = line.partition(" ")
-            found[key] = int(value)
-    # Version 1 counts the groups below only in the totals.
-    return sum(found.get(f"total_{key}", found.get(key, 0)) for key in _FILES)
 
 
 def _shared_memory() -> int:

@@ -6,18 +6,16 @@ import contextlib
 import math
 import os
 import socket
-import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
+from thinwire._base.system.memory import memory_facts, memory_within_ulimit, process_memory
 from thinwire.errors import InputError
-from thinwire.measure.host import memory_facts
 from thinwire.models.table import LOSS_COPIES
 from thinwire.planner.pipeline import Costs, Hop, Machine, Part
 from thinwire.split._channel import Channel
@@ -193,28 +191,14 @@ def _free_memory(device: torch.device) -> float:
 
 def _own_limit(device: torch.device) -> float:
     """What `ulimit -d` and `ulimit -v` leave this process."""
-    if device.type != "cpu" or sys.platform != "linux":
-        return math.inf
-    import resource
-
-    limits = {"VmData": resource.RLIMIT_DATA, "VmSize": resource.RLIMIT_AS}
-    soft = {key: resource.getrlimit(limit)[0] for key, limit in limits.items()}
-    return min((v - _status(key) for key, v in soft.items() if v >= 0), default=math.inf)
+    return memory_within_ulimit() if device.type == "cpu" else math.inf
 
 
 def memory_in_use(device: torch.device, peak: bool = False) -> int:
     """Bytes that this process holds on a device, now or at most so far; 0 where nobody tells."""
     if device.type == "cpu":
-        return _status("VmHWM" if peak else "VmRSS")
+        return process_memory(peak)
     with contextlib.suppress(RuntimeError, AttributeError):
         module = torch.get_device_module(device)
         return (module.max_memory_allocated if peak else module.memory_allocated)(device)
-    return 0
-
-
-def _status(key: str) -> int:
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/self/status").read_text().splitlines():
-            if line.startswith(f"{key}:"):
-                return int(line.split()[1]) * 1024
     return 0

@@ -1,0 +1,36 @@
+"""Which operating system this is, and what to say of a part that it can't run."""
+
+from __future__ import annotations
+
+import platform
+import sys
+
+from thinwire.errors import InputError
+
+WINDOWS = sys.platform == "win32"
+MACOS = sys.platform == "darwin"
+LINUX = sys.platform == "linux"
+
+
+def system_name() -> str:
+    """One of Linux, Windows and macOS. WSL2 is Linux."""
+    return "Windows" if WINDOWS else "macOS" if MACOS else platform.system()
+
+
+def is_apple_silicon() -> bool:
+    """Whether this is a Mac with one of Apple's own processors."""
+    return MACOS and platform.machine() == "arm64"
+
+
+def refuse_windows(what: str = "this part of thinwire", instead: str = "") -> None:
+    """On Windows, raise an InputError of one line.
+
+    Args:
+        what: the command or feature that can't work there.
+        instead: what does work there, such as "use thinwire run --hosts".
+    """
+    if WINDOWS:
+        advice = f"{instead}, or " if instead else ""
+        raise InputError(
+            f"{what} doesn't run on Windows: {advice}install and run it in WSL (wsl --install)"
+        ) from None

@@ -1,0 +1,86 @@
+"""File names and texts, as hosts of unlike systems exchange and compare them."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import unicodedata
+from collections.abc import Iterable
+from pathlib import Path
+
+_FORBIDDEN = re.compile(r'[<>:"\\|?*\x00-\x1f\ud800-\udfff]')
+_DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *(\..*)?", re.I | re.S)
+_LONGEST = 255
+_PIECE = 1 << 20
+
+
+def unstorable(paths: Iterable[str]) -> dict[str, str]:
+    """The paths that Windows can't store, each with the reason. Every system gives the same answer.
+
+    Args:
+        paths: relative paths of files, with "/" between their parts.
+
+    >>> unstorable(["data/aux.txt", "Data/b.txt", "train.py"])
+    {'data/aux.txt': "'aux.txt' is the name of a device", 'Data/b.txt': "'Data' is the same name as 'data'"}
+    """  # noqa: E501
+    problems: dict[str, str] = {}
+    spellings: dict[str, str] = {}
+    for path in paths:
+        parts = path.split("/")
+        for depth, part in enumerate(parts, start=1):
+            start = "/".join(parts[:depth])
+            first = spellings.setdefault(comparable_path(start), start)
+            twin = f"{start!r} is the same name as {first!r}" if first != start else ""
+            if problem := _problem(part) or twin:
+                problems[path] = problem
+                break
+    return problems
+
+
+def _problem(name: str) -> str:
+    if forbidden := _FORBIDDEN.search(name):
+        return f"a name can't have {forbidden[0]!r} in it"
+    if not name or name.endswith((".", " ")):
+        return f"{name!r} is empty, or ends with a dot or a space"
+    if _DEVICE.fullmatch(name):
+        return f"{name!r} is the name of a device"
+    if len(name.encode("utf-16-le")) > 2 * _LONGEST:
+        return f"a name can't be longer than {_LONGEST} characters"
+    return ""
+
+
+def comparable_path(path: str) -> str:
+    r"""A path without what systems spell differently: separators, letter case and accents' form.
+
+    >>> comparable_path(r".\Data\Book.txt") == comparable_path("data/book.txt")
+    True
+    """
+    path = unicodedata.normalize("NFC", path).replace("\\", "/").lower()
+    return re.sub(r"^(\./)+", "", path)
+
+
+def text_digest(source: Path | bytes) -> str:
+    r"""The SHA-256 of a file or of its bytes, with "\r\n" taken for "\n" if it is text.
+
+    Text is what has no zero byte in its first MiB. Use this to compare what two users have, and an
+    exact digest to decide whether a file must be copied.
+
+    >>> text_digest(b"a\r\nb") == text_digest(b"a\nb")
+    True
+    """
+    if isinstance(source, bytes):
+        return _digest(source[at : at + _PIECE] for at in range(0, len(source), _PIECE))
+    with source.open("rb") as file:
+        return _digest(iter(lambda: file.read(_PIECE), b""))
+
+
+def _digest(pieces: Iterable[bytes]) -> str:
+    digest, is_text, held = hashlib.sha256(), None, b""
+    for piece in pieces:
+        is_text = b"\0" not in piece if is_text is None else is_text
+        if is_text:
+            piece = (held + piece).replace(b"\r\n", b"\n")
+            piece, held = (piece[:-1], b"\r") if piece.endswith(b"\r") else (piece, b"")
+        digest.update(piece)
+    digest.update(held)
+    return digest.hexdigest()

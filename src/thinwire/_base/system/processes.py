@@ -1,0 +1,211 @@
+"""A process with all that it starts, none of which outlives the launcher, however that ends."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Self
+
+import psutil
+
+from thinwire._base.system import kind
+
+GRACE = 5.0
+"""Seconds between asking a process to end and killing it."""
+
+_WINDOWS_DEFAULTS = {
+    "PYTHONUTF8": "1",  # else a script's open() reads other letters than on Linux and macOS
+    "USE_LIBUV": "0",  # torch's builds for Windows have none
+    "FOR_DISABLE_CONSOLE_CTRL_HANDLER": "1",  # Intel's libraries would abort at Ctrl-Break
+}
+
+
+class ProcessTree:
+    """Starts a command. The terminal's Ctrl-C doesn't reach it: the launcher decides.
+
+    Use it in a `with`, or call `end`. If the launcher is killed, the whole tree is killed too.
+
+    Args:
+        command: the program and its arguments.
+        env: the whole environment, by default this process's. On Windows it also gets UTF-8 as
+            Python's default encoding, and torch's store without libuv.
+        options: for `subprocess.Popen`, such as `cwd`, `stdin` and `stdout`.
+
+    Raises:
+        OSError: the program can't be started.
+    """
+
+    def __init__(
+        self, command: Sequence[str], *, env: Mapping[str, str] | None = None, **options: Any
+    ):
+        defaults = _WINDOWS_DEFAULTS if kind.WINDOWS else {}
+        options["env"] = {**defaults, **(os.environ if env is None else env)}
+        self._members = (_Job if kind.WINDOWS else _Session)(command, options)
+        self.process: subprocess.Popen[Any] = self._members.process
+        self._ended = False
+
+    def wait(self, timeout: float | None = None) -> int | None:
+        """The command's exit code, or None after `timeout` seconds. Ctrl-C interrupts it."""
+        until = None if timeout is None else time.monotonic() + timeout
+        while self.process.poll() is None and (until is None or time.monotonic() < until):
+            time.sleep(0.02)
+        return self.process.returncode
+
+    def end(self, grace: float = GRACE) -> int:
+        """Ask the command to end, then kill all that is left. Returns its exit code. Blocks."""
+        end_trees([self], grace)
+        return self.process.returncode
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+
+def end_trees(trees: Iterable[ProcessTree], grace: float = GRACE) -> None:
+    """End several trees within the same `grace` seconds. A Ctrl-C kills them at once. Blocks."""
+    trees = [tree for tree in trees if not tree._ended]
+    until = time.monotonic() + grace
+    try:
+        asked = [tree for tree in trees if tree.process.poll() is None and tree._members.ask()]
+        for tree in asked:
+            tree.wait(until - time.monotonic())
+    finally:
+        for tree in trees:
+            tree._ended = True
+            tree._members.kill()
+            tree.process.wait()
+
+
+def is_running(pid: int) -> bool:
+    """Whether a process of this host exists and hasn't ended. On Windows, `os.kill` can't ask."""
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.AccessDenied:
+        return True
+    except psutil.Error:
+        return False
+
+
+def _kill_all(processes: Iterable[psutil.Process]) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            process.kill()
+
+
+def _descendants(pid: int) -> list[psutil.Process]:
+    try:
+        return psutil.Process(pid).children(recursive=True)
+    except psutil.Error:
+        return []
+
+
+_GUARD = """
+import contextlib, os, signal, sys
+leader = int(sys.stdin.readline() or sys.exit())
+sys.stdin.read()
+descendants = []
+with contextlib.suppress(Exception):
+    import psutil
+    descendants = psutil.Process(leader).children(recursive=True)
+with contextlib.suppress(OSError):
+    os.killpg(leader, signal.SIGKILL)
+for process in descendants:
+    with contextlib.suppress(psutil.Error):
+        process.kill()
+"""
+
+
+class _Session:
+    """Linux and macOS: a session, and a guard that kills it when the launcher's pipe closes.
+
+    Linux's signal at a parent's death would reach only the first process, and macOS has none.
+    """
+
+    def __init__(self, command: Sequence[str], options: dict[str, Any]):
+        self._guard = subprocess.Popen(
+            [sys.executable, "-P", "-c", _GUARD],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            bufsize=0,
+            start_new_session=True,
+        )
+        assert self._guard.stdin is not None
+        try:
+            self.process = subprocess.Popen(command, start_new_session=True, **options)
+        except BaseException:
+            self._guard.communicate()
+            raise
+        self._guard.stdin.write(b"%d\n" % self.process.pid)
+        self._descendants: list[psutil.Process] = []
+
+    def ask(self) -> bool:
+        # Those with sessions of their own, as torchrun's workers, are found only below a parent.
+        self._descendants = _descendants(self.process.pid)
+        self.process.terminate()
+        return True
+
+    def kill(self) -> None:
+        if self.process.poll() is None:
+            self._descendants += _descendants(self.process.pid)
+        with contextlib.suppress(OSError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        _kill_all(self._descendants)
+        self._guard.kill()
+        self._guard.communicate()
+
+
+class _Job:
+    """Windows: a job object, whose processes the system kills when its last handle closes."""
+
+    _SUSPENDED, _NEW_GROUP = 0x4, 0x200
+    _EXTENDED_LIMITS, _KILL_ON_CLOSE, _CTRL_BREAK = 9, 0x2000, 1
+
+    def __init__(self, command: Sequence[str], options: dict[str, Any]):
+        self._kernel = vars(ctypes)["WinDLL"]("kernel32", use_last_error=True)
+        self._kernel.CreateJobObjectW.restype = ctypes.c_void_p
+        self._handle = ctypes.c_void_p(self._checked(self._kernel.CreateJobObjectW(None, None)))
+        # JOBOBJECT_EXTENDED_LIMIT_INFORMATION of 64 bits: its flags follow two times of 8 bytes.
+        limits = (ctypes.c_uint32 * 36)(0, 0, 0, 0, self._KILL_ON_CLOSE)
+        try:
+            self._checked(
+                self._kernel.SetInformationJobObject(
+                    self._handle, self._EXTENDED_LIMITS, limits, ctypes.sizeof(limits)
+                )
+            )
+            # Suspended: an environment's python.exe at once starts another, which would be outside.
+            flags = self._SUSPENDED | self._NEW_GROUP
+            self.process = subprocess.Popen(command, creationflags=flags, **options)
+        except BaseException:
+            self._kernel.CloseHandle(self._handle)
+            raise
+        child = ctypes.c_void_p(int(vars(self.process)["_handle"]))
+        try:
+            self._checked(self._kernel.AssignProcessToJobObject(self._handle, child))
+            psutil.Process(self.process.pid).resume()
+        except BaseException:
+            self.process.kill()
+            self.kill()
+            raise
+
+    def ask(self) -> bool:
+        """False without a console, for then nothing can be asked."""
+        return bool(self._kernel.GenerateConsoleCtrlEvent(self._CTRL_BREAK, self.process.pid))
+
+    def kill(self) -> None:
+        self._kernel.TerminateJobObject(self._handle, 1)
+        self._kernel.CloseHandle(self._handle)
+
+    @staticmethod
+    def _checked(result: int | None) -> int:
+        if not result:
+            raise vars(ctypes)["WinError"](vars(ctypes)["get_last_error"]())
+        return result
