@@ -164,8 +164,7 @@ class Stage:
         self._pass = _Pass(self._num_passes, self._digest(args, kwargs), padding)
         # Ranks draw unequal amounts for dropout, and must still shuffle their data alike.
         cards = [] if self.device.type == "cpu" else [self.device]
-        kind = self.device.type if cards else None
-        self._random.enter_context(torch.random.fork_rng(cards, device_type=kind))
+        self._random.enter_context(torch.random.fork_rng(cards, device_type=self.device.type))
         self._base_seed = torch.initial_seed()
         self._seed(-1)
         return args, kwargs | {"use_cache": False}
