@@ -131,6 +131,12 @@ def dropout(root):
     return found, torch.rand(1).item(), accumulated(whole_pretrained(root / "llama"))
 
 
+def one_batch_twice(root):
+    model, batch = split_pretrained(root / "llama dropout", bits="exact").train(), next(batches())
+    losses = [model(**batch).loss for _ in range(2)]
+    return [loss.item() for loss in losses]
+
+
 def inference(root):
     def run(model):
         batch, model = next(batches()), with_lora(model).eval()
@@ -223,7 +229,7 @@ def program(rank, size, root):
     cases = {family: partial(family_case, family) for family in [*RIGHT, "gemma4_text"]}
     more = [four_bit_weights, clipping, last_layer_only, tied, inference, little_memory]
     if size == 2:
-        more += [own_loss, overflow, experts_saved, dropout, fewer_bits, own_files]
+        more += [own_loss, overflow, experts_saved, dropout, one_batch_twice, fewer_bits, own_files]
         cases["wrong cuts"] = lambda root: split_pretrained(root / "llama", cuts=[4])
         cases["other bits"] = lambda root: split_pretrained(root / "llama", bits=(4, 8)[rank])
         more += [merged, embedding_adapters, prompt_tuning, other_state, other_batches]
@@ -337,6 +343,11 @@ def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(runs):
     assert largest_difference(early | other_early, [late, other_late]) == 0
     assert largest_difference(without, [late, other_late]) > 1e-3
     assert draw == other_draw
+
+
+def test_each_batch_gets_its_own_dropout_masks(runs):
+    first, second = runs[2][0]["one_batch_twice"]
+    assert abs(first - second) > 1e-5
 
 
 @pytest.mark.parametrize("size", [2, 3])
