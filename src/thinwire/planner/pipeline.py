@@ -136,9 +136,9 @@ class Pipeline:
             return self.tokens * width * self.costs.value_bytes
         return self.tokens * (width * (self.bits + 0.25) / 8 + 1) + 6 * width
 
-    def ahead(self, stage: int) -> int:
-        """Batches whose backward pass a stage puts off: those that it computes until a gradient
-        comes back, as far as it has the memory for them."""
+    def num_warmup_microbatches(self, stage: int) -> int:
+        """The forward passes that a stage runs ahead in the 1F1B schedule: as many as it computes
+        until a gradient comes back, as far as it has the memory for them."""
         later = range(stage + 1, len(self.machines))
         if not later:
             return 0
@@ -151,13 +151,18 @@ class Pipeline:
         room = (self.machines[stage].memory - part.held) / max(1.0, self.tokens * part.kept) - 1
         most = min(math.ceil(away / pace - 0.02), len(later) + _MAX_EXTRA, room)
         if stage:  # or it would wait for batches while the stage before it waits for a gradient
-            most = min(most, self.ahead(stage - 1) - 1)
+            most = min(most, self.num_warmup_microbatches(stage - 1) - 1)
         return max(len(later), int(most))
+
+    ahead = num_warmup_microbatches  # its name before 0.5.0
 
     def memory(self, stage: int, accumulate: int = ACCUMULATE) -> float:
         """Bytes at a stage's peak."""
         part = self.parts[stage]
-        return part.held + min(accumulate, self.ahead(stage) + 1) * self.tokens * part.kept
+        return (
+            part.held
+            + min(accumulate, self.num_warmup_microbatches(stage) + 1) * self.tokens * part.kept
+        )
 
     def fits(self, accumulate: int = ACCUMULATE) -> bool:
         """Whether each machine can hold its stage."""
@@ -166,7 +171,7 @@ class Pipeline:
     def step_time(self, accumulate: int = ACCUMULATE) -> float:
         """Seconds for so many batches, from the first forward pass to the last backward pass."""
         count = len(self.machines)
-        orders = [_order(accumulate, self.ahead(stage)) for stage in range(count)]
+        orders = [_order(accumulate, self.num_warmup_microbatches(stage)) for stage in range(count)]
         clocks = [0.0] * count
         link_free: dict[tuple[int, int], float] = {}
         arrivals = {(0, 1, batch): 0.0 for batch in range(accumulate)}

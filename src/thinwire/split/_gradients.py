@@ -20,7 +20,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.torch_internals import NORMS, UNSCALE, patch, require
 from thinwire.errors import InputError
 from thinwire.split._split import Split
-from thinwire.split._stage import in_own_backward
+from thinwire.split._stage import in_stage_backward
 
 _splits: weakref.WeakValueDictionary[int, Split] = weakref.WeakValueDictionary()
 _awaited: list[nn.Parameter] = []
@@ -43,7 +43,7 @@ def catch_up() -> None:
     while _awaited:
         _awaited.pop().__class__ = nn.Parameter
     for split in live_splits():
-        split.stage.catch_up()
+        split.stage.drain()
 
 
 class _Awaited(nn.Parameter):
@@ -52,13 +52,13 @@ class _Awaited(nn.Parameter):
 
     @property
     def grad(self) -> torch.Tensor | None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        if not (in_own_backward() or inside_backward()):
+        if not (in_stage_backward() or inside_backward()):
             catch_up()
         return _GRAD.__get__(self)
 
     @grad.setter
     def grad(self, value: torch.Tensor | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        if not (in_own_backward() or inside_backward()):
+        if not (in_stage_backward() or inside_backward()):
             catch_up()
         _GRAD.__set__(self, value)
 
@@ -75,7 +75,7 @@ def _patch_torch() -> None:
 
 
 def _backward(plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    if in_own_backward() or inside_backward():
+    if in_stage_backward() or inside_backward():
         return plain(*args, **kwargs)
     # The wire may not be waited for inside a backward pass, so the stages go on after it.
     splits = live_splits()
@@ -83,7 +83,7 @@ def _backward(plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         plain(*args, **kwargs)
     for split in splits:
         split.stage.after_backward()
-    if not _awaited and any(split.stage.behind for split in splits):
+    if not _awaited and any(split.stage.has_pending_backward for split in splits):
         for param in (p for split in splits for p in split.model.parameters()):
             if param.requires_grad and type(param) is nn.Parameter:
                 param.__class__ = _Awaited

@@ -18,7 +18,7 @@ from thinwire.errors import InputError
 from thinwire.split._channel import Channel
 from thinwire.split._layout import Layout
 from thinwire.split._miniature import batch_of
-from thinwire.split._stage import Sent, Stage, own_backward
+from thinwire.split._stage import Sent, Stage, stage_backward
 from thinwire.wire import Arrival, Comm, Packet, Tag
 
 _TOLERANCE = 1e-4
@@ -52,7 +52,7 @@ def prove(miniature: Any, layout: Layout, cuts: Sequence[int]) -> None:
         f"{type(miniature).__name__} can't be split before layer {', '.join(map(str, cuts))}: "
     )
     try:
-        with torch.enable_grad(), own_backward():
+        with torch.enable_grad(), stage_backward():
             loss, grads = _split_pass(miniature, layout, cuts, batch)
             whole = miniature(**batch).loss
             whole.backward()
@@ -83,7 +83,7 @@ def _split_pass(
         stages.append(Stage(model, layout, cuts, channel, torch.device("cpu")))
     loss = torch.zeros(())
     for stage in stages:
-        stage.hollow()
+        stage.stub_remote_modules()
         try:
             loss = stage.model(**batch).loss
         except Sent as sent:
@@ -92,7 +92,7 @@ def _split_pass(
     grads: dict[str, torch.Tensor] = {}
     for stage in reversed(stages):
         stage.after_backward()
-        stage.catch_up()
+        stage.drain()
         for name, param in stage.model.named_parameters():
             if param.grad is not None:  # tied weights are added up, as in a run
                 grads[name] = grads.get(name, 0) + param.grad

@@ -71,7 +71,9 @@ class Split:
         pipeline = self.pipeline = replace(self.pipeline, bits=bits)
         index = self.stage.index
         self.stage.bits = bits
-        self.stage.ahead = functools.cache(lambda n: replace(pipeline, tokens=n).ahead(index))
+        self.stage.num_warmup_microbatches = functools.cache(
+            lambda n: replace(pipeline, tokens=n).num_warmup_microbatches(index)
+        )
 
     def ranks_of(self, name: str) -> list[int]:
         """The ranks that hold a module or a parameter, that of the earliest stage first."""
@@ -93,7 +95,7 @@ class Split:
     @contextlib.contextmanager
     def passing(self) -> Iterator[None]:
         """Around a forward pass and its loss."""
-        self.stage.hollow()
+        self.stage.stub_remote_modules()
         training = torch.is_grad_enabled()
         if training:
             # A sum of tied gradients that is still there must not be added up twice.
@@ -110,7 +112,7 @@ class Split:
     def settle(self) -> None:
         """Make the gradients whole: run the passes that are due, and add up the gradients of
         weights that several ranks hold. All ranks call. Blocks."""
-        self.stage.catch_up()
+        self.stage.drain()
         if self._settled_batches == self.stage.num_batches:
             return
         first, self._settled_batches = not self._settled_batches, self.stage.num_batches
