@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import shlex
 import signal
 import socket
@@ -258,6 +259,9 @@ def _ssh(tmp_path, monkeypatch):
 def fake(tmp_path, _ssh) -> Callable[..., Hosts]:
     """Hosts whose python runs a line of code instead of torchrun."""
 
+    for script in ("train.py", "t.py"):
+        (tmp_path / script).touch()
+
     def make(**codes: str) -> Hosts:
         machines = []
         for name, code in codes.items():
@@ -323,11 +327,7 @@ def test_output_is_gathered_line_by_line_and_labelled(fake):
         )
     )
     assert done.code == 0
-    assert sorted(done.out.splitlines())[:3] == [
-        "[alice] 10%",
-        "[alice] 20%",
-        "[alice] a b it's me",
-    ]
+    assert sorted(done.out.splitlines())[:2] == ["[alice] 20%", "[alice] a b it's me"]
     assert "[bo]    /" in done.out  # a line without an end counts too
     assert done.err == "[bo]    oops\n"
 
@@ -421,16 +421,73 @@ def test_a_host_that_stays_long_after_the_others_is_ended(fake, tmp_path):
 
 
 @pytest.mark.distributed
-@pytest.mark.usefixtures("_ssh")
-def test_a_missing_python_or_folder_is_said():
-    absent = Machine(name="alice", address="alice", python="/absent/python")
-    done = launch(Hosts(machines=(absent,)))
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        ({"python": "/absent/python"}, "there is no /absent/python.* as `python` in the hosts"),
+        ({"python": "~/bare"}, "bare lacks torch.* as `python` in the hosts"),
+        ({"workdir": "/absent"}, "no folder /absent.* as `workdir` in the hosts"),
+        ({"workdir": "~/bin"}, "no train.py in .*/bin. Copy.* as `workdir` in the hosts"),
+    ],
+)
+@pytest.mark.parametrize("ssh", ["alice", None])
+def test_what_a_host_lacks_is_said_with_the_key(fake, tmp_path, monkeypatch, change, says, ssh):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "bare").write_text(f'#!/bin/sh\nexec {sys.executable} -IS "$@"\n')
+    (tmp_path / "bare").chmod(0o755)
+    (alice,) = fake(alice="pass").machines
+    done = launch(Hosts(machines=(replace(alice, ssh=ssh, **change),)))
     assert done.code == 127
-    assert "could not start: is there a /absent/python?" in done.err
-    lost = Machine(name="alice", address="alice", python=sys.executable, workdir="/absent")
-    done = launch(Hosts(machines=(lost,)))
-    assert done.code == 127
-    assert "/absent" in done.err
+    assert re.search(says, done.err), done.err
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("has_script", "chosen"),
+    [("here/work there/work there", "here/work"), ("there/work there", "there/work"),
+     ("there", "there")],
+)  # fmt: skip
+def test_a_host_works_in_the_launchers_folder_or_its_like_or_at_home(
+    fake, tmp_path, monkeypatch, has_script, chosen
+):
+    for home in ("here", "there"):
+        (tmp_path / home / "work").mkdir(parents=True)
+    for folder in has_script.split():
+        (tmp_path / folder / "train.py").touch()
+    monkeypatch.setenv("HOME", str(tmp_path / "here"))
+    monkeypatch.chdir(tmp_path / "here/work")
+    (alice,) = fake(alice="print(os.getcwd())").machines
+    done = launch(
+        Hosts(machines=(replace(alice, workdir=None, env={"HOME": f"{tmp_path}/there"}),))
+    )
+    assert done.out == f"[alice] {tmp_path / chosen}\n"
+    assert ("`workdir`" in done.err) == (chosen == "there")
+
+
+@pytest.mark.distributed
+def test_a_host_without_the_launchers_python_takes_the_torchrun_of_its_login(
+    fake, tmp_path, monkeypatch
+):
+    (alice,) = fake(alice="pass").machines
+    (tmp_path / "bin/torchrun").write_text('#!/bin/sh\necho "$1"\n')
+    (tmp_path / "bin/torchrun").chmod(0o755)
+    monkeypatch.setattr(sys, "executable", "/absent/python")
+    assert launch(Hosts(machines=(replace(alice, python=None),))).out == "[alice] --nnodes\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "ends"),
+    [
+        ("tool fit a.yaml", "29500 -m thinwire run --method ddp tool fit a.yaml"),
+        ("-m thinwire run --method auto tool", "29500 -m thinwire run --method auto tool"),
+        ("train a.yaml", "29500 train a.yaml"),
+    ],
+)
+def test_an_installed_command_is_run_through_thinwire(tmp_path, monkeypatch, words, ends):
+    (tmp_path / "tool").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (line,) = launch_lines(Hosts(machines=(Machine(name="a", address="a"),)), words.split())
+    assert line.endswith(ends)
 
 
 @pytest.mark.slow
@@ -488,6 +545,7 @@ def test_two_hosts_of_one_machine_meet_through_torchrun(tmp_path):
     [[hosts]]
     name = "bob"
     address = "127.0.0.2"
+    ssh = "bob"
     processes = 2
     """
     task = ["--task", "thinwire.testing.toys:Moons", "--json", "seen.json"]

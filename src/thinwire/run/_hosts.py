@@ -36,10 +36,10 @@ class Machine:
         address: that the other hosts reach.
         processes: to start on it, 1 or more.
         interface: name or address; None is the one that leads to the first host.
-        python: the interpreter there; None is the torchrun on its path.
-        workdir: where the script lies there; None is where a login starts.
+        python: the interpreter there; None is the launcher's, or else the torchrun on its path.
+        workdir: where the script lies there; None is the launcher's folder, or else a login's.
         env: variables of its processes.
-        ssh: the target for ssh, such as me@bob; None is the address.
+        ssh: the target for ssh, such as me@bob; None is the address, or no ssh on this machine.
     """
 
     name: str

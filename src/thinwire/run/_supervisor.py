@@ -1,4 +1,4 @@
-"""Runs on a remote host, sent there as text: starts a command and sees that nothing of it stays.
+"""Runs on each host, sent there as text: starts torchrun and sees that nothing of it stays.
 
 It needs nothing but Python's own library. It ends the command when its own standard input closes:
 that is how the other end says stop, and what happens when the connection is lost.
@@ -11,12 +11,14 @@ import ctypes
 import json
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
+from typing import NoReturn
 
 _ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -25,8 +27,9 @@ def supervise(text: str) -> None:
     """Run a command to its end, or to that of standard input.
 
     Args:
-        text: JSON of marker, command, workdir, env, grace (seconds between asking and killing)
-            and master (the first host's address and port; null on that host).
+        text: JSON of marker, torchrun's arguments, env, grace (seconds between asking and killing),
+            master (the first host's address and port; null on that host), and the arguments of
+            `_enter_workdir` and `_find_torchrun`.
     """
     order = json.loads(text)
     if sys.platform == "linux" and (prctl := getattr(ctypes.CDLL(None), "prctl", None)):
@@ -36,19 +39,13 @@ def supervise(text: str) -> None:
     for number in _ENDINGS:
         signal.signal(number, _stop)
     print(order["marker"], flush=True)
-    program, *arguments = order["command"]
+    os.environ.update(order["env"])
     try:
-        if order["workdir"]:
-            os.chdir(os.path.expanduser(order["workdir"]))
-        child = subprocess.Popen(
-            [os.path.expanduser(program), *arguments],
-            stdin=subprocess.DEVNULL,
-            env={**os.environ, **order["env"]},
-            start_new_session=True,
-        )
-    except OSError as error:
-        print(f"cannot start {program} in {os.getcwd()}: {error}", file=sys.stderr)
-        sys.exit(127)
+        _enter_workdir(order["workdirs"], order["script"])
+        command = [*_find_torchrun(order["pythons"], order["modules"]), *order["arguments"]]
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        _refuse(f"cannot start torchrun in {os.getcwd()}: {error}")
     if order.get("master"):
         threading.Thread(target=_watch_master, args=order["master"], daemon=True).start()
     try:
@@ -57,6 +54,54 @@ def supervise(text: str) -> None:
         _end(child, order["grace"])
     code = child.wait()
     sys.exit(code if code >= 0 else 128 - code)
+
+
+def _refuse(reason: str) -> NoReturn:
+    print(reason, file=sys.stderr)
+    sys.exit(127)
+
+
+def _enter_workdir(workdirs: list[str], script: str | None) -> None:
+    """Change to the first of these folders that exists, and has the script if there is one."""
+    paths = [os.path.normpath(os.path.expanduser(folder)) for folder in workdirs]
+    tried = " or ".join(dict.fromkeys(paths))
+    advice = "as `workdir` in the hosts file"
+    folders = [path for path in paths if os.path.isdir(path)]
+    if not folders:
+        _refuse(f"this host has no folder {tried}. Give the script's folder here {advice}")
+    folders = [path for path in folders if os.path.exists(os.path.join(path, script or ""))]
+    if not folders:
+        _refuse(f"this host has no {script} in {tried}. Copy it there, or give its folder {advice}")
+    if len(paths) > 1 and folders[0] not in paths[:-1]:
+        note = f"this host works in {folders[0]}, not in {paths[0]}. Give another folder {advice}"
+        print(note, file=sys.stderr)
+    os.chdir(folders[0])
+
+
+def _find_torchrun(pythons: list[str | None], modules: list[str]) -> list[str]:
+    """The torchrun of the first interpreter that has these modules; None is the one on the path.
+
+    The interpreter's folder goes onto the path, as if its environment were activated.
+    """
+    check = f"import importlib.util as u; print(*(m for m in {modules} if not u.find_spec(m)))"
+    faults = []
+    for name in pythons:
+        path = shutil.which(os.path.expanduser(name or "torchrun"))
+        if path is None:
+            faults.append(f"there is no {name or 'torchrun on the path of a login'}")
+            continue
+        if name is None:
+            return [path]
+        missing = subprocess.check_output([path, "-c", check], stdin=subprocess.DEVNULL, text=True)
+        if not missing.strip():
+            folder = os.path.dirname(os.path.abspath(path))
+            os.environ["PATH"] = os.pathsep.join([folder, *os.get_exec_path()])
+            return [path, "-m", "torch.distributed.run"]
+        faults.append(f"{name} lacks {' and '.join(missing.split())}")
+    _refuse(
+        f"this host has no Python to train with: {'; '.join(faults)}. Install thinwire here, and "
+        "give that environment's interpreter as `python` in the hosts file"
+    )
 
 
 def _watch_master(address: str, port: int, seconds: float = 40.0) -> None:

@@ -2,26 +2,29 @@
 
 Over ssh each host gets a supervisor (`_supervisor.py`), sent as text, that starts torchrun there
 and ends it with all its processes when the connection closes. So to end a host is to close its
-input, and a launcher that dies takes the run with it.
+input, and a launcher that dies takes the run with it. The launcher's own machine gets the same
+supervisor as a child process, and so needs no ssh server.
 """
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import json
 import os
 import queue
 import re
 import shlex
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, TextIO
 
@@ -29,6 +32,8 @@ from thinwire._base.interrupts import handling
 from thinwire._base.posix import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
+from thinwire.run._relay import Printer, read_lines, shorten_tracebacks
+from thinwire.wire._address import is_loopback, source_address
 from thinwire.wire.keys import (
     TOKEN,
     TOKEN_FILE,
@@ -41,6 +46,7 @@ __all__ = ["Elastic", "Hosts", "Limits", "Machine", "launch_lines", "load_hosts"
 
 _SUPERVISOR = Path(__file__).with_name("_supervisor.py")
 _SSH_FAILED = 255
+_WITH_METHOD = ("-m", "thinwire", "run", "--method")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +86,7 @@ def launch_lines(hosts: Hosts, command: Sequence[str], elastic: Elastic | None =
 
     Args:
         hosts: the first is node 0.
-        command: a script, or -m and a module, with arguments.
+        command: a script, -m and a module, or a tool's command, with arguments.
         elastic: lets hosts come and go.
 
     >>> hosts = Hosts(machines=(Machine(name="a", address="10.0.0.1"),))
@@ -115,7 +121,7 @@ def with_method(command: Sequence[str], method: str) -> list[str]:
 
     if ":" not in MethodSpec.parse(method).name:  # a user's own method may lie on the hosts only
         check_method(method)
-    return ["-m", "thinwire", "run", "--method", method, *command]
+    return [*_WITH_METHOD, method, *command]
 
 
 def token_advice(hosts: Hosts) -> str:
@@ -161,7 +167,43 @@ def _torchrun(
             # torchrun would guess both from the host's name, which others often can't resolve.
             *("--rdzv-conf", f"is_host={int(node == 0)}", "--local-addr", machine.address),
         ]
+    if _is_tool(command[0]):  # thinwire keeps it from starting ranks of its own
+        command = [*_WITH_METHOD, "ddp", *command]
     return [*runner, *nodes, "--nproc-per-node", str(machine.processes), *meeting, *command]
+
+
+def _is_tool(word: str) -> bool:
+    """Whether a word is an installed command, such as trl, which torchrun would take for a file."""
+    folders = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
+    bare = re.fullmatch(r"\w[\w-]*", word) and not Path(word).is_file()
+    return bool(bare and shutil.which(word, path=folders))
+
+
+def _script_of(command: Sequence[str]) -> str | None:
+    """The file that a command runs; None for a module or a tool."""
+    if tuple(command[:4]) == _WITH_METHOD:
+        return next((word for word in command[5:6] if word.endswith(".py")), None)
+    return None if command[0].startswith("-") or _is_tool(command[0]) else command[0]
+
+
+def _is_local(machine: Machine) -> bool:
+    """Whether a host is this machine. Its key `ssh` may lead to another user or a container."""
+    if machine.ssh is None:
+        with contextlib.suppress(OSError, ValueError):
+            source = source_address(machine.address)  # equal to the target only on its own host
+            return is_loopback(source) or source in _addresses_of(machine.address)
+    return False
+
+
+def _addresses_of(host: str) -> list[object]:
+    return [entry[4][0] for entry in socket.getaddrinfo(host, None)]
+
+
+def _same_places(path: str) -> list[str]:
+    """Where a path of this machine may lie on a host, whose home folder may have another name."""
+    with contextlib.suppress(ValueError):
+        return [path, f"~/{Path(path).relative_to(Path.home()).as_posix()}"]
+    return [path]
 
 
 def _environment(machine: Machine, elastic: Elastic | None) -> dict[str, str]:
@@ -187,8 +229,9 @@ def run_over_ssh(
     """Start all hosts, pass their output on line by line, and end all when one ends.
 
     Args:
-        hosts: the first is node 0.
-        command: a script, or -m and a module, with arguments; it must lie on every host.
+        hosts: the first is node 0. One without `python` or `workdir` takes this process's where it
+            has them, and otherwise those of a login. This machine is started without ssh.
+        command: as for `launch_lines`; it must lie on every host.
         limits: how long to wait for what.
         out: for the hosts' output.
         err: for their errors and what the launcher itself says.
@@ -202,35 +245,13 @@ def run_over_ssh(
     """
     refuse_windows()
     limits = limits or Limits()
-    printer = _Printer(hosts, out or sys.stdout, err or sys.stderr)
+    printer = Printer(
+        [machine.name for machine in hosts.machines], out or sys.stdout, err or sys.stderr
+    )
     # A launcher that is asked to end ends its hosts first; nohup keeps its meaning.
     heard = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
     with handling(dict.fromkeys(heard, signal.default_int_handler)):
         return _Launch(hosts, command, limits, printer, elastic).run()
-
-
-class _Printer:
-    """Whole lines, labelled by host, from many threads."""
-
-    def __init__(self, hosts: Hosts, out: TextIO, err: TextIO):
-        self._width = max(len(machine.name) for machine in hosts.machines) + 2
-        self._out = out
-        self._err = err
-        self._lock = threading.Lock()
-        self.broken = False
-
-    def line(self, name: str, text: str, error: bool) -> None:
-        self._write(self._err if error else self._out, f"{f'[{name}]':<{self._width}} {text}")
-
-    def say(self, text: str) -> None:
-        self._write(self._err, f"launch: {text}")
-
-    def _write(self, file: TextIO, text: str) -> None:
-        try:
-            with self._lock:
-                print(text, file=file, flush=True)
-        except (BrokenPipeError, ValueError):
-            self.broken = True  # nobody reads: seen, and acted on, by the launch
 
 
 @dataclass
@@ -239,9 +260,14 @@ class _Remote:
 
     machine: Machine
     process: subprocess.Popen[bytes]
+    local: bool
     threads: list[threading.Thread] = field(default_factory=list)
     answered: threading.Event = field(default_factory=threading.Event)
     code: int | None = None
+
+    @property
+    def ssh_failed(self) -> bool:
+        return self.code == _SSH_FAILED and not self.local
 
 
 class _Launch:
@@ -252,7 +278,7 @@ class _Launch:
         hosts: Hosts,
         command: Sequence[str],
         limits: Limits,
-        printer: _Printer,
+        printer: Printer,
         elastic: Elastic | None,
     ):
         self._elastic = elastic
@@ -284,24 +310,30 @@ class _Launch:
 
     def _start(self, node: int) -> _Remote:
         machine = self._hosts.machines[node]
+        pythons = [machine.python] if machine.python else _same_places(sys.executable)
+        torchrun = _torchrun(self._hosts, node, self._command, self._elastic)
+        arguments = torchrun[torchrun.index("--nnodes") :]
         order = {
             "marker": self._marker,
-            "command": _torchrun(self._hosts, node, self._command, self._elastic),
-            "workdir": machine.workdir,
+            "arguments": arguments,
+            "pythons": pythons if machine.python else [*pythons, None],
+            "modules": [
+                "torch",
+                *(["thinwire"] if ("-m", "thinwire") in pairwise(arguments) else []),
+            ],
+            "workdirs": [machine.workdir] if machine.workdir else [*_same_places(os.getcwd()), "~"],
+            "script": _script_of(self._command),
             "env": {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)},
             "grace": self._limits.grace,
             "master": [self._hosts.machines[0].address, self._hosts.port] if node else None,
         }
         program = f"{_SUPERVISOR.read_text()}\nsupervise({json.dumps(order)!r})\n".encode()
-        python = _quoted_path(machine.python or "python3")
-        remote_command = f"{python} -c 'import sys; exec(sys.stdin.buffer.read({len(program)}))'"
-        connect = max(1, int(self._limits.connect / 2))
-        options = ("BatchMode=yes", f"ConnectTimeout={connect}", "ServerAliveInterval=5",
-                   "ServerAliveCountMax=3")  # fmt: skip
-        ssh = ["ssh", "-T", *(word for option in options for word in ("-o", option))]
+        reader = f"import sys; exec(sys.stdin.buffer.read({len(program)}))"
+        local = _is_local(machine)
         try:
             process = subprocess.Popen(
-                [*ssh, machine.target, remote_command],
+                [sys.executable, "-c", reader] if local else self._ssh(machine, pythons, reader),
+                cwd=Path.home() if local else None,  # as after a login, for relative paths
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -309,7 +341,7 @@ class _Launch:
             )
         except OSError as error:
             raise InputError(f"cannot start ssh: {error}") from error
-        remote = _Remote(machine, process)
+        remote = _Remote(machine, process, local)
         assert process.stdin is not None
         with contextlib.suppress(OSError):  # it has ended already, and will say why
             process.stdin.write(program)
@@ -321,6 +353,19 @@ class _Launch:
         threading.Thread(target=self._watch, args=(remote,), daemon=True).start()
         return remote
 
+    def _ssh(self, machine: Machine, pythons: Sequence[str], code: str) -> list[str]:
+        """The command that runs code on a host, by the first of these interpreters that it has."""
+        candidates = " ".join(map(_quoted_path, [*pythons, "python3"]))
+        script = (
+            f'for python in {candidates}; do command -v "$python" > /dev/null && '
+            f'exec "$python" -c "{code}"; done; exit 127'
+        )
+        connect = max(1, int(self._limits.connect / 2))
+        options = ("BatchMode=yes", f"ConnectTimeout={connect}", "ServerAliveInterval=5",
+                   "ServerAliveCountMax=3")  # fmt: skip
+        ssh = ["ssh", "-T", *(word for option in options for word in ("-o", option))]
+        return [*ssh, machine.target, f"sh -c {shlex.quote(script)}"]  # a login's shell may be fish
+
     def _watch(self, remote: _Remote) -> None:
         code = remote.process.wait()
         for thread in remote.threads:  # what it said last belongs before the word of its end
@@ -329,11 +374,11 @@ class _Launch:
         self._ended.put(remote)
 
     def _pass_on(self, remote: _Remote, file: IO[bytes], error: bool) -> None:
-        for text in _split(file):
-            if text.endswith(self._marker):
+        for line in shorten_tracebacks(read_lines(file)):
+            if line.text.endswith(self._marker):
                 remote.answered.set()
             else:
-                self._printer.line(remote.machine.name, text, error)
+                self._printer.line(remote.machine.name, line, error)
 
     # The run.
 
@@ -370,7 +415,7 @@ class _Launch:
 
     def _note_absence(self, remote: _Remote) -> None:
         then = "it is not started again"
-        if remote.code == _SSH_FAILED:  # a host whose script fails would use up all restarts
+        if remote.ssh_failed:  # a host whose script fails would use up all restarts
             self._redials[self._remotes.index(remote)] = time.monotonic() + self._limits.redial
             then = f"trying again in {self._limits.redial:g} s"
         self._printer.say(f"{remote.machine.name} {_why(remote)}; {then}")
@@ -442,23 +487,13 @@ class _Launch:
 
 
 def _why(remote: _Remote) -> str:
-    if remote.code == _SSH_FAILED and not remote.answered.is_set():
+    if remote.ssh_failed and not remote.answered.is_set():
         return f"cannot be reached: ssh {remote.machine.target} failed (exit code 255)"
-    if remote.code == _SSH_FAILED:
+    if remote.ssh_failed:
         return "was lost: its ssh connection ended (exit code 255)"
     if not remote.answered.is_set():
-        python = remote.machine.python or "python3"
-        return f"could not start: is there a {python}? (exit code {remote.code})"
+        return (
+            f"could not start: is there a {remote.machine.python or 'python3'}? Give the host's "
+            f"interpreter as `python` in the hosts file (exit code {remote.code})"
+        )
     return f"ended with exit code {remote.code}"
-
-
-def _split(file: IO[bytes]) -> Iterator[str]:
-    """Lines as they come; a carriage return ends one too, or a progress bar would never show."""
-    decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
-    rest = ""
-    while piece := os.read(file.fileno(), 1 << 16):
-        rest += decoder.decode(piece)
-        *lines, rest = rest.replace("\r\n", "\n").replace("\r", "\n").split("\n")
-        yield from (line for line in lines if line)
-    if rest:
-        yield rest
