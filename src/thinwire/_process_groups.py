@@ -36,7 +36,7 @@ _Call = Callable[[], Any]
 class _State:
     watching: bool = False
     interface: str | None = None
-    to_gloo: bool = False
+    backend: str = ""
 
 
 _state = _State()
@@ -91,17 +91,20 @@ def _open_store(call: _Call, given: dict[str, Any]) -> Any:
 
 
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:
-    from thinwire.wire.process_group import Agreement, agree
+    from thinwire._backend.group import use_wire
+    from thinwire.wire.process_group import agree
 
-    backend, agreement = str(given["backend"]), Agreement()
+    backend = str(given["backend"])
     if not sys.modules["torch.distributed.distributed_c10d"].is_initialized():
         place = given["store"], given["group_rank"], given["group_size"]
         agreement = agree(*place, backend, _state.interface, _seconds(given["timeout"]))
-        _state.to_gloo = agreement.to_gloo
-    if _state.to_gloo and backend != "gloo":  # later groups follow the default one
-        given |= {"backend": "gloo", "backend_options": None}
+        _state.backend = agreement.backend
+        if agreement.meeting is not None:
+            use_wire(agreement.meeting)
+    if _state.backend:  # later groups follow the default one
+        given |= {"backend": _state.backend, "backend_options": None, "device_id": None}
         _tell_accelerate()
-    return agreement.make(call)
+    return call()
 
 
 def _tell_accelerate() -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from thinwire.measure.results import Examination, Facts, Finding, Level, Pair, StepTime
 from thinwire.units import format_rate, format_size, format_time
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, is_loopback
-from thinwire.wire.process_group import OPEN_PORTS
 
 _MAX_CLOCK_OFFSET = 0.1
 _MAX_LISTED = 8
@@ -219,13 +218,22 @@ def _backends(hosts: list[_Host]) -> Iterator[Finding]:
 
 def _frameworks(examination: Examination) -> Iterator[Finding]:
     for problem in examination.blocked:
-        yield _look(
-            "frameworks",
-            problem,
-            why="a script with a Trainer, Accelerate, Lightning or DDP may not start; a loop with "
-            "tw.distribute is not affected",
-            todo=OPEN_PORTS if "cannot reach" in problem else "correct or unset the variable",
-        )
+        if "cannot reach" in problem:
+            yield _note(
+                "frameworks",
+                problem,
+                why="gloo and NCCL need all TCP ports open both ways, so torch.distributed "
+                "will run on thinwire's own connections",
+                todo="import thinwire at the top of the script",
+            )
+        else:
+            yield _look(
+                "frameworks",
+                problem,
+                why="a script with a Trainer, Accelerate, Lightning or DDP may not start; a loop "
+                "with tw.distribute is not affected",
+                todo="correct or unset the variable",
+            )
 
 
 def _pairs(examination: Examination) -> Iterator[Finding]:

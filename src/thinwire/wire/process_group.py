@@ -3,8 +3,8 @@
 Left alone, gloo listens at the address of the host's name, which is loopback on Debian and Ubuntu.
 NCCL takes the first interface it finds. A host with a GPU starts NCCL and one without starts gloo.
 Each of these ends in a silent wait of half an hour. So before the group is made, the ranks meet in
-its store, name thinwire's interface to both libraries, agree on one of them, and try the way
-between their hosts. `thinwire._process_groups` calls this module from inside torch.
+its store, name thinwire's interface to both libraries, try the way between their hosts, and agree
+on one of them or on thinwire's own backend. `thinwire._process_groups` calls this inside torch.
 """
 
 from __future__ import annotations
@@ -12,23 +12,25 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
+from thinwire._base.observing import tell
 from thinwire.errors import RendezvousError, nearest
 from thinwire.wire._address import (
     ANY_PORT,
     choose_address,
+    dial,
     interface_addresses,
     interface_of,
     is_loopback,
@@ -38,11 +40,12 @@ from thinwire.wire._address import (
 )
 from thinwire.wire._connections import Contact
 from thinwire.wire._place import Place
-from thinwire.wire.rendezvous import Share, confer
+from thinwire.wire.backend_choice import WIRE, Choice, Offer, choose, own_offer, resolved
+from thinwire.wire.rendezvous import Meeting, Share, confer, meet_in
 from thinwire.wire.store import await_store
 
 __all__ = [
-    "OPEN_PORTS",
+    "NO_WAY",
     "Agreement",
     "agree",
     "catch_up",
@@ -51,23 +54,22 @@ __all__ = [
     "reaching_store",
 ]
 
-T = TypeVar("T")
-
 logger = logging.getLogger("thinwire.wire")
 
 GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
 
-OPEN_PORTS = (
-    "gloo and NCCL listen at ports of the system's choice, whatever THINWIRE_PORTS says: allow all "
-    "TCP ports between these hosts, or name another network in THINWIRE_INTERFACE (a name such as "
-    f"wg0, or an address; {GLOO} and {NCCL} overrule it). `thinwire serve` and `join` need only "
-    "one open port"
+NO_WAY = (
+    "If the hosts can't reach each other at all: put them in one VPN, such as Tailscale or "
+    "WireGuard; under WSL2, set networkingMode=mirrored in .wslconfig; start the run on the other "
+    "PC first; or use `thinwire serve` on a machine that all can reach"
 )
 
-_ANSWER = 10.0
-"""Seconds in which another host must accept a connection."""
+_REPLACEABLE = ("gloo", "nccl", "xccl", WIRE)
+"""A script that asks for another backend, such as MPI, has a network of its own."""
 
-_GLOO_CONNECTS = 20.0
+_ANSWER = 6.0
+"""Seconds in which another host's call must arrive. TCP tries three times meanwhile."""
+
 _LATE = 30.0
 
 _set_by_us: dict[str, str] = {}
@@ -75,53 +77,21 @@ _set_by_us: dict[str, str] = {}
 
 @dataclass(frozen=True, kw_only=True)
 class Agreement:
-    """What the ranks have found.
+    """What the ranks have decided.
 
     Args:
-        to_gloo: whether all take gloo in place of the backend that they asked for.
-        blocked: which host can't call which, if that holds in one direction only.
+        backend: that all take in place of the one that they asked for; empty if they keep theirs.
+        meeting: the connections for thinwire's backend, if they take that.
     """
 
-    to_gloo: bool = False
-    blocked: str = ""
-
-    def make(self, group: Callable[[], T]) -> T:
-        """Make the group. Where one direction is blocked, gloo may or may not need that one.
-
-        Raises:
-            RendezvousError: it does.
-        """
-        if not self.blocked:
-            return group()
-        outcome: Future[T] = Future()
-
-        def attempt() -> None:
-            try:
-                outcome.set_result(group())
-            except BaseException as error:
-                outcome.set_exception(error)
-
-        # A thread, because gloo's wait can't be interrupted.
-        threading.Thread(target=attempt, daemon=True).start()
-        try:
-            return outcome.result(_GLOO_CONNECTS)
-        except (TimeoutError, RuntimeError):
-            raise RendezvousError(f"{self.blocked}; {OPEN_PORTS}") from None
-
-
-class _Offer(msgspec.Struct, kw_only=True):
-    """A rank's backend, and where that will listen; the address is empty if it can't be told."""
-
-    backend: str
-    accelerator: bool
-    address: str
-    port: int
+    backend: str = ""
+    meeting: Meeting | None = None
 
 
 def agree(
     store: Any, rank: int, size: int, backend: str, interface: str | None, deadline: float
 ) -> Agreement:
-    """Prepare the default process group. All ranks call, before they make it.
+    """Prepare the default process group. All ranks call, before they make it. Blocks.
 
     Args:
         store: of the group.
@@ -135,10 +105,26 @@ def agree(
         RendezvousError: on every rank, naming the address that can't be reached, or the interface
             that doesn't exist.
     """
-    place, backend = _place_in(store, rank, size), _resolved(backend)
-    if place is None or not ("gloo" in backend or "nccl" in backend):
+    offer = own_offer(backend)
+    if not any(name in offer.backend for name in _REPLACEABLE):
         return Agreement()
-    return confer(store, place, interface, deadline, partial(_talk, rank, backend))
+    place = _place_in(store, rank, size)
+    if place is None:  # ranks of one host are alike, so each can decide for all
+        choice, speaks = choose([offer]), rank == 0
+        place = _place_at("127.0.0.1", 0, rank, size)
+    else:
+        choice, speaks = confer(store, place, interface, deadline, partial(_talk, rank, offer))
+    if speaks and choice.backend and size > 1:
+        taken = "thinwire's own connections" if choice.backend == WIRE else choice.backend
+        tell(f"torch.distributed runs on {taken}, because {choice.reason}")
+    if choice.backend != WIRE:
+        return Agreement(backend=choice.backend)
+    try:
+        meeting = meet_in(store, place, interface, deadline) if size > 1 else Meeting()
+    except RendezvousError as error:
+        advice = "" if place.one_host or NO_WAY in str(error) else f". {NO_WAY}"
+        raise RendezvousError(f"{error}{advice}") from None
+    return Agreement(backend=WIRE, meeting=meeting)
 
 
 def _place_in(store: Any, rank: int, size: int) -> Place | None:
@@ -166,51 +152,20 @@ def _place_at(master: str, port: int, rank: int, size: int) -> Place:
     )
 
 
-def _resolved(backend: str) -> str:
-    """The backend that torch takes when it is given this one, or none."""
-    if backend != "undefined":
-        return backend.lower()
-    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    return dist.Backend.default_device_backend_map.get(found.type if found else "cpu", backend)
+def _talk(rank: int, offer: Offer, cards: list[Contact], share: Share) -> tuple[Choice, bool]:
+    """The choice, and whether this is the first rank of its host."""
+    notes = share("offer", msgspec.json.encode(offer))
+    offers = [msgspec.json.decode(note, type=Offer) for note in notes]
+    choice = choose(offers)
+    if choice.backend != WIRE and any(card.host != cards[0].host for card in cards):
+        address = _choose_network(cards[rank], choice.backend or offer.backend)
+        if choose(offers, "blocked").backend == WIRE:  # otherwise the answer changes nothing
+            choice = choose(offers, _blocked_call(rank, address, cards, share))
+    return choice, rank in _first_ranks(cards)
 
 
-def _talk(rank: int, backend: str, cards: list[Contact], share: Share) -> Agreement:
-    spans_hosts = any(card.host != cards[0].host for card in cards)
-    address = _choose_network(cards[rank], backend) if spans_hosts else ""
-    with listen(address or "127.0.0.1", len(cards), ANY_PORT) as listener:
-        mine = _Offer(
-            backend=backend,
-            accelerator=torch.accelerator.is_available(),
-            address=address,
-            port=listener.getsockname()[1],
-        )
-        notes = share("offer", msgspec.json.encode(mine))
-        offers = [msgspec.json.decode(note, type=_Offer) for note in notes]
-        notes = share("calls", msgspec.json.encode(_call_hosts(rank, cards, offers)))
-    failed = [msgspec.json.decode(note, type=dict[int, str]) for note in notes]
-    blocked = ""
-    for caller, problems in enumerate(failed):
-        for callee, problem in problems.items():
-            if caller in failed[callee]:
-                raise RendezvousError(f"{problem}, and {failed[callee][caller]}; {OPEN_PORTS}")
-            blocked = blocked or problem
-    reason = _why_gloo(offers, blocked)
-    if reason and "nccl" in backend:
-        logger.warning("thinwire: torch.distributed takes gloo in place of NCCL: %s", reason)
-    return Agreement(to_gloo=bool(reason), blocked=blocked)
-
-
-def _why_gloo(offers: list[_Offer], blocked: str) -> str:
-    """Why the ranks can't use NCCL, although one of them would; otherwise empty."""
-    if not any("nccl" in offer.backend for offer in offers):
-        return ""
-    without = [str(rank) for rank, offer in enumerate(offers) if not offer.accelerator]
-    if 0 < len(without) < len(offers):
-        return f"rank {', '.join(without)} has no GPU"
-    for rank, offer in enumerate(offers):
-        if offer.backend != offers[0].backend:
-            return f"rank 0 asks for {offers[0].backend}, and rank {rank} for {offer.backend}"
-    return blocked and f"{blocked}, and NCCL needs both directions"
+def _first_ranks(cards: list[Contact]) -> list[int]:
+    return sorted({card.host: card.rank for card in reversed(cards)}.values())
 
 
 def _choose_network(mine: Contact, backend: str) -> str:
@@ -253,15 +208,47 @@ def _name_interface(address: str) -> None:
             os.environ[variable] = _set_by_us[variable] = value
 
 
-def _call_hosts(rank: int, cards: list[Contact], offers: list[_Offer]) -> dict[int, str]:
-    """The first rank of each host calls the first of every other. Returns the failures by rank."""
-    firsts = {card.host: card.rank for card in reversed(cards)}.values()
-    source = offers[rank].address
-    if rank not in firsts or not source:
-        return {}
-    others = [other for other in sorted(firsts) if other != rank and offers[other].address]
-    calls = {other: (offers[other].address, offers[other].port) for other in others}
-    return failed_calls(rank, source, calls, _ANSWER)
+def _blocked_call(rank: int, address: str, cards: list[Contact], share: Share) -> str:
+    """Which host can't call which at a port of the system's choice; empty if all can.
+
+    The first rank of each host calls the first of every other. A call counts only if it arrives:
+    Docker Desktop and some VPNs accept every connection themselves.
+    """
+    firsts = _first_ranks(cards)
+    with listen(address or "127.0.0.1", 2 * len(cards), ANY_PORT) as listener:
+        own = msgspec.json.encode((address, listener.getsockname()[1]))
+        places = [msgspec.json.decode(n, type=tuple[str, int]) for n in share("listener", own)]
+        hosts = [first for first in firsts if places[first][0]]
+        others = [other for other in hosts if other != rank] if rank in hosts else []
+        with ThreadPoolExecutor(len(others) + 1) as pool:
+            for other in others:
+                pool.submit(_greet, *places[other], address, cards[rank].token)
+            unheard = _unheard(listener, {cards[other].token: other for other in others})
+    notes = share("unheard", msgspec.json.encode(unheard))
+    pairs = [(caller, r) for r, note in enumerate(notes) for caller in msgspec.json.decode(note)]
+    if not pairs:
+        return ""
+    caller, callee = pairs[0]
+    return (
+        f"rank {caller} can't call rank {callee} at {places[callee][0]} on the ports that gloo and "
+        "NCCL would use (NAT or a firewall)"
+    )
+
+
+def _greet(address: str, port: int, source: str, token: bytes) -> None:
+    with contextlib.suppress(OSError), dial(address, port, source, _ANSWER) as sock:
+        sock.sendall(token)
+
+
+def _unheard(listener: socket.socket, callers: dict[bytes, int]) -> list[int]:
+    """The ranks whose tokens don't arrive in time."""
+    until = time.monotonic() + _ANSWER
+    while callers and (left := until - time.monotonic()) > 0:
+        listener.settimeout(left)
+        with contextlib.suppress(OSError), listener.accept()[0] as sock:
+            sock.settimeout(left)
+            callers.pop(sock.recv(64), None)
+    return sorted(callers.values())
 
 
 def failed_calls(
@@ -317,7 +304,7 @@ def catch_up(store: Any, interface: str | None) -> None:
     can still be named; the backend can't be changed any more.
     """
     place = _place_in(store, dist.get_rank(), dist.get_world_size())
-    if place is None or "nccl" not in _resolved(dist.get_backend()):
+    if place is None or "nccl" not in resolved(dist.get_backend()):
         return
     keys = [f"thinwire-late/{rank}" for rank in range(place.size)]
     address = choose_address(interface or os.environ.get("THINWIRE_INTERFACE"), place.master)

@@ -1,0 +1,4 @@
+"""torch.distributed on thinwire's wire, for hosts between which gloo and NCCL can't work.
+
+`wire/process_group.py` decides when it is taken. docs/decisions/0009-wire-backend.md says why.
+"""

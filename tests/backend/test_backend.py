@@ -1,0 +1,199 @@
+"""torch.distributed on the wire: one suite beside gloo, what goes beyond gloo, and failures."""
+
+import os
+import sys
+import threading
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire._backend.connections import METER
+from thinwire.errors import PeerDiedError, PeerFinishedError
+from thinwire.testing.processes import Ended, run_processes
+from thinwire.wire.sockets import connect
+
+sys.path.append(str(Path(__file__).parent))
+import backend_suite
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+FORCED = {"THINWIRE_BACKEND": "thinwire"}
+
+
+@pytest.fixture(scope="module", params=["gloo", "thinwire"])
+def suite(request):
+    """Only rank 2 asks for the wire."""
+    env_of = [{}, {}, FORCED if request.param == "thinwire" else {}]
+    results = run_processes(backend_suite.run_checks, 3, env_of=env_of, deadline=600)
+    assert [backend for backend, _ in results] == [request.param] * 3
+    return [outcomes for _, outcomes in results]
+
+
+@pytest.mark.parametrize("name", backend_suite.CHECKS)
+def test_the_suite(suite, name):
+    failures = [outcomes[name] for outcomes in suite if outcomes[name]]
+    assert not failures, "\n".join(failures)
+
+
+def error_of(function, *args, **kwargs):
+    try:
+        function(*args, **kwargs)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return "no error"
+
+
+def scenarios(rank, size):
+    dist.init_process_group("nccl")  # on any host, since the wire takes its place
+    seen = {}
+
+    before = METER.sent
+    dist.all_reduce(torch.ones(250_000))
+    seen["bytes"] = METER.sent - before
+
+    dist.all_reduce(mean := torch.tensor([1.0 + rank]), dist.ReduceOp.AVG)
+    dist.all_reduce(whole := torch.tensor([1 + rank]), dist.ReduceOp.AVG)
+    seen["means"] = mean.item(), whole.item()
+
+    matrix = torch.arange(6.0).view(2, 3) * (1 + rank)
+    dist.all_reduce(matrix.t()), dist.broadcast(matrix[:, 0], 0), dist.all_reduce(matrix[0, ::2])
+    seen["strided"] = matrix.tolist()
+
+    dist.broadcast(small := torch.full((2,), rank + 1.0).to(torch.float8_e4m3fn), 1)
+    parts = [torch.empty(1 + r, dtype=torch.int16) for r in range(size)]
+    dist.all_gather(parts, torch.full((1 + rank,), rank, dtype=torch.int16))
+    dist.all_gather_into_tensor(flat := torch.empty(4), torch.full((1, 2), float(rank)))
+    seen["like NCCL"] = small.float().tolist(), [x.tolist() for x in parts], flat.tolist()
+
+    seen["refused"] = [
+        error_of(dist.recv, torch.ones(1)),
+        error_of(dist.all_reduce, torch.ones(1), dist._make_nccl_premul_sum(2.0)),
+        error_of(dist.all_reduce, torch.ones(1), dist.ReduceOp.BOR),
+        error_of(dist.broadcast, torch.ones(1).to_sparse(), 0),
+    ]
+    seen["unlike sizes"] = error_of(dist.all_reduce, torch.ones(1 + rank))
+
+    # The method's connections carry packets while another thread keeps the group busy.
+    sums = []
+
+    def add():
+        for i in range(50):
+            dist.all_reduce(x := torch.full((3000,), i))
+            sums.append(x[0].item())
+
+    with connect() as comm:
+        from thinwire.collectives import all_reduce
+
+        (thread := threading.Thread(target=add)).start()
+        own = [all_reduce(comm, torch.full((3000,), -i))[0].item() for i in range(50)]
+        thread.join()
+    seen["beside the method"] = sums, own
+
+    impatient = dist.new_group(timeout=timedelta(seconds=0.2))
+    seen["timeout"] = error_of(dist.barrier, impatient) if rank == 0 else None
+    dist.barrier()
+    return seen
+
+
+@pytest.fixture(scope="module")
+def seen():
+    results = run_processes(scenarios, 2, env=FORCED | {"LOCAL_WORLD_SIZE": "2"})
+    assert all(isinstance(result, dict) for result in results), results
+    return results
+
+
+def test_the_meter_counts_a_rings_bytes(seen):
+    for result in seen:
+        assert 1_000_000 < result["bytes"] < 1_001_000
+
+
+def test_a_mean_of_integers_is_truncated_as_in_nccl(seen):
+    assert [result["means"] for result in seen] == [(1.5, 1)] * 2
+
+
+def test_strided_tensors_get_their_results(seen):
+    assert [result["strided"] for result in seen] == [[[0, 3, 12], [9, 12, 15]]] * 2
+
+
+def test_calls_that_only_nccl_takes_work_too(seen):
+    assert [result["like NCCL"] for result in seen] == [([2, 2], [[0], [1, 1]], [0, 0, 1, 1])] * 2
+
+
+def test_the_rest_is_refused_by_name(seen):
+    start = "UnsupportedError: thinwire's backend of torch.distributed doesn't support "
+    assert [text.removeprefix(start) for text in seen[0]["refused"]] == [
+        "recv without a source",
+        "ReduceOp.PREMUL_SUM",
+        "ReduceOp.BOR of torch.float32",
+        "broadcast of a torch.sparse_coo tensor",
+    ]
+
+
+def test_unlike_sizes_are_an_error_on_both_ranks(seen):
+    assert [result["unlike sizes"].removeprefix("InputError: ") for result in seen] == [
+        "all_reduce: rank 1 sent 2 x torch.float32, but rank 0 expects 1 x torch.float32",
+        "all_reduce: rank 0 sent 1 x torch.float32, but rank 1 expects 2 x torch.float32",
+    ]
+
+
+def test_the_group_works_beside_the_methods_connections(seen):
+    expected = [2 * i for i in range(50)], [-2 * i for i in range(50)]
+    assert [result["beside the method"] for result in seen] == [expected] * 2
+
+
+def test_the_groups_timeout_names_the_missing_rank(seen):
+    assert seen[0]["timeout"].startswith("DeadlineError: rank 0 waited 0.2 s for rank 1 (tag 'barr")
+
+
+def rank_1_leaves(rank, size, how):
+    dist.init_process_group("gloo")
+    model = DistributedDataParallel(torch.nn.Linear(2, 1))
+    loss = model(torch.ones(2)).sum()
+    dist.barrier()
+    if rank == 0:
+        return loss.backward() if how == "dies in DDP" else dist.barrier()
+    if how.startswith("dies"):
+        os._exit(3)
+    try:
+        if how == "raises":
+            raise KeyError("no such column")
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    ("how", "kind", "text"),
+    [
+        ("dies", PeerDiedError, "died: its connection closed"),
+        ("dies in DDP", RuntimeError, "died: its connection closed"),
+        ("raises", PeerDiedError, "KeyError: 'no such column'"),
+        ("finishes", PeerFinishedError, "which has finished"),
+    ],
+)
+def test_a_wait_ends_with_the_name_of_the_rank_that_left(how, kind, text):
+    error, other = run_processes(rank_1_leaves, 2, how, env=FORCED)
+    assert isinstance(error, kind), error
+    assert "rank 1 (" in str(error)
+    assert text in str(error)
+    assert (other == Ended(3)) is how.startswith("dies")
+
+
+def twice(rank, size):
+    backends = []
+    for setting in ("thinwire", "thinwire", "auto"):
+        os.environ["THINWIRE_BACKEND"] = setting
+        dist.init_process_group("gloo")
+        dist.all_reduce(x := torch.tensor(1))
+        backends.append((dist.get_backend(), x.item()))
+        dist.destroy_process_group()
+    return backends, [t.name for t in threading.enumerate() if t.name.startswith("thinwire")]
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_destroyed_group_leaves_no_thread_and_the_next_is_chosen_anew(size):
+    backends = [("thinwire", size), ("thinwire", size), ("gloo", size)]
+    assert run_processes(twice, size) == [(backends, [])] * size
