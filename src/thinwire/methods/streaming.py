@@ -158,9 +158,7 @@ class _Stream:
         )
         self._fragment = w.remember("fragment", torch.tensor(-1, device="cpu"), ranks="alike")
         self._steps_left = w.remember("steps_left", torch.tensor(0, device="cpu"), ranks="alike")
-        self._senders = torch.tensor(w.size, device="cpu")
-        if method.merge == "keep":
-            w.remember("senders", self._senders, ranks="alike")
+        self._senders = w.remember("senders", torch.tensor(0, device="cpu"), ranks="alike")
         ends = [len(theta) * f // method.fragments for f in range(method.fragments + 1)]
         self._parts = [slice(a, b) for a, b in itertools.pairwise(ends)]
         self._under_way: tuple[Callable[[], Reader], Reader | None] | None = None
@@ -180,6 +178,10 @@ class _Stream:
                 self._sent.copy_(before)
             else:  # layers were unfrozen, which has moved the fragments
                 self._write_delta(part)
+        elif fragment >= 0 and w.rank < (senders := min(int(self._senders), w.size)):
+            # The checkpoint lacks what was sent. Those who had sent it send the loaded model's.
+            part = self._parts[fragment]
+            difference(theta, w.params, 1 / senders, part, self._sent_of(part))
         numel.fill_(len(theta))
 
     def start(self, fragment: int) -> None:
@@ -202,11 +204,12 @@ class _Stream:
         with w.phase("apply"):
             for piece in pieces(self._theta[part]):
                 place = slice(part.start + piece.start, part.start + piece.stop)
-                # A resume on another number of workers has dealt out anew what was sent.
-                if sent is None or int(self._senders) != w.size:
+                if sent is None:
                     self._mix(place, read(piece))
-                else:
-                    self._keep(place, read(piece), sent(piece))
+                elif int(self._senders) == w.size:
+                    self._keep(place, read(piece), sent(piece), self._share)
+                else:  # resumed on another number: each has the senders' mean, which sent the sum
+                    self._keep(place, read(piece), read(piece).clone(), 1.0)
             w.comm.spend(step_work(self._theta[part]))
         self._under_way = None
         self._fragment.fill_(-1)
@@ -218,12 +221,12 @@ class _Stream:
         for span in outside(place, w.frozen):
             w.params[span].lerp_(theta[within(place, span)], 1 - self._method.mixing)
 
-    def _keep(self, place: slice, delta: torch.Tensor, sent: torch.Tensor) -> None:
+    def _keep(self, place: slice, delta: torch.Tensor, sent: torch.Tensor, share: float) -> None:
         """`x ← x + (θ_new − θ) + sent / s`. Then x differs from θ by all that it hasn't sent."""
         w, theta = self._w, self._theta[place]
         before, change = theta.clone(), torch.empty_like(theta)
         self._outer.step_and_copy(delta, place, change)
-        change.sub_(before).add_(sent, alpha=1 / self._share)
+        change.sub_(before).add_(sent, alpha=1 / share)
         for span in outside(place, w.frozen):
             x = w.params[span]
             x.add_(change[within(place, span)].to(x))
