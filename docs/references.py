@@ -20,6 +20,7 @@ import click
 import typer
 
 import thinwire
+from thinwire._base.patches import REGISTRY
 from thinwire.cli.main import app
 from thinwire.methods import METHODS
 from thinwire.run.settings import TrainSettings, WireSettings
@@ -233,6 +234,22 @@ def _entries(section: str) -> list[tuple[str, str]]:
     return [(key, " ".join(text.split())) for key, text in zip(*[iter(pieces)] * 2, strict=True)]
 
 
+def torch_page() -> str:
+    """The page on patches, with the registry's tables between its two marks."""
+    importlib.import_module("thinwire.integrations.transformers")  # which registers rows, too
+    start, end = "<!-- patches: written by docs/references.py -->", "<!-- end of patches -->"
+    before, _, rest = (FOLDER / "torch.md").read_text().partition(start)
+    missing = {"raise": "an error", "warn": "a warning", "skip": "nothing to change"}
+    lines = []
+    for situation, rows in REGISTRY.items():
+        lines += ["", f"### {situation}", "", "| of | what | why | if a release lacks it |"]
+        lines.append("|---|---|---|---|")
+        for row in rows:
+            names = ", ".join(f"`{name}`" for name in row.names.split())
+            lines.append(f"| `{row.owner}` | {names} | {row.why} | {missing[row.if_missing]} |")
+    return "\n".join([before + start, *lines, "", end + rest.partition(end)[2]])
+
+
 def _option(param: Any) -> str:
     if isinstance(param, click.Argument):
         name, default = param.metavar or param.name.upper(), ""
@@ -254,6 +271,7 @@ PAGES = {
     "packages.md": packages_page,
     "commands.md": commands_page,
     "settings.md": settings_page,
+    "torch.md": torch_page,
 }
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ BLOCK = re.compile(
     r"^```(?P<kind>\w+)\n(?P<text>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
-REFERENCES = ("api", "packages", "commands", "settings")
+REFERENCES = ("api", "packages", "commands", "settings", "torch")
 IMAGE_LIMIT = 300_000
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 BIN = Path(sys.executable).parent

@@ -176,6 +176,18 @@ def test_no_modules_import_each_other():
     assert set(TopologicalSorter(graph).static_order()) == set(files)
 
 
+def test_other_packages_use_the_declared_interface_of_the_loop():
+    declared = ("thinwire.loop.interface.", "thinwire.loop.launch.")
+    inside = [
+        f"{path.relative_to(ROOT)}:{line}: imports {name}"
+        for path in FILES
+        for line, name in imports(path.read_text(), path)
+        if place(path) != "loop" and name.startswith("thinwire.loop.") and name.count(".") > 2
+        if not name.startswith(declared)
+    ]
+    assert inside == []
+
+
 def test_modules_lie_in_packages():
     loose = {path.stem for path in ROOT.glob("[!_]*.py")}
     assert loose == {"errors", "extras", "optim", "seeds", "units", *FORWARDING}

@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
 
 __all__ = ["watch_process_groups"]
 
@@ -27,7 +28,7 @@ HOOKS = {
     ),
 }
 """By module, the private function that is wrapped and the arguments that it must have. If torch
-changes one, groups are made as they are without thinwire."""
+changes one, a warning says so, and groups are made as they are without thinwire."""
 
 _Call = Callable[[], Any]
 
@@ -64,17 +65,13 @@ def watch_process_groups(interface: str | None = None) -> None:
 def _wrap(around: Callable[[_Call, dict[str, Any]], Any], module: ModuleType) -> None:
     """Make the module's function call `around(call, arguments)`, which may change the arguments."""
     name, needed = HOOKS[module.__name__]
-    plain = getattr(module, name, None)
-    if plain is None or not set(needed.split()) <= inspect.signature(plain).parameters.keys():
-        return
 
-    @functools.wraps(plain)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
+    def with_arguments(plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         bound = inspect.signature(plain).bind(*args, **kwargs)
         bound.apply_defaults()
         return around(lambda: plain(*bound.args, **bound.kwargs), bound.arguments)
 
-    setattr(module, name, wrapper)
+    patch(f"{module.__name__}.{name}", with_arguments, on=module, needs=needed)
 
 
 def _seconds(timeout: timedelta | None) -> float:

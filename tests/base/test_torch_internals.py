@@ -1,4 +1,4 @@
-"""Patches of torch come off again, and a renamed private name costs one feature."""
+"""A renamed private name of torch costs one feature."""
 
 from __future__ import annotations
 
@@ -16,39 +16,15 @@ from thinwire.errors import InputError
 from thinwire.loop.gradients import watch_gradients
 
 
-def test_this_torch_has_every_name_and_the_page_every_patch():
-    assert [
-        p for p in (*internals.PATCHES, *internals.SIMULATED_DDP) if not internals.find(p)
-    ] == []
-    page = (Path(__file__).parents[2] / "docs/reference/torch.md").read_text()
-    assert [p for p in internals.PATCHES if ".".join(p.split(".")[-2:]) not in page] == []
+def test_this_torch_has_every_name_that_a_simulated_ddp_needs():
+    assert [path for path in internals.SIMULATED_DDP if not internals.find(path)] == []
 
 
 def test_no_other_file_imports_a_private_name_of_torch():
     private = re.compile(r"\btorch(\.\w+)*\._[a-zA-Z]|from torch\S* import (.*, )?_")
     files = Path(thinwire.__file__).parent.rglob("*.py")
-    assert [f.name for f in files if private.search(f.read_text())] == ["torch_internals.py"]
-
-
-def test_no_other_file_assigns_to_a_name_of_torch():
-    assigns = re.compile(r"setattr\((torch|dist|c10d|parallel)\b|^ *(torch|dist)(\.\w+)+ = ", re.M)
-    files = Path(thinwire.__file__).parent.rglob("*.py")
-    assert [f.name for f in files if assigns.search(f.read_text())] == []
-    assert [p for p in internals.OVERWRITTEN if not internals.find(p)] == []
-
-
-@pytest.mark.parametrize("first", [0, 1])
-def test_patches_are_undone_in_any_order(first):
-    before, scaler = torch.GradScaler.scale, torch.GradScaler("cpu", enabled=False)
-    undo = [
-        internals.patch("GradScaler.scale", lambda plain, *args, n=n: [*plain(*args), n])
-        for n in range(2)
-    ]
-    assert scaler.scale([]) == [0, 1]
-    undo[first]()
-    assert scaler.scale([]) == [1 - first]
-    undo[1 - first]()
-    assert torch.GradScaler.scale is before
+    naming = {f.name for f in files if private.search(f.read_text())}
+    assert naming - {"patches.py"} == {"torch_internals.py"}
 
 
 def test_without_private_names_the_module_imports_and_says_what_is_lost():
@@ -79,11 +55,13 @@ def test_without_private_names_the_module_imports_and_says_what_is_lost():
 
 
 def test_clipping_warns_and_a_scaler_is_refused_when_their_names_are_gone(monkeypatch):
-    monkeypatch.delattr(f"torch.{internals.CLIP}")
-    monkeypatch.delattr(f"torch.{internals.UNSCALE}")
-    with pytest.warns(UserWarning, match="clipping sees only this rank's gradient"):
+    monkeypatch.delattr(internals.CLIP)
+    monkeypatch.delattr(internals.UNSCALE)
+    with pytest.warns(UserWarning, match="has no torch") as warned:
         stop = watch_gradients(Fake(body=Fake(comm=Fake(size=2))))
     try:
+        assert "clipping sees only this rank's gradient" in str(warned[0].message)
+        assert "_unscale_grads_" in str(warned[1].message)
         assert torch.GradScaler("cpu", enabled=False).scale(3) == 3
         with pytest.raises(InputError, match="can't use a GradScaler"):
             torch.GradScaler("cpu").scale(torch.ones(1))

@@ -11,7 +11,8 @@ from torch.optim import SGD, Adam, AdamW
 from torch.optim.lr_scheduler import ConstantLR, LambdaLR, OneCycleLR, SequentialLR, StepLR
 
 from thinwire._base.flat import Flat
-from thinwire._base.torch_internals import CLIP, patch
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import CLIP
 from thinwire.serve import facts
 from thinwire.serve.agreement import Agreement
 from thinwire.serve.protocol import Join, ProtocolError

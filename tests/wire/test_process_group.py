@@ -35,7 +35,7 @@ OWN_HOST = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
 def test_this_torch_has_the_functions_that_are_wrapped():
     for module, (name, needed) in HOOKS.items():
         wrapper = getattr(sys.modules[module], name)
-        assert wrapper.__code__.co_filename.endswith("_process_groups.py")
+        assert wrapper.__code__.co_filename.endswith("patching.py")
         assert set(needed.split()) <= inspect.signature(wrapper).parameters.keys()
 
 

@@ -1,4 +1,4 @@
-"""thinwire's patches of torch, and the private names that it uses; see docs/reference/torch.md.
+"""The private names of torch that thinwire uses; see docs/reference/torch.md.
 
 torch may rename any of them. This module then still imports. Public functions stand in where they
 can; otherwise one feature is lost, with a warning or an error when it is first needed.
@@ -10,7 +10,6 @@ import functools
 import operator
 import pkgutil
 import warnings
-import weakref
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -20,46 +19,9 @@ from torch.optim import Optimizer
 
 from thinwire.errors import InputError
 
-CLIP = "nn.utils.clip_grad._group_tensors_by_device_and_dtype"
-UNSCALE = "GradScaler._unscale_grads_"
-NORMS = ("nn.utils.clip_grad._get_total_norm", "nn.utils.get_total_norm")
-
-PATCHES = (
-    # While a loop runs.
-    CLIP,
-    UNSCALE,
-    "GradScaler.scale",
-    "GradScaler.step",
-    "GradScaler.update",
-    "utils.data.DataLoader.__iter__",
-    "utils.data.DistributedSampler.__iter__",
-    # In simulated ranks.
-    "nn.parallel.DistributedDataParallel.__init__",
-    "autograd.backward",
-    # In the ranks of `thinwire compare SCRIPT` and `thinwire run --method M SCRIPT`.
-    "nn.parallel.DistributedDataParallel.__call__",
-    "Tensor.backward",
-    # In the ranks of a split model, beside UNSCALE and "autograd.backward".
-    *NORMS,
-)
-"""All that `patch` may wrap, as paths below `torch`."""
-
-OVERWRITTEN = (
-    # In simulated ranks.
-    "distributed",
-    "nn.parallel.distributed",
-    "autograd.backward",
-    "autograd.grad",
-    "multiprocessing.spawn",
-    "multiprocessing.start_processes",
-    "cuda.graph",
-    "cuda.CUDAGraph",
-    "cuda.make_graphed_callables",
-    # While a model is described.
-    "autocast",
-    "amp.autocast",
-)
-"""All that `overwrite` may replace, with the names inside."""
+CLIP = "torch.nn.utils.clip_grad._group_tensors_by_device_and_dtype"
+UNSCALE = "torch.GradScaler._unscale_grads_"
+NORMS = ("torch.nn.utils.clip_grad._get_total_norm", "torch.nn.utils.get_total_norm")
 
 SIMULATED_DDP = (
     "distributed.Reducer",
@@ -81,7 +43,8 @@ NOT_COMPILED = "_torchdynamo_disable"
 
 
 def find(path: str) -> Any:
-    """What a path below `torch` names, or None."""
+    """What a path below `torch` names, or None. The path may begin with "torch."."""
+    path = path.removeprefix("torch.")
     try:
         return operator.attrgetter(path)(torch)
     except AttributeError:
@@ -93,6 +56,7 @@ def find(path: str) -> Any:
 
 def lacks(path: str, consequence: str) -> str:
     """The message for a name that is gone."""
+    path = path.removeprefix("torch.")
     return (
         f"torch {torch.__version__} has no torch.{path}, so {consequence}. Update thinwire, or "
         "install torch 2.14"
@@ -115,41 +79,6 @@ def _substitute(path: str, consequence: str, answer: Any = None) -> Callable[...
 
 def _function(path: str, consequence: str, answer: Any = None) -> Callable[..., Any]:
     return find(path) or _substitute(path, consequence, answer)
-
-
-# Patches.
-
-_undone: weakref.WeakSet[Callable[..., Any]] = weakref.WeakSet()
-
-
-def patch(path: str, around: Callable[..., Any]) -> Callable[[], None]:
-    """Make a function of torch call `around(plain, *args, **kwargs)`; returns how to undo that.
-
-    Patches may be undone in any order. One that another library has wrapped since stays in place
-    and only calls the plain function.
-    """
-    assert path in PATCHES, path
-    home, _, name = path.rpartition(".")
-    owner, plain = find(home), find(path)
-
-    @functools.wraps(plain)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return plain(*args, **kwargs) if wrapper in _undone else around(plain, *args, **kwargs)
-
-    def undo() -> None:
-        _undone.add(wrapper)
-        while (top := getattr(owner, name)) in _undone:
-            setattr(owner, name, top.__wrapped__)
-
-    setattr(owner, name, wrapper)
-    return undo
-
-
-def overwrite(path: str, value: Any) -> None:
-    """Put something else in the place of a name below `torch`."""
-    assert any(f"{path}.".startswith(f"{each}.") for each in OVERWRITTEN), path
-    home, _, name = path.rpartition(".")
-    setattr(find(home) if home else torch, name, value)
 
 
 # Autograd.

@@ -8,15 +8,21 @@ import re
 import sys
 from typing import TYPE_CHECKING, Any
 
+from thinwire._base.patching import patch
 from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
-from thinwire.loop.ddp import HookSettings
-from thinwire.loop.hooks._base import AbstractHook, Part
-from thinwire.loop.hooks._checkpoint_files import complete_file
-from thinwire.loop.hooks._checkpoints import KEY, gather_parts
-from thinwire.loop.hooks._group import end_with_one_model
-from thinwire.loop.hooks._waits import between_rounds
-from thinwire.loop.hooks._wrappers import keep_frozen, release_frozen, replaced
+from thinwire.loop.interface import (
+    KEY,
+    AbstractHook,
+    HookSettings,
+    Part,
+    between_rounds,
+    complete_file,
+    end_with_one_model,
+    gather_parts,
+    keep_frozen,
+    release_frozen,
+)
 from thinwire.methods import Method
 
 try:
@@ -29,6 +35,13 @@ except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install lightning") from error
 
 __all__ = ["ThinwireCallback"]
+
+_ASK_TO_STOP = "lightning.pytorch.loops._TrainingEpochLoop._broadcast_sigterm_tensor"
+_BEGIN_EVALUATION = "lightning.pytorch.loops._EvaluationLoop._on_evaluation_epoch_start"
+_RESTORE = (
+    "lightning.pytorch.trainer.connectors.checkpoint_connector._CheckpointConnector"
+    "._restore_modules_and_callbacks"
+)
 
 
 class ThinwireCallback(Callback):
@@ -100,36 +113,33 @@ class ThinwireCallback(Callback):
         hook = self.hook = self._settings.begin(trainer.model, trainer.optimizers)
         steps = trainer.estimated_stepping_batches
         hook.expect(steps, pacing_hint="train with Fabric and tw.rounds()")
-        loaded, self._loaded, save = self._loaded, None, trainer.save_checkpoint
+        loaded, self._loaded = self._loaded, None
         if loaded is not None:
             hook.resume(loaded, trainer.global_step // max(len(trainer.optimizers), 1))
 
-        def save_shared(*args: Any, **kwargs: Any) -> None:
+        def save_shared(save: Any, *args: Any, **kwargs: Any) -> None:
             with hook.shared():
                 save(*args, **kwargs)
 
         # No event comes before the weights are taken, and none at all with `weights_only`.
-        hook.undo.enter_context(replaced(trainer, save_checkpoint=save_shared))
-        epoch_loop = trainer.fit_loop.epoch_loop
-        ask = getattr(epoch_loop, "_broadcast_sigterm_tensor", None)
-        begin = getattr(epoch_loop.val_loop, "_on_evaluation_epoch_start", None)
+        hook.undo.callback(
+            patch("lightning.pytorch.Trainer.save_checkpoint", save_shared, on=trainer)
+        )
 
-        def ask_after_rounds() -> None:
+        def ask_after_rounds(ask: Any) -> None:
             """Lightning asks rank 0 before each batch whether it has been told to stop."""
             steps = trainer.global_step // max(len(trainer.optimizers), 1)
-            if ask is not None and not between_rounds(hook.method, steps):
+            if not between_rounds(hook.method, steps):
                 ask()
 
-        def begin_and_compare() -> None:
+        def begin_and_compare(begin: Any) -> None:
             """Other callbacks may have put other weights in, such as a moving average."""
-            assert begin is not None
             begin()
             self.on_validation_start(trainer, pl_module)
 
-        hook.undo.enter_context(replaced(epoch_loop, _broadcast_sigterm_tensor=ask_after_rounds))
-        hook.undo.enter_context(
-            replaced(epoch_loop.val_loop, _on_evaluation_epoch_start=begin_and_compare)
-        )
+        epoch_loop = trainer.fit_loop.epoch_loop
+        hook.undo.callback(patch(_ASK_TO_STOP, ask_after_rounds, on=epoch_loop))
+        hook.undo.callback(patch(_BEGIN_EVALUATION, begin_and_compare, on=epoch_loop.val_loop))
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Add all ranks' states."""
@@ -186,14 +196,12 @@ class ThinwireCallback(Callback):
 
 def _complete_checkpoint(trainer: Any) -> None:
     """Lightning writes a checkpoint on rank 0 only, and reads it on every rank."""
-    connector = vars(trainer).get("_checkpoint_connector")
-    restore = getattr(connector, "_restore_modules_and_callbacks", None)
-    if restore is None or trainer.world_size == 1:
+    if trainer.world_size == 1:
         return
-    once = contextlib.ExitStack()
 
-    def complete_and_restore(path: Any = None, *args: Any, **kwargs: Any) -> None:
-        once.close()
+    def complete_and_restore(restore: Any, path: Any = None, *args: Any, **kwargs: Any) -> None:
+        undo()
         restore(complete_file(path and str(path)), *args, **kwargs)
 
-    once.enter_context(replaced(connector, _restore_modules_and_callbacks=complete_and_restore))
+    connector = vars(trainer).get("_checkpoint_connector", trainer)
+    undo = patch(_RESTORE, complete_and_restore, on=connector)

@@ -12,14 +12,14 @@ handled in one of three ways:
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
-from thinwire._base.torch_internals import CLIP, OWN_CLIPPING, UNSCALE, find, lacks, patch, require
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import CLIP, UNSCALE, require
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import ended, running, running_loops
 from thinwire.loop.core._states import State
@@ -101,9 +101,7 @@ def watch_gradients(loop: Loop) -> Callable[[], None]:
     """Tell a loop when its gradients are clipped or unscaled; returns how to stop. In a world of
     one, only its unused layers are kept unused."""
     if not _watching:
-        if not find(CLIP):
-            warnings.warn(lacks(CLIP, OWN_CLIPPING), stacklevel=2)
-        _undo.extend(patch(path, around) for path, around in _PATCHES.items() if find(path))
+        _undo.extend(patch(path, around) for path, around in _PATCHES.items())
     _watching.append(loop)
 
     def stop() -> None:
@@ -200,7 +198,7 @@ def _count_skipped_step(loop: Loop) -> None:
 _PATCHES: dict[str, Callable[..., Any]] = {
     CLIP: _group,
     UNSCALE: _unscale,
-    "GradScaler.scale": _scale,
-    "GradScaler.step": _step,
-    "GradScaler.update": _update,
+    "torch.GradScaler.scale": _scale,
+    "torch.GradScaler.step": _step,
+    "torch.GradScaler.update": _update,
 }

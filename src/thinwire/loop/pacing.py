@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running_loops
 from thinwire.loop.core._settings import settings_of
 from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.hooks._wrappers import alive, replaced, unwrapped
+from thinwire.loop.hooks._wrappers import alive, unwrapped
 from thinwire.loop.launch import current_launch
 from thinwire.methods.meetings import Place
 from thinwire.worker.batches import split_batch
@@ -67,7 +68,7 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
         period = 1 if loop.chooser is not None and loop.chooser.pending else loop.method.period
         first, done = done, min(done + period - done % period, steps)
         yield iter(range(first, done))
-    pacer, schedulers = Pacer(loops, steps), _schedulers_of(loops)
+    pacer, schedulers = Pacer(loops, steps), schedulers_of(loops)
     while loop.steps < steps or loop.steps % loop.method.period:
         done = loop.steps
         yield _own_steps(pacer, schedulers)
@@ -201,7 +202,10 @@ def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator
     count = counts[pacer.loops[0].comm.rank]
     with contextlib.ExitStack() as undo:
         for scheduler, loop in schedulers:
-            undo.enter_context(replaced(scheduler, step=_following(scheduler.step, pacer, loop)))
+            step = _following(scheduler.step, pacer, loop)
+            undo.callback(
+                substitute("torch.optim.lr_scheduler.LRScheduler.step", step, on=scheduler)
+            )
         for taken in range(count):
             end = first - (-(taken + 1) * length // count)  # the last one is alike on all ranks
             for _ in pacer.tries(end):
@@ -217,7 +221,7 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
     return follow
 
 
-def _schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
+def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
     """The schedulers of the loops' optimizers, without those that another one steps."""
     found = alive("torch.optim.lr_scheduler", "LRScheduler", loops[0].optimizer)
     inner = {id(each) for outer in found for each in inner_schedulers(outer)}

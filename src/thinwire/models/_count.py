@@ -21,12 +21,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from thinwire._base.operations import convolution_backward_flops
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import (
     TorchDispatchMode,
     find,
     operator_name,
     operator_packet,
-    overwrite,
     storage_id,
 )
 from thinwire.errors import InputError
@@ -400,10 +400,5 @@ def _no_autocast_on_meta() -> Iterator[None]:
             return contextlib.nullcontext()
         return original(device_type, *args, **kwargs)
 
-    overwrite("autocast", autocast)
-    overwrite("amp.autocast", autocast)
-    try:
+    with substitute("torch.autocast", autocast), substitute("torch.amp.autocast", autocast):
         yield
-    finally:
-        overwrite("autocast", original)
-        overwrite("amp.autocast", original)

@@ -8,12 +8,12 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 from torch import nn
 
 from thinwire._base.files import read_text
+from thinwire._base.patching import substitute
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
@@ -108,7 +108,6 @@ def from_config(config: Any, cls: Any = None, dtype: Any = torch.float32) -> nn.
 @contextlib.contextmanager
 def without_weights() -> Iterator[None]:
     """Within, the `from_pretrained` of transformers' models reads only the config."""
-    from transformers import PreTrainedModel
 
     def from_pretrained(cls: Any, name: Any, *_: Any, config: Any = None, **given: Any) -> Any:
         dtype = given.pop("dtype", None) or given.pop("torch_dtype", None) or "auto"
@@ -121,7 +120,7 @@ def without_weights() -> Iterator[None]:
             config.quantization_config = packed
         return from_config(config, cls, config.dtype if dtype == "auto" else dtype)
 
-    with mock.patch.object(PreTrainedModel, "from_pretrained", classmethod(from_pretrained)):
+    with substitute("transformers.PreTrainedModel.from_pretrained", classmethod(from_pretrained)):
         yield
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import random
@@ -18,6 +17,7 @@ from torch import nn
 
 from thinwire._base.flat import digest
 from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
 from thinwire.run._frameworks import redirect_outputs
 from thinwire.run._imposed import impose
 from thinwire.run.settings import MethodSpec
@@ -72,12 +72,10 @@ def join_comparison(rank: int) -> None:
 
 def _evaluate_first(module: Any) -> None:
     """The comparison's target is a share of the fall from the loss before the first step."""
-    train = module.Trainer.train
 
-    @functools.wraps(train)
-    def evaluating(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    def evaluating(train: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if trainer.args.eval_strategy != "no":
             trainer.args.eval_on_start = True
         return train(trainer, *args, **kwargs)
 
-    module.Trainer.train = evaluating
+    patch("transformers.Trainer.train", evaluating, on=module.Trainer)

@@ -22,13 +22,17 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.flat import Layer
 from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.passes import step_bytes
-from thinwire._base.torch_internals import SIMULATED_DDP, find, overwrite, patch, require
+from thinwire._base.patching import patch, substitute
+from thinwire._base.torch_internals import SIMULATED_DDP, find, require
 from thinwire.errors import InputError
-from thinwire.loop.core._running import running
-from thinwire.loop.ddp import open_hook
-from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.record._cost import ForwardCost
-from thinwire.loop.record._journal import Journal, VirtualSink
+from thinwire.loop.interface import (
+    ForwardCost,
+    Journal,
+    VirtualSink,
+    open_hook,
+    open_hooks,
+    running,
+)
 from thinwire.methods import SSGD
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm, Session
@@ -223,7 +227,7 @@ class Reducer:
         self._comm.spend(Work(flops=self._flops * share))
 
 
-_DDP_INIT = "nn.parallel.DistributedDataParallel.__init__"
+_DDP_INIT = "torch.nn.parallel.DistributedDataParallel.__init__"
 
 _NO_MATTER = (
     "_delay_all_reduce", "_set_static_graph", "_set_ddp_runtime_logging_sample_rate",
@@ -288,13 +292,13 @@ def replace_reducer(session: Session, group: Any, wire: Callable[[Any], RemoteCo
         "_register_comm_hook": lambda reducer, state, hook: reducer.register(state, hook),
     }
     for name, ours in replaced.items():
-        overwrite(f"distributed.{name}", ours)
+        substitute(f"torch.distributed.{name}", ours)
     replaced = {
         "_get_default_group": lambda: group,
         "_verify_param_shape_across_processes": lambda *args, **kwargs: None,  # at the meeting
     }
     for name, ours in replaced.items():
-        overwrite(f"nn.parallel.distributed.{name}", ours)
+        substitute(f"torch.nn.parallel.distributed.{name}", ours)
     _watch()
 
 
@@ -315,4 +319,4 @@ def _watch() -> None:
             reducer.exchange()
 
     patch(_DDP_INIT, begin_and_attach)
-    patch("autograd.backward", backward_and_exchange)
+    patch("torch.autograd.backward", backward_and_exchange)

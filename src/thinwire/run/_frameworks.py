@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 from pathlib import Path
@@ -12,11 +11,13 @@ from typing import Any
 import torch
 
 from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
 from thinwire.errors import InputError
 from thinwire.loop import size
 
 LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _FABRICS = ("lightning.fabric", "lightning_fabric")
+_TRAINER, _FABRIC = "lightning.pytorch.Trainer.__init__", "lightning.fabric.Fabric.__init__"
 _SPAWNING = re.compile("^(auto|ddp_spawn|ddp_fork|ddp_notebook)")
 
 
@@ -24,9 +25,9 @@ def place_frameworks() -> None:
     """Have frameworks in this process train with DDP, as one of the run's ranks."""
     when_imported("accelerate.state", _place_accelerate)
     for name in LIGHTNINGS:
-        when_imported(f"{name}.trainer.trainer", lambda module: _place(module.Trainer))
+        when_imported(f"{name}.trainer.trainer", lambda module: _place(_TRAINER, module.Trainer))
     for name in _FABRICS:
-        when_imported(f"{name}.fabric", lambda module: _place(module.Fabric))
+        when_imported(f"{name}.fabric", lambda module: _place(_FABRIC, module.Fabric))
 
 
 def _place_accelerate(module: ModuleType) -> None:
@@ -34,11 +35,10 @@ def _place_accelerate(module: ModuleType) -> None:
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
-def _place(cls: Any) -> None:
-    init, placed_before = cls.__init__, False
+def _place(target: str, cls: Any) -> None:
+    placed_before = False
 
-    @functools.wraps(init)
-    def placed(self: Any, *args: Any, **given: Any) -> None:
+    def placed(init: Any, self: Any, *args: Any, **given: Any) -> None:
         nonlocal placed_before
         strategy = given.get("strategy", "auto")
         # Lightning advises a second Trainer with one device for the test, often on rank 0 only.
@@ -49,7 +49,7 @@ def _place(cls: Any) -> None:
         placed_before = True
         init(self, *args, **given)
 
-    cls.__init__ = placed
+    patch(target, placed, on=cls)
 
 
 def _lightning_ranks() -> dict[str, int]:
@@ -67,24 +67,21 @@ def redirect_outputs(folder: Path) -> None:
     overwrites or publishes the user's model."""
 
     def transformers(module: Any) -> None:
-        post_init = module.TrainingArguments.__post_init__
-
-        def redirected(args: Any) -> None:
+        def redirected(post_init: Any, args: Any) -> None:
             args.output_dir, args.push_to_hub, args.report_to = str(folder), False, "none"
             post_init(args)
 
-        module.TrainingArguments.__post_init__ = redirected
+        patch(
+            "transformers.TrainingArguments.__post_init__", redirected, on=module.TrainingArguments
+        )
 
     def lightning(module: Any) -> None:
-        init = module.Trainer.__init__
-
-        @functools.wraps(init)
-        def redirected(trainer: Any, **given: Any) -> None:
+        def redirected(init: Any, trainer: Any, **given: Any) -> None:
             init(trainer, **given | {"default_root_dir": folder})
             for index, callback in enumerate(trainer.checkpoint_callbacks):
                 callback.dirpath = str(folder / f"checkpoints-{index}")
 
-        module.Trainer.__init__ = redirected
+        patch(_TRAINER, redirected, on=module.Trainer)
 
     when_imported("transformers.training_args", transformers)
     for name in LIGHTNINGS:

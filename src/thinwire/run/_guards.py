@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 
 from thinwire import collectives
-from thinwire._base.torch_internals import overwrite
+from thinwire._base.patching import substitute
 from thinwire.errors import ThinwireError
-from thinwire.loop.record._cost import charging_backward
+from thinwire.loop.interface import charging_backward
 from thinwire.run._ddp import replace_reducer
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
@@ -179,7 +179,7 @@ _REDUCED: dict[Any, Callable[[torch.Tensor], torch.Tensor]] = {
     dist.ReduceOp.PRODUCT: lambda each: each.prod(0),
 }
 
-_C10D = "distributed.distributed_c10d"
+_C10D = "torch.distributed.distributed_c10d"
 _SOME = "on the virtual cluster torch.distributed supports only the group of all ranks"
 
 _REFUSED = (
@@ -212,22 +212,22 @@ def install(session: Session) -> None:
             )
     # Whatever else wants the default group, FullyShardedDataParallel for one.
     refuse = _refuser(session, "torch.distributed", _WHY_TRAFFIC)
-    overwrite(f"{_C10D}._get_default_group", refuse)
+    substitute(f"{_C10D}._get_default_group", refuse)
     for name in ("backward", "grad"):
-        overwrite(f"autograd.{name}", charging_backward(getattr(torch.autograd, name)))
+        substitute(f"torch.autograd.{name}", charging_backward(getattr(torch.autograd, name)))
     replace_reducer(session, engine.group, engine.wire)
     spawn = _refuser(session, "torch.multiprocessing.spawn()", _WHY_SPAWN)
-    overwrite("multiprocessing.spawn", spawn)
+    substitute("torch.multiprocessing.spawn", spawn)
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
         refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})
-        overwrite(f"cuda.{name}", refused)
-    overwrite("cuda.make_graphed_callables", graph)
+        substitute(f"torch.cuda.{name}", refused)
+    substitute("torch.cuda.make_graphed_callables", graph)
 
 
 def _replace_in_distributed(name: str, function: Callable[..., Any]) -> None:
-    overwrite(f"distributed.{name}", function)
-    overwrite(f"{_C10D}.{name}", function)
+    substitute(f"torch.distributed.{name}", function)
+    substitute(f"{_C10D}.{name}", function)
 
 
 def _refuser(session: Session, what: str, why: str) -> Callable[..., NoReturn]:

@@ -19,12 +19,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.importing import when_imported
-from thinwire._base.torch_internals import DDP_IGNORED, patch
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop import ddp_hook, keep_frozen, log
-from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.hooks._checkpoints import watch_loads
-from thinwire.loop.hooks._wrappers import optimizers_of
+from thinwire.loop.interface import open_hooks, optimizers_of, watch_loads
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import load_method
 from thinwire.run._frameworks import LIGHTNINGS
@@ -49,7 +48,7 @@ def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
     hooking.install()
     # The baseline `ddp` keeps PyTorch's first broadcast.
     wrap = functools.partial(_wrap, spec.name != "ddp")
-    patch("nn.parallel.DistributedDataParallel.__init__", wrap)
+    patch("torch.nn.parallel.DistributedDataParallel.__init__", wrap)
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
@@ -67,39 +66,27 @@ def add_trainer_callback() -> None:
 
 
 def _add_to_transformers(module: Any) -> None:
-    train = module.Trainer.train
-
-    @functools.wraps(train)
-    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    def with_callback(train: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         from thinwire.integrations.transformers._callback import resuming
 
         _give_callback("transformers", trainer.callback_handler.callbacks)
         return resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
 
-    def scoring(plain: Callable[..., Any]) -> Callable[..., Any]:
+    def scoring(plain: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """A score before the training must have the scale of those after it."""
+        _give_callback("transformers", trainer.callback_handler.callbacks)
+        return plain(trainer, *args, **kwargs)
 
-        @functools.wraps(plain)
-        def method(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-            _give_callback("transformers", trainer.callback_handler.callbacks)
-            return plain(trainer, *args, **kwargs)
-
-        return method
-
-    module.Trainer.train = with_callback
-    for name in ("evaluate", "predict"):
-        setattr(module.Trainer, name, scoring(getattr(module.Trainer, name)))
+    for name, around in ("train", with_callback), ("evaluate", scoring), ("predict", scoring):
+        patch(f"transformers.Trainer.{name}", around, on=module.Trainer)
 
 
 def _add_to_lightning(module: Any) -> None:
-    fit = module.Trainer.fit
-
-    @functools.wraps(fit)
-    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    def with_callback(fit: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         _give_callback("lightning", trainer.callbacks)
         return fit(trainer, *args, **kwargs)
 
-    module.Trainer.fit = with_callback
+    patch("lightning.pytorch.Trainer.fit", with_callback, on=module.Trainer)
 
 
 def _give_callback(framework: str, callbacks: list[Any]) -> Any:
@@ -138,9 +125,9 @@ class _Hooking:
             hook(ddp)
             return call(ddp, *args, **kwargs)
 
-        patch("nn.parallel.DistributedDataParallel.__call__", hooked_call)
-        patch("GradScaler.scale", _noting_scale)
-        patch("Tensor.backward", self._logging_backward)
+        patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
+        patch("torch.GradScaler.scale", _noting_scale)
+        patch("torch.Tensor.backward", self._logging_backward)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if not torch.is_grad_enabled() or ddp in self.hooked or ddp in self._without_optimizer:
@@ -170,14 +157,12 @@ class _Hooking:
 
 def _watch_accelerators(module: Any) -> None:
     """A script loads its checkpoint before the hook exists, which then needs to know the folder."""
-    init = module.Accelerator.__init__
 
-    @functools.wraps(init)
-    def watched(accelerator: Any, *args: Any, **kwargs: Any) -> None:
+    def watched(init: Any, accelerator: Any, *args: Any, **kwargs: Any) -> None:
         init(accelerator, *args, **kwargs)
         watch_loads(accelerator)
 
-    module.Accelerator.__init__ = watched
+    patch("accelerate.Accelerator.__init__", watched, on=module.Accelerator)
 
 
 def _noting_scale(scale: Any, scaler: Any, outputs: Any) -> Any:

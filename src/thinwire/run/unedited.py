@@ -18,12 +18,10 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
-from thinwire._base.torch_internals import overwrite
+from thinwire._base.patching import substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
-from thinwire.loop.core._running import running
-from thinwire.loop.hooks._base import close_hooks
-from thinwire.loop.public import choose_method, end_loops
+from thinwire.loop.interface import choose_method, close_hooks, end_loops, running
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._imposed import impose
 from thinwire.run.program import Program
@@ -94,7 +92,7 @@ class _Watch:
         self._counting = register_optimizer_step_pre_hook(self._on_step)
         sys.addaudithook(self._on_event)
         for name in ("spawn", "start_processes"):
-            overwrite(f"multiprocessing.{name}", self._refuse_spawn)
+            substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
 
     def on_start(self, model: nn.Module) -> None:
         """See `Launch`."""

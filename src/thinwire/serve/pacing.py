@@ -27,15 +27,19 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire._base.torch_internals import CLIP, find, inner_schedulers, mark_stepped, patch
+from thinwire._base.patching import patch, substitute
+from thinwire._base.torch_internals import CLIP, inner_schedulers, mark_stepped
 from thinwire.errors import InputError, NonFiniteError
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import Takeover, optimized
-from thinwire.loop.data._loaders import order_generators, tell_epoch
-from thinwire.loop.hooks._wrappers import replaced
-from thinwire.loop.pacing import _schedulers_of
-from thinwire.loop.sharding import ShardedLoader
+from thinwire.loop.interface import (
+    Loop,
+    ShardedLoader,
+    Takeover,
+    add_forward_pre_hook,
+    optimized,
+    order_generators,
+    schedulers_of,
+    tell_epoch,
+)
 from thinwire.runtime import Runner
 from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
@@ -89,14 +93,13 @@ class Pacing:
         self._optimizer = Takeover(loop.optimizer)
         self._optimizer.begin(self._step, self._optimizer.plain_zero_grad, True)
         undo.callback(self._optimizer.end)
-        undo.callback(patch("utils.data.DataLoader.__iter__", self._iterate))
-        undo.callback(setattr, ShardedLoader, "__iter__", ShardedLoader.__iter__)
-        setattr(ShardedLoader, "__iter__", _undivided)  # noqa: B010
+        undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iterate))
+        undo.callback(substitute("thinwire.loop.sharding.ShardedLoader.__iter__", _undivided))
         self._unhook = add_forward_pre_hook(loop.model, self._on_forward, with_kwargs=True)
         undo.callback(self._unhook)
         self._clippings: set[str] = set()
         self._remarks = dict(client.setup.fingerprint.remarks)
-        self._unpatch = patch(CLIP, self._on_clipping) if find(CLIP) else lambda: None
+        self._unpatch = patch(CLIP, self._on_clipping)
         undo.callback(self._unpatch)
         params_P = client.setup.params
         self._gradients = UsualSize("gradient", norm(params_P), len(params_P))
@@ -209,9 +212,12 @@ class Pacing:
                 "a served run resumes from the server's --out"
             )
         _reseed()
-        for scheduler, _ in _schedulers_of([self.loop]):
+        for scheduler, _ in schedulers_of([self.loop]):
             self._schedulers[scheduler] = scheduler.step
-            self._undo.enter_context(replaced(scheduler, step=partial(self._schedule, scheduler)))
+            step = partial(self._schedule, scheduler)
+            self._undo.callback(
+                substitute("torch.optim.lr_scheduler.LRScheduler.step", step, on=scheduler)
+            )
 
     def _end_trials(self) -> None:
         self._per_step = self._seen[-1] & self._seen[-2]

@@ -17,12 +17,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import thinwire.loop as tw
 from thinwire._base.observing import tell
+from thinwire._base.patching import patch
 from thinwire.errors import InputError
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.hooks._wrappers import alive
+from thinwire.loop.interface import Loop, alive, begin_loops, end_loops, schedulers_of
 from thinwire.loop.launch import Launch, set_launch
-from thinwire.loop.pacing import _schedulers_of
-from thinwire.loop.public import begin_loops, end_loops
 from thinwire.methods import METHODS
 from thinwire.run._frameworks import when_imported
 from thinwire.run._imposed import add_trainer_callback
@@ -78,7 +76,7 @@ class Script(AbstractSetup):
         self._own = MethodSpec(name=method, settings=settings)
         facts = {
             **optimizer_facts(loop.optimizer, loop.flat),
-            **schedule_facts(each for each, _ in _schedulers_of([loop])),
+            **schedule_facts(each for each, _ in schedulers_of([loop])),
             **model_facts(loop.model),
         }
         text = file_digest(getattr(sys.modules["__main__"], "__file__", None) or "")
@@ -212,15 +210,15 @@ class ServedRole:
 
     def _watch_tokenizers(self, module: Any) -> None:
         """A script may have dropped its tokenizer by the time it trains."""
-        load = module.PreTrainedTokenizerBase.from_pretrained.__func__
 
-        def noting(*args: Any, **kwargs: Any) -> Any:
+        def noting(load: Any, *args: Any, **kwargs: Any) -> Any:
             tokenizer = load(*args, **kwargs)
             tokens = sorted(tokenizer.get_vocab().items())
             self._vocabularies.add(f"{len(tokens)} tokens ({short_digest(repr(tokens))})")
             return tokenizer
 
-        module.PreTrainedTokenizerBase.from_pretrained = classmethod(noting)
+        base = module.PreTrainedTokenizerBase
+        patch("transformers.PreTrainedTokenizerBase.from_pretrained", noting, on=base)
 
     def begin(
         self, model: nn.Module, optimizer: Any, arguments: Mapping[str, Any], training: Training

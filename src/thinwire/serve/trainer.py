@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -13,10 +12,10 @@ import transformers
 from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
 from transformers.trainer_utils import has_length
 
+from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._callback import _caller
-from thinwire.loop.hooks._wrappers import refresh_scaled_steps, replaced, unwrapped
-from thinwire.loop.public import end_loops
+from thinwire.loop.interface import end_loops, refresh_scaled_steps, unwrapped
 from thinwire.serve.facts import trainer_facts
 from thinwire.serve.pacing import Pacing, Training
 from thinwire.serve.protocol import ENDLESS
@@ -71,15 +70,20 @@ class ServedCallback(TrainerCallback):
             report_loss=self._report_loss,
         )
         self._pacing = self.begin(trainer.model, optimizer, self._arguments, training)
-        self.undo.enter_context(replaced(args, eval_on_start=False))
+        self.undo.callback(
+            substitute("transformers.TrainingArguments.eval_on_start", False, on=args)
+        )
         if self._pacing is None:
-            self.undo.enter_context(replaced(trainer, _run_epoch=lambda *_, **__: None))
+            self.undo.callback(
+                patch("transformers.Trainer._run_epoch", lambda *_, **__: None, on=trainer)
+            )
             state.global_step, control.should_training_stop = state.max_steps, True
             state.epoch = state.max_steps / self._epoch_steps
             return
         refresh_scaled_steps(optimizer)
-        step = functools.partial(self._training_step, trainer.training_step)
-        self.undo.enter_context(replaced(trainer, training_step=step))
+        self.undo.callback(
+            patch("transformers.Trainer.training_step", self._training_step, on=trainer)
+        )
         plain: Any = getattr(loader, "base_dataloader", loader)
         self._pacing.begin(plain, training)
         self._jump(state, self._pacing.place)

@@ -17,7 +17,8 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.fibers import inside_backward
-from thinwire._base.torch_internals import NORMS, UNSCALE, patch, require
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import NORMS, UNSCALE, require
 from thinwire.errors import InputError
 from thinwire.split._split import Split
 from thinwire.split._stage import in_stage_backward
@@ -65,9 +66,8 @@ class _Awaited(nn.Parameter):
 
 @functools.cache
 def _patch_torch() -> None:
-    for path in (*NORMS, UNSCALE):
-        require(path, "split a model")
-    patch("autograd.backward", _backward)
+    require(UNSCALE, "split a model")
+    patch("torch.autograd.backward", _backward)
     patch(UNSCALE, _unscale)
     for path in NORMS:
         patch(path, _total_norm)

@@ -7,11 +7,11 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import transformers
 from torch import nn
 
+from thinwire._base.patching import patch
 from thinwire.errors import InputError
 
 _HUB = ("cache_dir", "force_download", "local_files_only", "revision", "subfolder", "token")
@@ -66,10 +66,10 @@ def load_stage(
         options: of `from_pretrained`.
     """
     is_absent = _absent_keys(absent, skeleton.base_model_prefix)
-    plain_load, ties = cls._load_pretrained_model, {}
+    ties = {}
 
     # After a quantizer has chosen its layers, which it does by looking at the whole model.
-    def load(model: Any, *args: Any, **kwargs: Any) -> Any:
+    def load(plain_load: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
         for each in absent:
             model.set_submodule(each, nn.Identity())
         ties.update(model.all_tied_weights_keys)
@@ -78,9 +78,7 @@ def load_stage(
         info.unexpected_keys = {key for key in info.unexpected_keys if not is_absent(key)}
         return info, *rest
 
-    plain_files = vars(transformers.modeling_utils)["get_checkpoint_shard_files"]
-
-    def files(source: str, index_file: str, **kwargs: Any) -> Any:
+    def files(plain_files: Any, source: str, index_file: str, **kwargs: Any) -> Any:
         index = json.loads(Path(index_file).read_text("utf-8"))
         index["weight_map"] = {k: v for k, v in index["weight_map"].items() if not is_absent(k)}
         with tempfile.TemporaryDirectory() as folder:
@@ -88,8 +86,8 @@ def load_stage(
             return plain_files(source, str(own), **kwargs)
 
     with (
-        mock.patch.object(cls, "_load_pretrained_model", staticmethod(load)),
-        mock.patch.object(transformers.modeling_utils, "get_checkpoint_shard_files", files),
+        patch("transformers.PreTrainedModel._load_pretrained_model", load, on=cls),
+        patch("transformers.modeling_utils.get_checkpoint_shard_files", files),
     ):
         model = cls.from_pretrained(name, **options)
     for each in absent:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from thinwire.loop.core._running import at_exit
+from thinwire.loop.interface import at_exit
 from thinwire.split._channel import Channel
 from thinwire.split._gradients import catch_up, live_splits
 from thinwire.split._leading import answer

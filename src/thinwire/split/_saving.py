@@ -6,7 +6,7 @@ import copy
 import functools
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from thinwire._base.files import write_whole
+from thinwire._base.patching import patch
 from thinwire.errors import InputError
 from thinwire.split._leading import fetch_weights, follow, leading
 from thinwire.split._split import Split
@@ -130,10 +131,10 @@ def patch_peft() -> None:
         from peft import PeftModel
     except ImportError:
         return
-    plain: Callable[..., None] = PeftModel.save_pretrained
 
-    @functools.wraps(plain)
-    def save_pretrained(model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
+    def save_pretrained(
+        plain: Any, model: Any, save_directory: Any, *args: Any, **kwargs: Any
+    ) -> None:
         split = split_of(model)
         if split is None:
             plain(model, save_directory, *args, **kwargs)
@@ -148,7 +149,7 @@ def patch_peft() -> None:
                 plain(model, save_directory, *args, **kwargs | {"is_main_process": True})
                 write_facts(split, Path(save_directory))
 
-    PeftModel.save_pretrained = save_pretrained  # pyright: ignore[reportAttributeAccessIssue]
+    patch("peft.PeftModel.save_pretrained", save_pretrained, on=PeftModel)
 
 
 def load_model(split: Split, folder: Path) -> None:

@@ -17,10 +17,10 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 
+from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError
 from thinwire.split._channel import tensor_of
 from thinwire.split._gradients import catch_up
@@ -57,23 +57,10 @@ def patch_trainer() -> None:
     for state in (PartialState._shared_state, AcceleratorState._shared_state):
         if state:  # TrainingArguments that were made before the model
             state.update(alone, distributed_type=DistributedType.NO)
-    _around(PartialState, "__init__", _without_launcher)
-    _around(Trainer, "__init__", _init)
-    _around(Trainer, "train", _check_adopted)
-    import accelerate
-
-    _around(accelerate.Accelerator, "clip_grad_norm_", _clip)
-
-
-def _around(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Make a method call `wrapper(plain, *args, **kwargs)`."""
-    plain = getattr(owner, name)
-
-    @functools.wraps(plain)
-    def method(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(plain, *args, **kwargs)
-
-    setattr(owner, name, method)
+    patch("accelerate.PartialState.__init__", _without_launcher)
+    patch("transformers.Trainer.__init__", _init, on=Trainer)
+    patch("transformers.Trainer.train", _check_adopted, on=Trainer)
+    patch("accelerate.Accelerator.clip_grad_norm_", _clip)
 
 
 def _without_launcher(plain: Callable[..., None], state: Any, *args: Any, **kwargs: Any) -> None:
@@ -141,12 +128,7 @@ class _SplitTrainer:
             *("_save_optimizer_and_scheduler", "_load_from_checkpoint", "_load_best_model"),
             *("_load_optimizer_and_scheduler", "_finalize_training"),
         ):
-            if not hasattr(trainer, name):
-                raise InputError(
-                    f"this version of transformers has no Trainer.{name}, which a split model "
-                    "needs. Update thinwire, or install transformers 5.27"
-                )
-            _around(trainer, name, getattr(self, name))
+            patch(f"transformers.Trainer.{name}", getattr(self, name), on=trainer)
 
     # Training.
 
@@ -198,7 +180,8 @@ class _SplitTrainer:
 
     def _get_dataloader(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The loader's workers are seeded by the rank, and must draw alike."""
-        with mock.patch.dict(vars(self._trainer.args.distributed_state), process_index=0):
+        state = self._trainer.args.distributed_state
+        with substitute("accelerate.PartialState.process_index", 0, on=state):
             return plain(*args, **kwargs)
 
     # Evaluation.
@@ -246,7 +229,7 @@ class _SplitTrainer:
     def _save_optimizer_and_scheduler(self, plain: Callable[..., None], folder: str) -> None:
         optimizer = self._trainer.optimizer
         whole = fetch_optimizer(self._split, optimizer, folder)
-        with mock.patch.object(optimizer, "state_dict", return_value=whole):
+        with substitute("torch.optim.Optimizer.state_dict", lambda: whole, on=optimizer):
             plain(folder)
 
     # Resuming.

@@ -10,16 +10,15 @@ All of it runs on small virtual clusters with toy tasks whose answers are known,
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
-from unittest import mock
 
 import numpy as np
 import torch
 
 from thinwire._base.flat import digest
+from thinwire._base.patching import substitute
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import PeerDiedError, WorkerFailedError
 from thinwire.methods import Method, build_method
@@ -198,7 +197,7 @@ def _leaves_the_world_alone(method: Method) -> None:
     def refuse(*_: Any) -> None:
         raise AssertionError("it calls time.sleep; time passes by waiting and by w.comm.spend")
 
-    with mock.patch.object(time, "sleep", refuse):
+    with substitute("time.sleep", refuse):
         _run(method, _sizes(method)[-1])
     names = ("torch's", "numpy's", "Python's")
     for name, old, new in zip(names, before, state(), strict=True):

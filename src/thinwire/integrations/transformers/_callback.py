@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import inspect
 import math
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.patching import patch, substitute
 from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._checkpoints import (
@@ -20,13 +22,17 @@ from thinwire.integrations.transformers._checkpoints import (
 )
 from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
 from thinwire.integrations.transformers._steps import TrainerSteps
-from thinwire.loop.core._control import Control
-from thinwire.loop.ddp import HookSettings
-from thinwire.loop.hooks._base import AbstractHook
-from thinwire.loop.hooks._checkpoints import read_parts, write_part
-from thinwire.loop.hooks._group import end_with_one_model
-from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._wrappers import alive, ddp_in, replaced
+from thinwire.loop.interface import (
+    AbstractHook,
+    Control,
+    HookSettings,
+    LoopHook,
+    alive,
+    ddp_in,
+    end_with_one_model,
+    read_parts,
+    write_part,
+)
 from thinwire.loop.launch import current_launch
 from thinwire.methods import Method
 from thinwire.units import format_size
@@ -40,6 +46,7 @@ except ImportError as error:
 
 __all__ = ["ThinwireCallback"]
 
+_AVERAGE_TOKENS = "transformers.TrainingArguments.average_tokens_across_devices"
 _PREPARED = "_thinwire_prepared"
 
 
@@ -140,7 +147,7 @@ class _RankEvents(TrainerCallback):
         hook.expect(state.max_steps, pacing_hint(loader), _shown_every(args, state, loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
-            hook.undo.enter_context(replaced(args, average_tokens_across_devices=False))
+            hook.undo.callback(substitute(_AVERAGE_TOKENS, False, on=args))
         self._steps = TrainerSteps(trainer, hook)
         may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
@@ -231,15 +238,13 @@ def _prepare(trainer: Any) -> None:
     vars(trainer)[_PREPARED] = True
     _spare_broadcast(trainer)
     for name, around in ("train", resuming), ("prediction_step", _predict), ("save_model", _save):
-        setattr(trainer, name, _wrapped(trainer, getattr(trainer, name), around))
+        patch(
+            f"transformers.Trainer.{name}", functools.partial(_if_ours, trainer, around), on=trainer
+        )
 
 
-def _wrapped(trainer: Any, plain: Callable[..., Any], around: Callable[..., Any]) -> Any:
-    @functools.wraps(plain)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
-
-    return call
+def _if_ours(trainer: Any, around: Any, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
 
 
 def _ours(trainer: Any) -> bool:
@@ -265,7 +270,7 @@ def resuming(trainer: Any, train: Callable[..., Any], *args: Any, **kwargs: Any)
 def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Score as one process would. With `average_tokens_across_devices` the Trainer multiplies a
     classifier's loss by the number of ranks."""
-    with replaced(trainer.args, average_tokens_across_devices=False):
+    with substitute(_AVERAGE_TOKENS, False, on=trainer.args):
         return step(*args, **kwargs)
 
 
@@ -274,7 +279,8 @@ def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> 
     with contextlib.ExitStack() as undo:
         for module in trainer.model.modules() if trainer.args.save_on_each_node else ():
             if hasattr(type(module), "should_save_on_this_rank"):
-                undo.enter_context(replaced(module, should_save_on_this_rank=bool))
+                target = "transformers.PreTrainedModel.should_save_on_this_rank"
+                undo.callback(substitute(target, bool, on=module))
         return save(*args, **kwargs)
 
 
@@ -296,12 +302,11 @@ def _spare_broadcast(trainer: Any) -> None:
         return
 
     def to_kwargs() -> dict[str, Any]:
-        with replaced(handler, to_kwargs=None):  # Accelerate passes on all its attributes
-            del handler.to_kwargs
-            plain = handler.to_kwargs()
-        return plain | ({"init_sync": False} if _ours(trainer) else {})
+        plain = copy.copy(handler)
+        del plain.to_kwargs  # Accelerate passes on all its attributes
+        return plain.to_kwargs() | ({"init_sync": False} if _ours(trainer) else {})
 
-    handler.to_kwargs = to_kwargs
+    substitute("accelerate.DistributedDataParallelKwargs.to_kwargs", to_kwargs, on=handler)
 
 
 def _caller() -> dict[str, Any]:

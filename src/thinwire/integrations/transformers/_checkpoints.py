@@ -10,13 +10,14 @@ from typing import Any
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop.hooks._checkpoint_files import (
+from thinwire.loop.interface import (
     complete_folder,
+    group_rank,
     is_complete,
     part_name,
     readable_files,
+    share,
 )
-from thinwire.loop.hooks._group import group_rank, share
 
 _STATE = "trainer_state.json"
 

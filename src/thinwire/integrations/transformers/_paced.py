@@ -15,11 +15,10 @@ from typing import Any
 
 import torch
 
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, tree_map_only
 from thinwire.errors import InputError
-from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._wrappers import replaced
-from thinwire.loop.pacing import Pacer
+from thinwire.loop.interface import LoopHook, Pacer
 
 
 def deal(counts: Sequence[int]) -> list[int]:
@@ -89,8 +88,14 @@ class PacedTrainer:
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
         self._samples, self._backward = trainer.get_batch_samples, trainer.training_step
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
-        hook.undo.enter_context(replaced(shard, batch_sampler=self._all))
-        hook.undo.enter_context(replaced(trainer, get_batch_samples=self._fetch))
+        hook.undo.callback(
+            substitute(
+                "accelerate.data_loader.BatchSamplerShard.batch_sampler", self._all, on=shard
+            )
+        )
+        hook.undo.callback(
+            substitute("transformers.Trainer.get_batch_samples", self._fetch, on=trainer)
+        )
         self.take_over()
 
     def take_over(self) -> None:
@@ -98,12 +103,16 @@ class PacedTrainer:
         if self._active or not self._loop.method.follows_speed:
             return
         trainer, self._active = self._trainer, True
-        for patch in (
-            replaced(trainer, training_step=self._train),
-            replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._norm),
-            replaced(trainer.optimizer, step=_no_step),
+        for undo in (
+            substitute("transformers.Trainer.training_step", self._train, on=trainer),
+            substitute(
+                "accelerate.Accelerator.clip_grad_norm_",
+                lambda *_, **__: self._norm,
+                on=trainer.accelerator,
+            ),
+            substitute("torch.optim.Optimizer.step", _no_step, on=trainer.optimizer),
         ):
-            self._undo.enter_context(patch)
+            self._undo.callback(undo)
 
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
@@ -156,7 +165,7 @@ class PacedTrainer:
         self._loop.optimizer.zero_grad()
 
 
-def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[None]:
+def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[Any]:
     """TRL's trainers gather metrics in every step; with unlike steps those stay each rank's own."""
 
     def own(value: Any, *_: Any, **__: Any) -> Any:
@@ -165,10 +174,9 @@ def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[
     def gathered(value: Any, *_: Any, **__: Any) -> Any:
         return tree_map_only(torch.Tensor, torch.atleast_1d, value)
 
-    return replaced(
-        accelerator,
-        gather=gathered,
-        gather_for_metrics=gathered,
-        reduce=own,
-        pad_across_processes=own,
-    )
+    stand_ins = {"gather": gathered, "gather_for_metrics": gathered}
+    stand_ins |= {"reduce": own, "pad_across_processes": own}
+    undo = contextlib.ExitStack()
+    for name, stand_in in stand_ins.items():
+        undo.callback(substitute(f"accelerate.Accelerator.{name}", stand_in, on=accelerator))
+    return undo

@@ -13,11 +13,9 @@ from typing import Any
 
 import torch
 
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
-from thinwire.loop.hooks._base import AbstractHook
-from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._waits import between_rounds
-from thinwire.loop.hooks._wrappers import replaced
+from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
 """Packages whose callbacks decide nothing by the training loss."""
@@ -45,7 +43,7 @@ class TrainerSteps:
         self._excess: int | None = None
         self._only_metrics: bool | None = None
         self._logging = hook.undo.enter_context(contextlib.ExitStack())
-        hook.undo.enter_context(replaced(trainer, training_step=self._step))
+        hook.undo.callback(substitute("transformers.Trainer.training_step", self._step, on=trainer))
 
     def _step(self, model: Any, inputs: Any, num_items_in_batch: Any = None, **more: Any) -> Any:
         trainer, count = self._trainer, num_items_in_batch
@@ -111,7 +109,11 @@ class TrainerSteps:
 
         gather = standing_in(accelerator.gather, gathered)
         reduce = standing_in(accelerator.reduce, reduced)
-        with replaced(accelerator, gather=gather, reduce=reduce), hook.sharing.stepping():
+        with (
+            substitute("accelerate.Accelerator.gather", gather, on=accelerator),
+            substitute("accelerate.Accelerator.reduce", reduce, on=accelerator),
+            hook.sharing.stepping(),
+        ):
             yield
         if self._only_metrics is not False:
             self._only_metrics = waits.entered - before == of_metrics
@@ -128,9 +130,13 @@ class TrainerSteps:
         handlers = (type(each).on_log for each in trainer.callback_handler.callbacks)
         if all(each.__module__.startswith(_ONLY_LOGGING) for each in handlers):
             module = sys.modules["transformers.trainer"]
-            self._logging.enter_context(replaced(module, nested_gather=lambda x, *_: x))
+            self._logging.callback(
+                substitute("transformers.trainer.nested_gather", lambda x, *_: x, on=module)
+            )
             # Operations are counted on, and added up at the next log that gathers.
-            self._logging.enter_context(replaced(trainer, store_flos=lambda: None))
+            self._logging.callback(
+                substitute("transformers.Trainer.store_flos", lambda: None, on=trainer)
+            )
 
     def end_log(self) -> None:
         """The Trainer has logged."""

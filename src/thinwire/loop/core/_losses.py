@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from thinwire._base.torch_internals import patch
+from thinwire._base.patching import patch
 
 
 class BackwardLoss:
@@ -20,8 +20,8 @@ class BackwardLoss:
         self._sum: torch.Tensor | None = None
         self._scaled: tuple[int, torch.Tensor] | None = None
         self._undo = contextlib.ExitStack()
-        self._undo.callback(patch("Tensor.backward", self._backward))
-        self._undo.callback(patch("GradScaler.scale", self._scale))
+        self._undo.callback(patch("torch.Tensor.backward", self._backward))
+        self._undo.callback(patch("torch.GradScaler.scale", self._scale))
 
     def take(self) -> torch.Tensor | None:
         """The sum since the last call; None without a backward pass of a scalar."""

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
 
 
@@ -53,10 +54,10 @@ class Takeover:
         if getattr(self.plain_step, STEP_SCHEDULED, False):
             step.__dict__[STEP_SCHEDULED] = True
         own = self.optimizer
-        self._step = types.MethodType(step, own)
-        self._zero_grad = types.MethodType(zero_grad, own)
-        own.step = self._step
-        own.zero_grad = self._zero_grad
+        self._patches = [
+            substitute(f"torch.optim.Optimizer.{name}", types.MethodType(ours, own), on=own)
+            for name, ours in (("step", step), ("zero_grad", zero_grad))
+        ]
         self._on_load = own.register_load_state_dict_post_hook(_match_strides)
         if several:
             own.__dict__[STEP_UNSCALES] = False
@@ -64,16 +65,9 @@ class Takeover:
     def end(self) -> None:
         """Make the optimizer ordinary again."""
         self._on_load.remove()
-        own, attributes = self.optimizer, self.optimizer.__dict__
-        for name, ours, plain in (
-            ("step", self._step, self.plain_step),
-            ("zero_grad", self._zero_grad, self.plain_zero_grad),
-        ):
-            # Where somebody has wrapped ours since, it stays and passes on.
-            if attributes.get(name) is ours:
-                delattr(own, name)
-                if getattr(own, name) != plain:
-                    setattr(own, name, plain)
+        for undo in self._patches:  # where somebody has wrapped ours since, it stays and passes on
+            undo()
+        attributes = self.optimizer.__dict__
         attributes.pop(STEP_UNSCALES, None)
         if self._plain_scaled is not None:
             attributes[STEP_UNSCALES] = self._plain_scaled

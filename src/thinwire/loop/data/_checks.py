@@ -18,7 +18,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from thinwire._base.torch_internals import patch, tree_leaves
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop.core._control import AbstractGather, Control, LoopComm
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 from thinwire.wire.base import Comm, Task
@@ -60,8 +61,8 @@ def watch_samplers(training: Training) -> Callable[[], None]:
     """
     key = id(training)
     if not _watching:
-        _undo.append(patch("utils.data.DistributedSampler.__iter__", _iter))
-        _undo.append(patch("utils.data.DataLoader.__iter__", _loader_iter))
+        _undo.append(patch("torch.utils.data.DistributedSampler.__iter__", _iter))
+        _undo.append(patch("torch.utils.data.DataLoader.__iter__", _loader_iter))
     _watching[key] = training
 
     def stop() -> None:

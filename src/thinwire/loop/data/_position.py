@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from thinwire._base.torch_internals import patch
+from thinwire._base.patching import patch
 from thinwire.loop.core._generators import States
 from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
@@ -248,12 +248,12 @@ def _watch_loops() -> None:
     for hook in open_hooks:
         if hook not in _skipped:
             _skipped[hook] = 0
-            hook.undo.callback(patch("GradScaler.update", _scaler_updated))
+            hook.undo.callback(patch("torch.GradScaler.update", _scaler_updated))
     for loop in running:
         before, _skipped[loop] = _skipped.get(loop), loop.decisions.skipped
         if before is None and not loop.closed:
             loop.after_step.append(_stepped)
-            loop.stops.append(patch("GradScaler.update", _scaler_updated))
+            loop.stops.append(patch("torch.GradScaler.update", _scaler_updated))
             for each in [each for each in _fresh if not each.open]:
                 del _fresh[each]
         if loop.steps if before is None else before != loop.decisions.skipped:

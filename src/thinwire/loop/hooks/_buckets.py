@@ -23,7 +23,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
 from thinwire._base.fibers import inside_backward
-from thinwire._base.torch_internals import DDP_HOOKS, patch, queue_callback
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
 from thinwire.collectives import Sparse, all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.cost import selection_work
@@ -166,7 +167,7 @@ class DDPHook(AbstractHook):
         self._overflowed = False
         self._frozen = [param for param in self.model.parameters() if not param.requires_grad]
         if not method.exact:
-            self.undo.callback(patch("GradScaler.scale", self._note_scale))
+            self.undo.callback(patch("torch.GradScaler.scale", self._note_scale))
 
     def _note_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
         self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0

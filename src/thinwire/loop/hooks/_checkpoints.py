@@ -8,7 +8,6 @@ DDP script saves what it likes, but always its optimizer: that state dict carrie
 from __future__ import annotations
 
 import contextlib
-import functools
 import io
 import os
 import weakref
@@ -21,13 +20,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
+from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop.core._control import Control
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import share
-from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire, replaced
+from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
@@ -112,10 +112,8 @@ def watch_loads(accelerator: Any) -> None:
     the folder for a hook that begins later."""
     if "load_state" in vars(accelerator):
         return
-    load = accelerator.load_state
 
-    @functools.wraps(load)
-    def load_state(input_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
+    def load_state(load: Any, input_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         if input_dir is not None:
             complete_folder(Path(input_dir).expanduser())
         return load(input_dir, *args, **kwargs)
@@ -123,7 +121,7 @@ def watch_loads(accelerator: Any) -> None:
     def note(models: Any, folder: str) -> None:
         _loaded_from[accelerator] = folder
 
-    accelerator.load_state = load_state
+    patch("accelerate.Accelerator.load_state", load_state, on=accelerator)
     accelerator.register_load_state_pre_hook(note)
 
 
@@ -158,8 +156,9 @@ class ScriptCheckpoints:
         strategy = vars(wrapped).get("_strategy")  # Fabric's
         if strategy is not None:
             self._save, self._load = strategy.save_checkpoint, strategy.load_checkpoint
-            ours = {"save_checkpoint": self._save_gathered, "load_checkpoint": self._load_completed}
-            hook.undo.enter_context(replaced(strategy, **ours))
+            for name, ours in ("save", self._save_gathered), ("load", self._load_completed):
+                target = f"lightning.fabric.strategies.Strategy.{name}_checkpoint"
+                hook.undo.callback(substitute(target, ours, on=strategy))
 
     def _write(self, models: Any, weights: Any, folder: str) -> None:
         self._hook.before_saving()

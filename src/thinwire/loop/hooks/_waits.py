@@ -17,18 +17,12 @@ from typing import Any
 import torch.distributed as dist
 
 from thinwire._base.observing import tell
-from thinwire.loop._intercept import intercept
+from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patching import patch_everywhere
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Method
 from thinwire.units import format_time
-
-_COLLECTIVES = (
-    "all_gather", "all_gather_into_tensor", "all_gather_object", "all_gather_single", "all_reduce",
-    "all_to_all", "all_to_all_single", "barrier", "broadcast", "broadcast_object_list", "gather",
-    "gather_object", "monitored_barrier", "reduce", "reduce_scatter", "reduce_scatter_tensor",
-    "scatter", "scatter_object_list",
-)  # fmt: skip
 
 _WATCHED = 20
 """Steps between rounds that are counted before anything is said."""
@@ -93,7 +87,8 @@ class Waits:
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
         self._told = bool(loop.comm.rank)
         loop.after_step.append(self._after_step)
-        undo.callback(intercept(dist, (*_COLLECTIVES, "destroy_process_group"), self._around))
+        names = (*COLLECTIVES.split(), "destroy_process_group")
+        undo.callback(patch_everywhere("torch.distributed", names, self._around))
 
     @property
     def _quiet(self) -> bool:

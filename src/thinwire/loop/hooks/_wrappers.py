@@ -142,9 +142,9 @@ def refresh_scaled_steps(optimizer: Optimizer) -> None:
     """With float16, Accelerate calls the `step` that it saw in `prepare`: show it today's."""
     for wrapper in alive("accelerate.optimizer", "AcceleratedOptimizer", optimizer):
         if vars(wrapper).get("optimizer") is optimizer and wrapper.scaler is not None:
-            patch = sys.modules["accelerate.optimizer"].patch_optimizer_step
+            noting = sys.modules["accelerate.optimizer"].patch_optimizer_step
             wrapper._optimizer_original_step_method = optimizer.step
-            wrapper._optimizer_patched_step_method = patch(wrapper, optimizer.step)
+            wrapper._optimizer_patched_step_method = noting(wrapper, optimizer.step)
 
 
 @contextlib.contextmanager
@@ -166,20 +166,6 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
         undo.callback(add_forward_pre_hook(ddp, before))
         undo.callback(add_forward_hook(ddp, after))
         yield
-
-
-@contextlib.contextmanager
-def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Within, one object has other attributes; its class is left alone."""
-    own = vars(owner)
-    before = {name: own[name] for name in attributes if name in own}
-    own.update(attributes)
-    try:
-        yield
-    finally:
-        for name in attributes:
-            own.pop(name, None)
-        own.update(before)
 
 
 @contextlib.contextmanager

@@ -21,12 +21,12 @@ from torch import nn
 
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
-from thinwire._base.torch_internals import patch, version
+from thinwire._base.patching import patch, substitute, this_thread
+from thinwire._base.torch_internals import version
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.loop._intercept import this_thread
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
-from thinwire.loop.hooks._wrappers import asked_by_thinwire, replaced
+from thinwire.loop.hooks._wrappers import asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._mean import Mean, Meetings, Moment, Weights, find_mean
 from thinwire.methods import DiLoCo, LocalSGD, SlowMo, SparseLoCo
@@ -101,11 +101,12 @@ class Sharing:
             loop.before_step.append(self._before_step)
             loop.after_step.append(self._after_step)
             if _has_modes(each := loop.optimizer):
-                modes = {name: self._switching(each, name) for name in ("train", "eval")}
-                undo.enter_context(replaced(each, **modes))
+                for name in ("train", "eval"):
+                    switch = self._switching(each, name)
+                    undo.callback(substitute(f"schedulefree.Optimizer.{name}", switch, on=each))
         undo.callback(add_forward_pre_hook(model, self._on_forward, prepend=True))
         undo.callback(add_state_dict_hook(model, self._on_state_dict))
-        undo.callback(patch("utils.data.DataLoader.__iter__", self._on_pass))
+        undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._on_pass))
 
     @property
     def showing(self) -> bool:
@@ -229,15 +230,12 @@ class Sharing:
         self._push(mean)
         self._shown.callback(self._pop)
         for loop in self._loops:  # which would take the mean's memory for a moved model
-            hiding = self._hiding(loop.optimizer.zero_grad)
-            self._shown.enter_context(replaced(loop.optimizer, zero_grad=hiding))
+            hiding = patch("torch.optim.Optimizer.zero_grad", self._hiding, on=loop.optimizer)
+            self._shown.callback(hiding)
 
-    def _hiding(self, plain: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            self.hide()
-            return plain(*args, **kwargs)
-
-        return call
+    def _hiding(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.hide()
+        return plain(*args, **kwargs)
 
     def hide(self) -> None:
         """Give this rank its own model back, unless it is inside `together()`."""
@@ -247,8 +245,11 @@ class Sharing:
     def stepping(self) -> Iterator[None]:
         """Within, a trainer takes a step: the model is the rank's own, also in eval mode."""
         self.hide()
-        with replaced(self, _paused=True):
+        before, self._paused = self._paused, True
+        try:
             yield
+        finally:
+            self._paused = before
 
     @contextlib.contextmanager
     def own(self) -> Iterator[None]:

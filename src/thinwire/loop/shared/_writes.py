@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire.loop._intercept import intercept
+from thinwire._base.patching import patch_everywhere
 
 _FIRST = ("obj", "tensors"), ("f", "filename")
 """What torch and safetensors call their first two arguments."""
@@ -43,10 +43,10 @@ def watch_writes(before: Callable[[Any, str], Any]) -> Callable[[], None]:
         return write(*given, **kwargs)
 
     stops = contextlib.ExitStack()
-    stops.callback(intercept(torch, ["save"], around))
+    stops.callback(patch_everywhere("torch", ["save"], around))
     with contextlib.suppress(ImportError):
-        safetensors = importlib.import_module("safetensors.torch")
-        stops.callback(intercept(safetensors, ["save_file", "save"], around))
+        importlib.import_module("safetensors.torch")
+        stops.callback(patch_everywhere("safetensors.torch", ["save_file", "save"], around))
     return stops.close
 
 

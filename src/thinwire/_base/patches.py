@@ -1,0 +1,224 @@
+"""The registry of all that thinwire changes in other libraries.
+
+`patching.py` applies only what is listed here, and docs/reference/torch.md is generated from it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class Row:
+    """Attributes of one class or module that are changed for one reason.
+
+    Args:
+        owner: the dotted name of the class or module.
+        names: its attributes, separated by spaces.
+        why: completes the sentence "thinwire changes it …".
+        if_missing: what a release without such an attribute causes. "skip" is for names that only
+            some releases have, and whose absence leaves nothing to change.
+    """
+
+    owner: str
+    names: str
+    why: str
+    if_missing: Literal["raise", "warn", "skip"] = "raise"
+
+    @property
+    def targets(self) -> list[str]:
+        """The dotted name of each attribute."""
+        return [f"{self.owner}.{name}" for name in self.names.split()]
+
+
+REGISTRY: dict[str, list[Row]] = {}
+"""By the situation in which the rows are applied."""
+
+_by_target: dict[str, Row] = {}
+
+
+def register(situation: str, *rows: Row) -> None:
+    """Allow these patches. A target that has several rows behaves as its first one says."""
+    REGISTRY.setdefault(situation, []).extend(rows)
+    for row in rows:
+        for target in row.targets:
+            _by_target.setdefault(target, row)
+
+
+def row_of(target: str) -> Row:
+    """The row of a dotted name."""
+    assert target in _by_target, f"{target} is not in the registry of patches"
+    return _by_target[target]
+
+
+_C10D = "torch.distributed.distributed_c10d"
+_DDP = "torch.nn.parallel.DistributedDataParallel"
+_CLIP = "torch.nn.utils.clip_grad"
+_LIGHTNING = "lightning.pytorch"
+_NETWORK = "to prepare the network of a process group that spans hosts"
+
+COLLECTIVES = (
+    "all_gather all_gather_into_tensor all_gather_object all_gather_single all_reduce all_to_all "
+    "all_to_all_single barrier broadcast broadcast_object_list gather gather_object "
+    "monitored_barrier reduce reduce_scatter reduce_scatter_tensor scatter scatter_object_list"
+)
+"""The functions of torch.distributed in which all ranks of a group take part."""
+
+_DISTRIBUTED = (
+    f"{COLLECTIVES} all_gather_coalesced all_reduce_coalesced batch_isend_irecv irecv isend recv "
+    "recv_object_list send send_object_list init_process_group destroy_process_group "
+    "is_initialized get_backend get_rank get_world_size new_group"
+)
+
+register(
+    "From the import of thinwire",
+    Row("torch.distributed.rendezvous", "_create_c10d_store", _NETWORK, "warn"),
+    Row(_C10D, "_new_process_group_helper", _NETWORK, "warn"),
+)
+register(
+    "While a method trains",
+    Row("torch.optim.Optimizer", "step zero_grad", "to run the method"),
+    Row("torch.utils.data.DataLoader", "__iter__", "to follow the position in the data"),
+    Row("torch.utils.data.DistributedSampler", "__iter__", "to check the ranks' data"),
+    Row(
+        _CLIP,
+        "_group_tensors_by_device_and_dtype",
+        "to clip the exchanged gradient (without that, clipping sees only this rank's gradient "
+        "unless tw.exchange() is called before it)",
+        "warn",
+    ),
+    Row("torch.GradScaler", "scale step update", "to handle overflows on all ranks alike"),
+    Row("torch.GradScaler", "_unscale_grads_", "to see a GradScaler's overflows", "warn"),
+    Row("torch.Tensor", "backward", "to read the loss"),
+    Row("torch.optim.lr_scheduler.LRScheduler", "step", "to follow steps by speed"),
+    Row("torch", "save", "to check which model a file holds"),
+    Row("safetensors.torch", "save save_file", "to check which model a file holds"),
+    Row("schedulefree.Optimizer", "train eval", "to average the weights that it evaluates"),
+)
+register(
+    "While a method trains inside DDP",
+    Row(
+        "torch.distributed",
+        f"{COLLECTIVES} destroy_process_group",
+        "to count waits, to share the model at a barrier, and to end the method",
+        "skip",
+    ),
+)
+register(
+    "With Transformers' Trainer",
+    Row("transformers.Trainer", "train save_model", "to resume and save on every host"),
+    Row("transformers.PreTrainedModel", "should_save_on_this_rank", "to save on every host"),
+    Row(
+        "transformers.Trainer",
+        "training_step prediction_step",
+        "to report each loss as a single process would",
+    ),
+    Row(
+        "transformers.TrainingArguments",
+        "average_tokens_across_devices",
+        "to keep local steps from waiting for the other ranks' numbers of tokens",
+    ),
+    Row(
+        "accelerate.Accelerator",
+        "gather gather_for_metrics reduce pad_across_processes",
+        "to keep metrics from being sent in the middle of a round",
+    ),
+    Row("transformers.trainer", "nested_gather", "to log a rank's own loss inside a round", "warn"),
+    Row("transformers.Trainer", "store_flos", "to log inside a round without waiting", "warn"),
+    Row("accelerate.DistributedDataParallelKwargs", "to_kwargs", "to skip DDP's first broadcast"),
+    Row("transformers.Trainer", "get_batch_samples", "to give faster ranks more batches"),
+    Row("accelerate.data_loader.BatchSamplerShard", "batch_sampler", "to deal batches by speed"),
+    Row("accelerate.Accelerator", "clip_grad_norm_", "to clip each of a faster rank's steps"),
+)
+register(
+    "With Lightning, Fabric or Accelerate",
+    Row(f"{_LIGHTNING}.Trainer", "save_checkpoint", "to save the shared model"),
+    Row(
+        f"{_LIGHTNING}.loops._EvaluationLoop",
+        "_on_evaluation_epoch_start",
+        "to check that all ranks validate one model",
+        "warn",
+    ),
+    Row(
+        f"{_LIGHTNING}.loops._TrainingEpochLoop",
+        "_broadcast_sigterm_tensor",
+        "to leave out a broadcast in each step",
+        "skip",
+    ),
+    Row(
+        f"{_LIGHTNING}.trainer.connectors.checkpoint_connector._CheckpointConnector",
+        "_restore_modules_and_callbacks",
+        "to send a checkpoint to hosts that lack it",
+        "warn",
+    ),
+    Row("accelerate.Accelerator", "load_state", "to send a checkpoint to hosts that lack it"),
+    Row(
+        "lightning.fabric.strategies.Strategy",
+        "save_checkpoint load_checkpoint",
+        "to add the method's state, and to send a checkpoint to hosts that lack it",
+    ),
+)
+register(
+    "Under `thinwire run`, and in the ranks of `thinwire compare SCRIPT`",
+    Row(_DDP, "__init__ __call__", "to add the method, and to send only weights that differ"),
+    Row("transformers.Trainer", "train evaluate predict", "to add the callback"),
+    Row(f"{_LIGHTNING}.Trainer", "__init__ fit", "to name the run's ranks, and add the callback"),
+    Row("lightning.fabric.Fabric", "__init__", "to name the run's ranks"),
+    Row("accelerate.Accelerator", "__init__", "to learn which checkpoint a script loads"),
+    Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
+    Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
+)
+register(
+    "Under `thinwire serve` and `join`",
+    Row("transformers.TrainingArguments", "eval_on_start", "to evaluate on the server only"),
+    Row("transformers.Trainer", "_run_epoch", "to keep the server from training"),
+    Row("transformers.PreTrainedTokenizerBase", "from_pretrained", "to compare vocabularies"),
+    Row("thinwire.loop.sharding.ShardedLoader", "__iter__", "to let the server divide the data"),
+)
+register(
+    "In the ranks of a split model",
+    Row(_CLIP, "_get_total_norm", "to take the norm over the layers of all ranks"),
+    Row("torch.nn.utils", "get_total_norm", "to take the norm over the layers of all ranks"),
+    Row("torch.GradScaler", "_unscale_grads_", "to skip a step on all ranks together"),
+    Row("torch.autograd", "backward", "to send gradients to the stage before"),
+    Row("accelerate.PartialState", "__init__", "to train without DDP"),
+    Row("accelerate.PartialState", "process_index", "to seed the workers of all loaders alike"),
+    Row("accelerate.Accelerator", "clip_grad_norm_", "to clip on ranks that have no gradient"),
+    Row(
+        "transformers.Trainer",
+        "__init__ train training_step compute_loss log _get_dataloader evaluation_loop "
+        "prediction_step _save _save_checkpoint _save_optimizer_and_scheduler "
+        "_load_from_checkpoint _load_best_model _load_optimizer_and_scheduler _finalize_training",
+        "to train, evaluate, save and resume a split model",
+    ),
+    Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
+    Row("peft.PeftModel", "save_pretrained", "to save the whole adapter"),
+    Row("transformers.PreTrainedModel", "_load_pretrained_model", "to load one stage's weights"),
+    Row("transformers.modeling_utils", "get_checkpoint_shard_files", "to fetch one stage's files"),
+)
+register(
+    "In simulated ranks",
+    Row("torch.distributed", _DISTRIBUTED, "to use the virtual network", "skip"),
+    Row(_C10D, f"{_DISTRIBUTED} _get_default_group", "to use the virtual network", "skip"),
+    Row(_DDP, "__init__", "to show the model to the simulated reducer"),
+    Row(
+        "torch.distributed",
+        "Reducer Logger _broadcast_coalesced _register_comm_hook",
+        "to simulate DistributedDataParallel",
+    ),
+    Row(
+        "torch.nn.parallel.distributed",
+        "_get_default_group _verify_param_shape_across_processes",
+        "to simulate DistributedDataParallel",
+    ),
+    Row("torch.autograd", "backward grad", "to charge virtual time"),
+    Row("torch.cuda", "graph CUDAGraph make_graphed_callables", "to refuse what can't be timed"),
+)
+register(
+    "While a model is described, or a method is checked",
+    Row("torch", "autocast", "to run a model without weights"),
+    Row("torch.amp", "autocast", "to run a model without weights"),
+    Row("transformers.PreTrainedModel", "from_pretrained", "to build a model without weights"),
+    Row("time", "sleep", "to refuse a method that sleeps"),
+)

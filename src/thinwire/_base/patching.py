@@ -1,0 +1,242 @@
+"""The one way in which thinwire changes another library while it runs.
+
+    patch("torch.GradScaler.scale", around)                      # for the whole process
+    patch("transformers.Trainer.train", around, on=trainer)      # for one object
+    with substitute("torch.autocast", other): ...                # another value, for a while
+
+Every target must be in the registry (`patches.py`). Its row says what happens if a release of the
+library lacks the name: an error or a warning that names the lost feature.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import pkgutil
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from types import ModuleType
+from typing import Any, TypeAlias
+
+from thinwire._base.patches import row_of
+from thinwire.errors import InputError
+
+_ABSENT: Any = object()
+
+
+class Patch:
+    """A change that is in place. Call it, or leave its `with` block, to undo it.
+
+    Patches may be undone in any order. One that another library has wrapped since stays in place,
+    and then only passes calls on.
+    """
+
+    def __init__(self, owner: Any = None, name: str = ""):
+        self._owner, self._name, self._key = owner, name, (id(owner), name)
+        self._value = self._before = _ABSENT
+        self._below: Patch | None = None
+        self.undone = False
+
+    def apply(self, value: Any) -> Patch:
+        """Put the value in place."""
+        self._value, self._before = value, vars(self._owner).get(self._name, _ABSENT)
+        self._below, _topmost[self._key] = _topmost.get(self._key), self
+        self._assign(value)
+        return self
+
+    def _assign(self, value: Any) -> None:
+        if isinstance(self._owner, type):
+            if value is _ABSENT:
+                delattr(self._owner, self._name)
+            else:
+                setattr(self._owner, self._name, value)
+        elif value is _ABSENT:
+            del vars(self._owner)[self._name]
+        else:
+            vars(self._owner)[self._name] = value  # past the object's own `__setattr__`
+
+    def __call__(self) -> None:
+        self.undone, top = True, _topmost.get(self._key)
+        while top and top.undone and vars(top._owner).get(top._name, _ABSENT) is top._value:
+            top._assign(top._before)
+            top = top._below
+        if top is None:
+            _topmost.pop(self._key, None)
+        else:
+            _topmost[self._key] = top
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, *_: Any) -> None:
+        self()
+
+
+# Weak, because a patch that nobody holds is never undone, and must not keep its object alive.
+_topmost: weakref.WeakValueDictionary[tuple[int, str], Patch] = weakref.WeakValueDictionary()
+
+
+def patch(target: str, around: Callable[..., Any], *, on: Any = None, needs: str = "") -> Patch:
+    """Make a function or method call `around(plain, *args, **kwargs)`.
+
+    Args:
+        target: the dotted name under which the registry lists the function.
+        around: gets `self` as an argument where a class is patched, and not where an object is.
+        on: the object, class or module to change; by default the one that `target` names.
+        needs: names of parameters that the function must have, separated by spaces.
+
+    Raises:
+        InputError: the library lacks the function, and its row doesn't allow that.
+    """
+    owner, name = _locate(target, on, needs)
+    applied = Patch(owner, name)
+    if owner is None:
+        return applied
+    declared = inspect.getattr_static(owner, name) if isinstance(owner, type) else None
+    kind = type(declared) if isinstance(declared, classmethod | staticmethod) else None
+    plain = getattr(owner, name).__func__ if kind is classmethod else getattr(owner, name)
+
+    @functools.wraps(plain)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return plain(*args, **kwargs) if applied.undone else around(plain, *args, **kwargs)
+
+    return applied.apply(kind(wrapper) if kind else wrapper)
+
+
+def substitute(target: str, value: Any, *, on: Any = None) -> Patch:
+    """Give an attribute another value. The arguments and errors are those of `patch`."""
+    owner, name = _locate(target, on)
+    return Patch() if owner is None else Patch(owner, name).apply(value)
+
+
+def _locate(target: str, owner: Any, needs: str = "") -> tuple[Any, str]:
+    """The target's owner and attribute. The owner is None where a name may be missing, and is."""
+    row, (home, _, name) = row_of(target), target.rpartition(".")
+    if owner is None:
+        try:
+            owner = pkgutil.resolve_name(home)
+        except (ImportError, AttributeError):
+            owner = None
+    if owner is not None and hasattr(owner, name) and _takes(getattr(owner, name), needs):
+        return owner, name
+    if row.if_missing != "skip":
+        library = target.partition(".")[0]
+        release = f"{library} {getattr(sys.modules.get(library), '__version__', '')}".strip()
+        problem = (
+            f"{release} has no {target}{needs and ' with the expected arguments'}, which thinwire "
+            f"changes {row.why}. Update thinwire, or install the release of {library} that "
+            "thinwire's requirements pin"
+        )
+        if row.if_missing == "raise":
+            raise InputError(problem)
+        warnings.warn(f"thinwire: {problem}", stacklevel=3)
+    return None, name
+
+
+def _takes(function: Any, parameters: str) -> bool:
+    return not parameters or set(parameters.split()) <= set(inspect.signature(function).parameters)
+
+
+# Functions that scripts import by name.
+
+_wrappers: dict[Any, Callable[..., Any]] = {}
+"""By plain function. A module that imports a wrapper keeps it, so each is made only once."""
+
+_arounds: dict[Any, list[Callable[..., Any]]] = {}
+"""By wrapper."""
+
+_Place: TypeAlias = tuple[dict[str, Any], str, Callable[..., Any]]
+"""A module's names, one of them, and the wrapper that belongs there."""
+
+_searched: dict[Any, dict[str, list[_Place]]] = {}
+"""By the wrappers of one call and by module. Searching thousands of modules is slow."""
+
+
+def patch_everywhere(
+    module: str, names: Iterable[str], around: Callable[..., Any]
+) -> Callable[[], None]:
+    """Patch a module's public functions, also in every module that has imported them by name.
+
+    Calls from thinwire itself, from other threads and from forked children are not routed.
+
+    Args:
+        module: the dotted name of the functions' module.
+        names: the functions, each of which the registry lists.
+        around: called as `around(name, plain, *args, **kwargs)`.
+
+    Returns:
+        How to undo it.
+    """
+    home, thread = pkgutil.resolve_name(module), this_thread()
+
+    def here(name: str, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        call = functools.partial(around, name, plain) if this_thread() == thread else plain
+        return call(*args, **kwargs)
+
+    present = [name for name in names if _locate(f"{module}.{name}", home)[0]]
+    wrappers = [_wrapper_of(name, getattr(home, name)) for name in present]
+    for wrapper in wrappers:
+        _arounds[wrapper].append(here)
+    for namespace, key, wrapper in _places(home, wrappers):
+        if namespace.get(key) is vars(wrapper)["__wrapped__"]:
+            namespace[key] = wrapper
+
+    def undo() -> None:
+        for wrapper in wrappers:
+            _arounds[wrapper].remove(here)
+        for namespace, key, wrapper in _places(home, wrappers):
+            if namespace.get(key) is wrapper and not _arounds[wrapper]:
+                namespace[key] = vars(wrapper)["__wrapped__"]
+
+    return undo
+
+
+def this_thread() -> tuple[int, int]:
+    """Tells the caller from other threads and from forked children."""
+    return os.getpid(), threading.get_ident()
+
+
+def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    import torch
+
+    if function in _arounds:
+        return function
+    if function not in _wrappers:
+
+        @functools.wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling():
+                return function(*args, **kwargs)
+            call = function
+            if not sys._getframe(1).f_globals.get("__name__", "").startswith("thinwire."):
+                for around in _arounds[wrapper]:
+                    call = functools.partial(around, name, call)
+            return call(*args, **kwargs)
+
+        _wrappers[function], _arounds[wrapper] = wrapper, []
+    return _wrappers[function]
+
+
+def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_Place]:
+    """Where modules name these functions, wrapped or not. torch's own modules are left out, so that
+    a function which calls another is seen once."""
+    by_module = _searched.setdefault(tuple(wrappers), {})
+    meant = {
+        id(x): wrapper for wrapper in wrappers for x in (wrapper, vars(wrapper)["__wrapped__"])
+    }
+    for name, module in list(sys.modules.items()):
+        # A script may import anything at any time; a library has done so when it is loaded.
+        due = name not in by_module or name == "__main__" or module is home
+        if (
+            due
+            and issubclass(type(module), ModuleType)
+            and (module is home or name[:6] != "torch.")
+        ):
+            names = ModuleType.__getattribute__(module, "__dict__")  # a lazy module stays unloaded
+            named = () if meant.keys().isdisjoint(map(id, names.values())) else list(names.items())
+            by_module[name] = [(names, key, meant[id(x)]) for key, x in named if id(x) in meant]
+    return [place for places in by_module.values() for place in places]

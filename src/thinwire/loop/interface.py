@@ -1,0 +1,88 @@
+"""What `integrations`, `run`, `serve` and `split` may use of `loop`, beside its public names.
+
+This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
+"""
+
+from thinwire.loop.core._control import Control
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._optimizer import Takeover, optimized
+from thinwire.loop.core._running import at_exit, running
+from thinwire.loop.data._loaders import order_generators, tell_epoch
+from thinwire.loop.ddp import HookSettings, open_hook
+from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, open_hooks
+from thinwire.loop.hooks._checkpoint_files import (
+    complete_file,
+    complete_folder,
+    is_complete,
+    part_name,
+    readable_files,
+)
+from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
+from thinwire.loop.hooks._group import end_with_one_model, group_rank, share
+from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._waits import between_rounds
+from thinwire.loop.hooks._wrappers import (
+    alive,
+    ddp_in,
+    keep_frozen,
+    optimizers_of,
+    refresh_scaled_steps,
+    release_frozen,
+    unwrapped,
+)
+from thinwire.loop.pacing import Pacer, schedulers_of
+from thinwire.loop.public import begin_loops, choose_method, end_loops
+from thinwire.loop.record._cost import ForwardCost, charging_backward
+from thinwire.loop.record._journal import Journal, VirtualSink
+from thinwire.loop.sharding import ShardedLoader
+
+__all__ = [
+    "KEY",
+    "AbstractHook",
+    "Control",
+    "ForwardCost",
+    "HookSettings",
+    "Journal",
+    "Loop",
+    "LoopHook",
+    "Pacer",
+    "Part",
+    "ShardedLoader",
+    "Takeover",
+    "VirtualSink",
+    "add_forward_pre_hook",
+    "alive",
+    "at_exit",
+    "begin_loops",
+    "between_rounds",
+    "charging_backward",
+    "choose_method",
+    "close_hooks",
+    "complete_file",
+    "complete_folder",
+    "ddp_in",
+    "end_loops",
+    "end_with_one_model",
+    "gather_parts",
+    "group_rank",
+    "is_complete",
+    "keep_frozen",
+    "open_hook",
+    "open_hooks",
+    "optimized",
+    "optimizers_of",
+    "order_generators",
+    "part_name",
+    "read_parts",
+    "readable_files",
+    "refresh_scaled_steps",
+    "release_frozen",
+    "running",
+    "schedulers_of",
+    "share",
+    "tell_epoch",
+    "unwrapped",
+    "watch_loads",
+    "write_part",
+]
