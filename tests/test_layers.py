@@ -50,6 +50,7 @@ LAYERS = (
     "split",
     "run",
     "serve",
+    "hosts",
     "federated",
     "skin",
     "reproduce",

@@ -23,6 +23,7 @@ from thinwire.cli.everyday import (
 )
 from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
+from thinwire.serve.address import DEFAULT_PORT, Address
 
 
 def run(
@@ -33,6 +34,15 @@ def run(
             metavar="CLUSTER | SCRIPT [ARGS]...",
             help="To train a task, give the cluster as a preset or a TOML file. To train a script, "
             "give --method and then the script, or -m and a module.",
+        ),
+    ] = None,
+    hosts: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=64,
+            help="Train a script on this many machines, this one included. It prints the "
+            "`thinwire join` command for the others.",
         ),
     ] = None,
     cluster: Annotated[str, typer.Option("--cluster", "-c", hidden=True)] = "",
@@ -51,7 +61,8 @@ def run(
         int,
         typer.Option(
             min=0,
-            help="Start this many processes on this machine. Leave it out under torchrun.",
+            help="Start this many processes on this machine. Leave it out under torchrun. With "
+            "--hosts, the default is one for each card.",
         ),
     ] = 0,
     seed: Annotated[int, typer.Option(min=0, help="The random seed.")] = 0,
@@ -90,8 +101,50 @@ def run(
             "prediction beside the measurement.",
         ),
     ] = False,
+    send: Annotated[
+        list[str],
+        typer.Option(
+            metavar="PATH",
+            help="With --hosts, also send this file, folder or pattern. May be repeated.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    no_send: Annotated[
+        bool,
+        typer.Option(
+            "--no-send", help="With --hosts, send no files. Each joiner names its own script."
+        ),
+    ] = False,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="With --hosts, where to listen. The ranks take the next ports. Default: "
+            f"0.0.0.0:{DEFAULT_PORT}.",
+        ),
+    ] = None,
+    address: Annotated[
+        list[str],
+        typer.Option(
+            metavar="HOST",
+            help="With --hosts, the address or name for the invitation, if the others reach this "
+            "machine through forwarded ports. Default: this machine's addresses.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    silence: Annotated[
+        float,
+        typer.Option(
+            min=1,
+            max=400,
+            metavar="SECONDS",
+            help="With --hosts, end the run when a machine has been silent for so long.",
+        ),
+    ] = 90.0,
 ) -> int:
     """Train your script or a task on real machines, one process for each worker.
+
+        thinwire run --hosts 2 train.py book.txt
+
+        thinwire run --hosts 2 trl sft --config sft.yaml
 
         torchrun --nproc-per-node 2 -m thinwire run --method auto train.py --epochs 5
 
@@ -99,7 +152,9 @@ def run(
 
         torchrun --nproc-per-node 4 -m thinwire run office --method gtopk
 
-    On several hosts, start the torchrun line on each with --nnodes, --node-rank, --master-addr.
+    With --hosts, the other machines join by the printed invitation, and get the script and the
+    files that it needs. The method is the script's own, or else auto. On a cluster, start the
+    torchrun line on each host with --nnodes, --node-rank and --master-addr.
 
     With --method, a script needs no edit if it trains with Transformers' Trainer, Lightning,
     Accelerate or DistributedDataParallel. All arguments after the script are passed to it.
@@ -109,6 +164,11 @@ def run(
     if cluster:
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
+    if hosts is not None:
+        return _run_on_hosts(context, what or [])
+    for name in _HOSTS_ONLY:
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise InputError(f"--{name.replace('_', '-')} has no effect without --hosts")
     if what and _is_program(what[0]):
         return _run_program(context, what, method, interface)
     refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
@@ -136,6 +196,38 @@ _SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 
+_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence")
+_FOR_ALL_RANKS = ("quiet", "split")
+"""Flags that --hosts passes on to the ranks of every host."""
+
+
+def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
+    given = context.params
+    allowed = ("what", "hosts", "method", "processes", "out", "interface")
+    refuse_others(context, (*allowed, *_HOSTS_ONLY, *_FOR_ALL_RANKS), "with --hosts")
+    if not words:
+        raise click.UsageError("Missing argument 'SCRIPT': as in thinwire run --hosts 2 train.py")
+    if given["no_send"] and given["send"]:
+        raise InputError("--send has no effect with --no-send")
+    from thinwire.hosts.first import Hosting, host_run
+
+    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
+    request = Hosting(
+        hosts=given["hosts"],
+        command=words,
+        method=given["method"] if has_method else None,
+        options=[f"--{name}" for name in _FOR_ALL_RANKS if given.get(name)],
+        out=Path(given["out"]) if given["out"] else None,
+        processes=given["processes"] or None,
+        send=None if given["no_send"] else given["send"],
+        listen=Address.parse(given["listen"]) if given["listen"] else None,
+        addresses=given["address"],
+        interface=given["interface"] or None,
+        silence=given["silence"],
+    )
+    host_run(request)
+    return 0
+
 
 class RunCommand(TyperCommand):
     """`run`: what follows a script on the command line belongs to the script."""
@@ -155,7 +247,10 @@ class RunCommand(TyperCommand):
         place = 0
         while place < len(args) and args[place].startswith("-") and args[place] not in ("-m", "--"):
             place += 2 if args[place] in with_value else 1
-        return place if place < len(args) and _is_program(args[place]) else None
+        if place >= len(args) or args[place] == "--":
+            return None
+        on_hosts = any(word.partition("=")[0] == "--hosts" for word in args[:place])
+        return place if on_hosts or _is_program(args[place]) else None
 
 
 def _is_program(word: str) -> bool:
@@ -208,7 +303,10 @@ def launch(
     ],
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="SCRIPT [ARGS]...", help="The script to start, or -m and a module."),
+        typer.Argument(
+            metavar="SCRIPT [ARGS]...",
+            help="The script to start, -m and a module, or a command such as trl.",
+        ),
     ] = None,
     method: Annotated[
         str | None,
@@ -249,15 +347,16 @@ def launch(
 
         thinwire launch hosts.toml train.py --epochs 5
 
-        thinwire launch --method auto hosts.toml -m llamafactory.launcher lora.yaml
+        thinwire launch --method auto hosts.toml trl sft --config sft.yaml
 
         thinwire launch --ssh hosts.toml -m thinwire doctor
 
         thinwire launch --ssh --elastic hosts.toml train.py
 
-    The script must exist on every host. With --ssh, each host's output is shown with its name. If
-    one host fails, or at Ctrl-C, the script is ended on all hosts. The exit code is that of the
-    first host that failed.
+    The script must exist on every host. With --ssh, hosts use this Python and this folder unless
+    the hosts file gives python and workdir, and this machine needs no ssh server. Each host's
+    output is shown with its name. If one host fails, or at Ctrl-C, the script is ended on all
+    hosts. The exit code is that of the first host that failed.
     """
     from thinwire.run.launch import (
         Elastic,

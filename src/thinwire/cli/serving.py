@@ -11,15 +11,20 @@ import typer
 from click.core import ParameterSource
 from typer.core import TyperCommand
 
+from thinwire.cli._arguments import refuse_others
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
 from thinwire.errors import InputError, nearest
 from thinwire.serve.address import DEFAULT_PORT, Address, parse_addresses
+from thinwire.serve.invitation import Invitation, Kind, is_invitation
 from thinwire.units import parse_size
 
 __all__ = ["add_to"]
 
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
+_BEFORE_SCRIPT = ("yes", "processes", "send", "no_send")
+"""Options that are the verb's only before the script, since a script may have the same."""
+_FOR_RUNS = ("address", "script", "yes", "name", "processes")
 _GIVEN = ParameterSource.COMMANDLINE
 _Script = Annotated[
     list[str] | None,
@@ -50,7 +55,7 @@ class _ScriptCommand(TyperCommand):
         end = start + 1 + (args[start] == "-m")
         before, script, after = args[:start], args[start:end], args[end:]
         if self._has_options_after(before, script[0], after):
-            taken = _words_taken([x for x in options if x.name not in _FOR_TASKS])
+            taken = _words_taken([x for x in options if x.name not in _FOR_TASKS + _BEFORE_SCRIPT])
             while after and after[0] != "--":
                 count = _length(after[0], taken)
                 if count > len(after):
@@ -77,7 +82,7 @@ class _ScriptCommand(TyperCommand):
     def _has_options_after(self, before: list[str], script: str, after: list[str]) -> bool:
         """Whether the verb's options may follow the script, as they always could for a script with
         thinwire's line. All that follows a module or an unedited script is the script's."""
-        if script == "-m":
+        if script == "-m" or any(map(_invites_to_run, before)):
             return False
         if {"--", "--keys", "--listen"} & {word.partition("=")[0] for word in after}:
             return True
@@ -86,6 +91,10 @@ class _ScriptCommand(TyperCommand):
         with contextlib.suppress(OSError):
             return b"thinwire" in Path(script).read_bytes()
         return True
+
+
+def _invites_to_run(word: str) -> bool:
+    return is_invitation(word) and Invitation.parse(word).kind is Kind.RUN
 
 
 def _words_taken(options: list[click.Parameter]) -> dict[str, int]:
@@ -260,11 +269,28 @@ def join(
     address: Annotated[
         str,
         typer.Argument(
-            help="The server's HOST[:PORT]. With shards, list all their addresses, separated by "
-            "commas."
+            metavar="INVITATION | ADDRESS",
+            help="The invitation that `run --hosts` or `serve --listen` has printed, or a server's "
+            "HOST[:PORT]. With shards, list all their addresses, separated by commas.",
         ),
     ],
-    script: _Script = None,
+    script: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[SCRIPT [ARGS]...]",
+            help="Your own copy of the script, or -m and a module. With it, no file is fetched.",
+            show_default=False,
+        ),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Run the code that the invitation's host sends, unasked.")
+    ] = False,
+    processes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="For `run --hosts`, this machine's ranks. Default: one for each card."
+        ),
+    ] = None,
     keys: Annotated[
         Path | None,
         typer.Option(
@@ -275,7 +301,7 @@ def join(
     name: Annotated[
         str | None,
         typer.Option(
-            help="The name under which the server shows this worker. Default: the host name."
+            help="The name under which the others show this machine. Default: the host name."
         ),
     ] = None,
     task: Annotated[
@@ -307,13 +333,28 @@ def join(
         ),
     ] = "1 GB",
 ) -> None:
-    """Join a `thinwire serve` as a worker, which you may stop and start at any time.
+    """Join a `thinwire run --hosts` or a `thinwire serve` on another machine.
+
+        thinwire join INVITATION
 
         thinwire join 127.0.0.1 --keys runs/lab/token train.py --learning_rate 1e-4
 
-    The worker trains until the server's run is over. The server chooses the method. Code and data
-    are never sent. The worker opens every connection, so it works behind NAT.
+    With an invitation, this machine lists the files that the other one sends, and asks before it
+    stores and runs them. With an address, code and data are never sent. Both work behind NAT.
+
+    A worker of `serve` may stop and start at any time. The options from --task on are for it.
     """
+    invitation = Invitation.parse(address) if is_invitation(address) else None
+    if invitation is not None and invitation.kind is Kind.RUN:
+        refuse_others(context, _FOR_RUNS, "with the invitation of thinwire run --hosts")
+        from thinwire.hosts.joiner import Joining, join_run
+
+        join_run(
+            Joining(
+                invitation=invitation, script=script or (), yes=yes, name=name, processes=processes
+            )
+        )
+        return
     if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
         raise InputError(
             f"{address} is not an address; the form is: thinwire join ADDRESS [SCRIPT]"

@@ -1,9 +1,13 @@
 """The seam between a training method and the outside world."""
 
-from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
-from thinwire.wire.faults import Crash, Delay, Drop, Fault, FaultPlan, Partition
-from thinwire.wire.meter import Meter, PeerMeter
-from thinwire.wire.packet import Packet, header_nbytes
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
+    from thinwire.wire.faults import Crash, Delay, Drop, Fault, FaultPlan, Partition
+    from thinwire.wire.meter import Meter, PeerMeter
+    from thinwire.wire.packet import Packet, header_nbytes
 
 __all__ = [
     "ANY",
@@ -25,3 +29,17 @@ __all__ = [
     "Work",
     "header_nbytes",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    # Loaded at first use: a launcher needs the keys and the handshake, but not torch.
+    if name in __all__:
+        for home in ("base", "faults", "meter", "packet"):
+            if name in (names := vars(importlib.import_module(f"thinwire.wire.{home}"))):
+                globals()[name] = names[name]
+                return names[name]
+    raise AttributeError(f"module 'thinwire.wire' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

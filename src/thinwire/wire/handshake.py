@@ -38,7 +38,9 @@ def answer_proof(keys: Keys, challenge: str, nonce: str, proof: str) -> str | No
     return keys.sign("server", challenge, nonce) if right else None
 
 
-def prove(sock: socket.socket, ticket: bytes, number: int, timeout: float) -> None:
+def prove(
+    sock: socket.socket, ticket: bytes, number: int, timeout: float, keys: Keys | None = None
+) -> None:
     """The side of the rank that dialled. Blocks until the other has called `admit`.
 
     Args:
@@ -46,6 +48,7 @@ def prove(sock: socket.socket, ticket: bytes, number: int, timeout: float) -> No
         ticket: random bytes that the listener has published, so that the proof is for it alone.
         number: who calls, 0..2^32-1.
         timeout: seconds for the whole handshake.
+        keys: the token to prove; by default the environment's.
 
     Raises:
         OSError: no answer in time, or one side lacks the token.
@@ -57,14 +60,16 @@ def prove(sock: socket.socket, ticket: bytes, number: int, timeout: float) -> No
         return _read(sock, _PROOF, until)
 
     challenge = _read(sock, _NONCE, until) + ticket.hex() + caller
-    if not exchange_proofs(keys_from_environment() or NO_SECRET, challenge, ask):
+    if not exchange_proofs(keys or keys_from_environment() or NO_SECRET, challenge, ask):
         raise ConnectionError("what answers there does not have this job's token")
 
 
-def admit(sock: socket.socket, ticket: bytes, timeout: float) -> int | None:
+def admit(
+    sock: socket.socket, ticket: bytes, timeout: float, keys: Keys | None = None
+) -> int | None:
     """The listener's side of `prove`: the caller's number, or None after closing the socket."""
     until, challenge = time.monotonic() + timeout, new_nonce()
-    keys = keys_from_environment() or NO_SECRET
+    keys = keys or keys_from_environment() or NO_SECRET
     with contextlib.suppress(OSError, ValueError):
         sock.sendall(challenge.encode())
         caller, nonce, proof = (_read(sock, n, until) for n in (_NUMBER, _NONCE, _PROOF))

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
 import secrets
 import ssl
-import subprocess
 import tempfile
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from thinwire._base.files import read_text
@@ -48,6 +49,14 @@ class Keys:
                 "thinwire serve --new-keys FOLDER makes one"
             )
 
+    @property
+    def certificate(self) -> str:
+        """The public part of `pem`."""
+        block = re.search(
+            r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n", self.pem, re.S
+        )
+        return block[0] if block else ""
+
     def sign(self, *words: str) -> str:
         """HMAC-SHA256 of the words under the token, in hex."""
         return hmac.new(os.fsencode(self.token), "\0".join(words).encode(), "sha256").hexdigest()
@@ -62,11 +71,10 @@ class Keys:
             return None
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        with tempfile.NamedTemporaryFile("w") as file:  # ssl reads private keys only from files
-            file.write(self.pem)
-            file.flush()
+        with tempfile.TemporaryDirectory() as folder:  # ssl reads private keys only from files
+            _write_private(file := Path(folder, "key"), self.pem)
             try:
-                context.load_cert_chain(file.name, password="")
+                context.load_cert_chain(file, password="")
             except ssl.SSLError:
                 raise InputError(
                     "--keys: the file lacks a certificate with its private key; a server needs "
@@ -137,29 +145,48 @@ def new_token(path: Path) -> None:
     _write_private(path, f"{secrets.token_hex(16)}\n")
 
 
+def make_keys() -> Keys:
+    """A server's keys: a random token, and a new self-signed certificate with its private key."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "thinwire")])
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now)
+        .not_valid_after(now + timedelta(days=3650))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return Keys(secrets.token_hex(16), (certificate.public_bytes(pem) + private).decode())
+
+
+def stored_keys(path: Path) -> Keys:
+    """A server's keys from this file, which is written first if it doesn't exist."""
+    if not path.exists():
+        keys = make_keys()
+        _write_private(path, f"{keys.token}\n{keys.pem}")
+    return read_keys(path)
+
+
 def new_keys(folder: Path) -> tuple[Path, Path]:
-    """Write the server's and the workers' key files, with the openssl program.
+    """Write the server's and the workers' key files.
 
     Raises:
-        InputError: the files exist or can't be written, or openssl is missing.
+        InputError: the files exist or can't be written.
     """
     server, worker = folder / "server.key", folder / "worker.key"
     if server.exists() or worker.exists():
         raise InputError(f"--new-keys {folder} already holds keys; give another folder")
-    with tempfile.TemporaryDirectory() as scratch:
-        command = (
-            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt "
-            "ec_param_enc:named_curve -nodes -days 3650 -subj /CN=thinwire -keyout key -out cert"
-        )
-        try:
-            subprocess.run(command.split(), cwd=scratch, capture_output=True, text=True, check=True)
-        except FileNotFoundError:
-            raise InputError("--new-keys needs the openssl program; install it") from None
-        except subprocess.CalledProcessError as error:
-            raise InputError(f"--new-keys: openssl failed: {error.stderr.strip()}") from None
-        shared = f"{secrets.token_hex(16)}\n{Path(scratch, 'cert').read_text()}"
-        _write_private(server, shared + Path(scratch, "key").read_text())
-    _write_private(worker, shared)
+    keys = stored_keys(server)
+    _write_private(worker, f"{keys.token}\n{keys.certificate}")
     return server, worker
 
 

@@ -403,7 +403,8 @@ class _Rendezvous:
         """Where the run spans hosts, who would listen on loopback takes the address from which it
         reaches another host: Debian gives a host's own name the address 127.0.1.1."""
         local = [card for card in cards if is_loopback(card.address)]
-        if not local or all(card.host == cards[0].host for card in cards):
+        invited = "THINWIRE_HOSTS" in os.environ  # its launchers have met at these addresses
+        if not local or invited or all(card.host == cards[0].host for card in cards):
             return cards, listener
         away = {
             card.rank: next(

@@ -133,16 +133,17 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
         ) from error
 
 
-def host_store(master: str, port: int = 0, *, everywhere: bool = False) -> TCPStore:
+def host_store(master: str, port: int = 0, *, everywhere: bool = False, at: str = "") -> TCPStore:
     """A store that listens at this address only; torch's own listens at all of a machine's.
 
     Where the address can't be bound, torch listens as it would: the address may be a router's that
     forwards the port, or `init_process_group` may host a store there already, which is then shared.
+    That never happens with `at`, the one of `master`'s addresses that must be bound.
     """
     descriptor = None
     if not everywhere:
-        with contextlib.suppress(OSError):
-            family, *_, name = min(socket.getaddrinfo(master, port, type=socket.SOCK_STREAM))
+        with contextlib.nullcontext() if at else contextlib.suppress(OSError):
+            family, *_, name = min(socket.getaddrinfo(at or master, port, type=socket.SOCK_STREAM))
             listener = socket.create_server(name, family=family, backlog=socket.SOMAXCONN)
             port, descriptor = listener.getsockname()[1], listener.detach()
     return TCPStore(

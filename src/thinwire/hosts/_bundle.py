@@ -1,0 +1,289 @@
+"""What a joiner gets: the files that a command names, and that command with the joiner's paths."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import hashlib
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from importlib import metadata
+from pathlib import Path
+
+import yaml
+
+from thinwire._base.files import read_text
+from thinwire.errors import InputError
+from thinwire.hosts._imports import Imports
+from thinwire.hosts._messages import File, Package
+from thinwire.hosts._packages import packages_of
+from thinwire.hosts._selection import Selection
+
+_OUTPUT = re.compile(
+    r"(.*_)?(out|output|dirpath|(out|output|save|log)_?(path|file)"
+    r"|(out|outputs?|save|export|logs?|logging|default_root|checkpoints?|ckpt|results?|work|cache)"
+    r"_?(dir|directory|folder))|o"
+)
+"""The names of options and keys whose values a run writes to."""
+
+_MAX_SETTINGS = {".yaml": 1 << 20, ".yml": 1 << 20, ".json": 1 << 16}
+"""Bytes up to which a file is read as settings. A larger one is data."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bundle:
+    """All that a joiner needs to run a command.
+
+    Args:
+        command: the program and its arguments, as the joiner is to give them.
+        files: what is sent.
+        sources: for each file its path here, or its bytes if paths in it were rewritten.
+        packages: what the program imports.
+        remarks: lines on what is not sent.
+    """
+
+    command: list[str]
+    files: list[File] = field(default_factory=list)
+    sources: list[Path | bytes] = field(default_factory=list)
+    packages: list[Package] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
+
+
+def make_bundle(
+    command: Sequence[str], send: Sequence[str] = (), out: Path | None = None, *, files: bool = True
+) -> Bundle:
+    """Find what a command needs in and around the working folder.
+
+    Args:
+        command: a script, `-m` and a module, or a tool's name; then its arguments.
+        send: further files, folders or patterns.
+        out: the folder of thinwire's own record.
+        files: False to find the packages only.
+
+    Raises:
+        InputError: the program or something of `send` may not be sent, a file can't be read, or
+            there is too much.
+    """
+    try:
+        collector = _Collector(Selection(Path.cwd()), files)
+        return collector.collect(command, send, out)
+    except OSError as error:
+        raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
+
+
+class _Collector:
+    def __init__(self, selection: Selection, with_files: bool):
+        self._selection, self._root, self._with_files = selection, selection.root, with_files
+        self._imports = Imports()
+        self._roots = [self._root]
+        self._inputs: dict[Path, None] = {}
+        self._settings: dict[Path, bytes | None] = {}
+
+    def collect(self, command: Sequence[str], send: Sequence[str], out: Path | None) -> Bundle:
+        selection = self._selection
+        selection.add_output(selection.absolute(out or "runs"))
+        program = self._program(command)
+        rewritten = [*program, *self._arguments(command[len(program) :])]
+        if not self._with_files:
+            return Bundle(command=[], packages=packages_of(self._imports.modules))
+        demanded = {path: f"--send {text}" for text in send for path in self._demanded(text)}
+        if (script := selection.absolute(command[0])) in self._imports.files:
+            demanded[script] = command[0]
+        for path, given in demanded.items():
+            if reason := selection.add(path):
+                raise InputError(f"{given}: this is never sent ({reason}); copy it to {self._root}")
+            self._read_inside(path)
+        for path in self._inputs:
+            selection.add(path)
+        for path in self._imports.files:
+            selection.add(path)
+        names = sorted(selection.files)
+        sources = [self._settings.get(selection.files[n]) or selection.files[n] for n in names]
+        return Bundle(
+            command=rewritten,
+            files=list(map(_described, names, sources)),
+            sources=sources,
+            packages=packages_of(self._imports.modules),
+            remarks=self._remarks(),
+        )
+
+    def _program(self, command: Sequence[str]) -> list[str]:
+        """Read the program's imports. Returns the words that start it on a joiner."""
+        if command[0] == "-m":
+            if not self._imports.read_module(command[1], self._roots):
+                self._imports.modules[command[1].partition(".")[0]] = True
+            return list(command[:2])
+        script = self._selection.absolute(command[0])
+        tool = script.name.removesuffix(".exe")
+        if not script.is_file() or script.is_relative_to(sys.prefix):
+            for entry in metadata.entry_points(group="console_scripts", name=tool):
+                self._imports.modules[entry.module.partition(".")[0]] = True
+                return [tool]
+        # Scripts put the folders above them on sys.path by hand, or rely on PYTHONPATH.
+        above = [folder for folder in script.parents if folder.is_relative_to(self._root)]
+        self._roots = list(dict.fromkeys([script.parent, *above, self._root]))
+        self._imports.read(script, self._roots)
+        return [self._selection.name_of(script)]
+
+    def _demanded(self, text: str) -> list[Path]:
+        path = self._selection.absolute(text)
+        if paths := [path] if os.path.lexists(path) else _matches(path):
+            return paths
+        raise InputError(f"--send {text}: there is no such file or folder in {self._root}")
+
+    def _read_inside(self, path: Path) -> None:
+        if path.suffix == ".py":
+            self._imports.read(path, [*self._roots, path.parent], required=False)
+        elif path.suffix.lower() in _MAX_SETTINGS and path not in self._settings:
+            self._settings[path] = None
+            self._settings[path] = self._rewritten_settings(path)
+
+    def _arguments(self, words: Sequence[str]) -> Iterator[str]:
+        key = ""
+        for word in words:
+            if pair := re.fullmatch(r"([-+]*[\w.-]+=)(.*)", word, re.S):
+                yield pair[1] + self._value(pair[1], pair[2])
+                key = ""
+            elif word.startswith("-"):
+                yield (key := word)
+            else:
+                yield self._value(key, word)
+                key = "" if _is_output(key) else key
+
+    def _value(self, key: str, text: str, beside: Path | None = None) -> str:
+        """Note what a value names, and return it as the joiner needs it."""
+        if not text or len(text) > 1024 or re.search(r"[\0\n]|://", text):
+            return text
+        selection = self._selection
+        path = selection.absolute(text)
+        if _is_output(key):
+            selection.add_output(path)
+            return (
+                self._translated(text, path) if not os.path.exists(path) or _is_data(path) else text
+            )
+        if paths := [path] if _is_data(path) else _matches(path):
+            self._take(paths)
+            return self._translated(text, path)
+        if beside is not None and _is_data(neighbour := selection.absolute(text, beside)):
+            self._take([neighbour])
+        elif "," in text:
+            return ",".join(self._value(key, part, beside) for part in text.split(","))
+        elif re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text):  # a class, as in Lightning's class_path
+            self._imports.read_module(text.replace(":", "."), self._roots, required=False)
+        elif _could_be_made(path):
+            return self._translated(text, path)
+        return text
+
+    def _take(self, paths: Sequence[Path]) -> None:
+        for path in paths:
+            self._inputs[path] = None
+            if path.is_file() and not self._selection.why_not(path):
+                self._read_inside(path)
+
+    def _translated(self, text: str, path: Path) -> str:
+        """A relative path that stays inside the working folder is the same on every system."""
+        if not re.search(r"^[/~]|^\w:|\.\.", text) and (os.sep == "/" or os.sep not in text):
+            return text
+        return self._selection.name_of(path) + "/" * text.endswith(("/", os.sep))
+
+    def _rewritten_settings(self, path: Path) -> bytes | None:
+        """Note what a file of settings names. Returns its new text, if a path in it has changed."""
+        with contextlib.suppress(InputError, yaml.YAMLError, RecursionError):
+            if path.stat().st_size > _MAX_SETTINGS[path.suffix.lower()]:
+                return None
+            text = read_text(path)
+            tree = yaml.compose(text.replace("\t", " "), yaml.SafeLoader)
+            if not isinstance(tree, yaml.MappingNode):  # a list of records is data
+                return None
+            changes: dict[tuple[int, int], str] = {}
+            for key, node in _scalars(tree, "", set()):
+                if (value := self._value(key, node.value, path.parent)) != node.value:
+                    old = text[(start := node.start_mark.index) : node.end_mark.index]
+                    anchor = re.match(r"([&!]\S*\s+)*", old)
+                    start += anchor.end() if anchor else 0
+                    line_end = old[len(old.rstrip()) :]
+                    quoted = json.dumps(value, ensure_ascii=False)
+                    changes[start, node.end_mark.index] = quoted + line_end
+            for (start, end), value in sorted(changes.items(), reverse=True):
+                text = text[:start] + value + text[end:]
+            return text.encode() if changes else None
+        return None
+
+    def _remarks(self) -> list[str]:
+        selection = self._selection
+        by_reason: dict[str, list[str]] = {}
+        for path, reason in selection.left_out.items():
+            by_reason.setdefault(reason, []).append(self._shown(path))
+        remarks = [f"not sent ({reason}): {_some(paths)}" for reason, paths in by_reason.items()]
+        sent = set(selection.files.values())
+        sent |= {folder for file in sent for folder in file.parents}
+        mentioned = [
+            text
+            for text in self._imports.texts
+            if re.fullmatch(r"[^\0\n]*\w[^\0\n]*", text)
+            and _is_data(path := selection.absolute(text))
+            and path not in sent
+            and not selection.why_not(path)
+        ]
+        if mentioned:
+            remarks.append(
+                f"not sent (named only inside the code; --send adds it): {_some(mentioned)}"
+            )
+        return remarks
+
+    def _shown(self, path: Path) -> str:
+        return str(path.relative_to(self._root) if path.is_relative_to(self._root) else path)
+
+
+def _is_output(key: str) -> bool:
+    return bool(_OUTPUT.fullmatch(re.sub(r"\W", "_", key.strip("-+=").lower())))
+
+
+def _is_data(path: Path) -> bool:
+    """Whether it is a file or a folder, and no device. Any text may be asked about."""
+    return os.path.isfile(path) or os.path.isdir(path)
+
+
+def _could_be_made(path: Path) -> bool:
+    """Whether it may be a path that the run writes, and not a text such as "/v1/chat"."""
+    known = any(os.path.isdir(folder) for folder in path.parents[:-1])
+    return known and not os.path.lexists(path)
+
+
+def _matches(pattern: Path) -> list[Path]:
+    """The files of a pattern such as data/*.json. A bare * is more often a setting's "all"."""
+    if not re.search(r"[*?].*\w|\w.*[*?]", pattern.name) and "*" not in str(pattern.parent):
+        return []
+    names = sorted(glob.glob(str(pattern).replace("[", "[[]"), recursive=True))
+    return [path for path in map(Path, names) if _is_data(path)]
+
+
+def _scalars(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.ScalarNode]]:
+    """Each text in a document once, with its key. Aliases would otherwise multiply them."""
+    if id(node) in seen:
+        return
+    seen.add(id(node))
+    if isinstance(node, yaml.MappingNode):
+        for name, value in node.value:
+            yield from _scalars(value, name.value if isinstance(name.value, str) else "", seen)
+    elif isinstance(node, yaml.SequenceNode):
+        for value in node.value:
+            yield from _scalars(value, key, seen)
+    elif isinstance(node, yaml.ScalarNode) and node.tag.endswith(":str"):
+        yield key, node
+
+
+def _described(name: str, source: Path | bytes) -> File:
+    if isinstance(source, bytes):
+        return File(name, len(source), hashlib.sha256(source).hexdigest())
+    with source.open("rb") as stream:
+        digest = hashlib.file_digest(stream, "sha256").hexdigest()
+        return File(name, stream.tell(), digest)
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")

@@ -1,0 +1,150 @@
+"""Messages between two launchers, over an invited connection that one thread uses at a time.
+
+A message is its length in four bytes, and then JSON.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import ssl
+import time
+from collections.abc import Iterator
+from typing import TypeVar
+
+import msgspec
+
+from thinwire._base.printing import printable
+from thinwire.errors import ThinwireError
+from thinwire.hosts._messages import End, Message
+
+M = TypeVar("M", bound=Message)
+
+MAX_MESSAGE = 64 << 20
+PIECE = 1 << 18
+
+_TURN = 0.2
+"""The longest single wait, so that Ctrl-C is noticed on Windows."""
+
+_DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
+
+
+class EndedError(ThinwireError):
+    """The run is over before its end, for a reason that names the host."""
+
+
+class Channel:
+    """One end of a connection. Its methods raise `EndedError` if the other side is gone.
+
+    Args:
+        sock: authenticated, and encrypted.
+        peer: the other host's name, for messages.
+        patience: the seconds for which a wait goes on while nothing arrives.
+
+    Attributes:
+        heard: when the last bytes came, on `time.monotonic`.
+    """
+
+    def __init__(self, sock: ssl.SSLSocket, peer: str, patience: float):
+        sock.setblocking(False)
+        self.socket, self.peer, self.patience = sock, peer, patience
+        self.local_address: str = sock.getsockname()[0]
+        self.heard = time.monotonic()
+        self._received = bytearray()
+
+    def send(self, message: Message) -> None:
+        """Send a message. Blocks while the connection's buffers are full."""
+        text = msgspec.json.encode(message)
+        self.write(len(text).to_bytes(4) + text)
+
+    def write(self, data: bytes) -> None:
+        """Send bare bytes. Blocks while the connection's buffers are full."""
+        view, moved = memoryview(data), time.monotonic()
+        while view:
+            try:
+                view, moved = view[self.socket.send(view[: 1 << 14]) :], time.monotonic()
+            except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
+                self._check_silence(moved, self.patience)
+                select.select([], [self.socket], [], _TURN)
+            except OSError:
+                raise self._closed() from None
+
+    def poll(self) -> Message | None:
+        """The next message if it has arrived. `End` is raised as an `EndedError`."""
+        while len(self._received) < (end := 4 + int.from_bytes(self._received[:4])):
+            if end > MAX_MESSAGE:
+                raise EndedError(f"{self.peer} sent a message of more than {MAX_MESSAGE} bytes")
+            if not self._fill():
+                return None
+        text, self._received = self._received[4:end], self._received[end:]
+        try:
+            message = _DECODER.decode(text)
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            raise EndedError(f"{self.peer} sent a malformed message: {error}") from None
+        if isinstance(message, End):
+            raise EndedError(printable(message.reason[:4000]))
+        return message
+
+    def receive(self, kind: type[M], patience: float | None = None) -> M:
+        """Wait for a message of this kind."""
+        began = time.monotonic()
+        while (message := self.poll()) is None:
+            self._wait(began, patience or self.patience)
+        if not isinstance(message, kind):
+            raise EndedError(f"{self.peer} sent {type(message).__name__} out of turn")
+        return message
+
+    def read(self, size: int) -> Iterator[bytes]:
+        """Wait for so many bare bytes, which come in pieces."""
+        began = time.monotonic()
+        while size:
+            while not self._received and not self._fill():
+                self._wait(began, self.patience)
+            piece = bytes(self._received[:size])
+            del self._received[:size]
+            size -= len(piece)
+            yield piece
+
+    def end(self, reason: str) -> None:
+        """Tell the other side why this one gives up, if it is still there."""
+        self.patience = min(self.patience, 1.0)
+        with contextlib.suppress(EndedError):
+            self.send(End(reason=reason))
+
+    def close(self, linger: float = 0.0) -> None:
+        """Close, after waiting so many seconds at most for the other side to do so.
+
+        A close with unread bytes resets the connection, and the last message could be lost.
+        """
+        until = time.monotonic() + linger
+        with contextlib.suppress(EndedError):
+            while self._fill() or time.monotonic() < until:
+                self._received.clear()
+                if time.monotonic() > until:
+                    break
+                select.select([self.socket], [], [], 0.02)
+        self.socket.close()
+
+    def _fill(self) -> bool:
+        try:
+            piece = self.socket.recv(PIECE)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            return False
+        except OSError:
+            raise self._closed() from None
+        if not piece:
+            raise self._closed()
+        self._received += piece
+        self.heard = time.monotonic()
+        return True
+
+    def _wait(self, began: float, patience: float) -> None:
+        self._check_silence(max(began, self.heard), patience)
+        select.select([self.socket], [], [], _TURN)
+
+    def _check_silence(self, since: float, patience: float) -> None:
+        if time.monotonic() - since > patience:
+            raise EndedError(f"{self.peer} has not answered for {patience:g} s")
+
+    def _closed(self) -> EndedError:
+        return EndedError(f"the connection to {self.peer} was closed")

@@ -1,0 +1,125 @@
+"""What the launchers say to each other, in the order in which they say it.
+
+    joiner                 first host
+    Hello            →
+                     ←     Offer
+    Wanted           →
+                     ←     the bytes of the wanted files
+    Ready            →
+                     ←     Note, now and then; at last Start
+    Alive, Done      ↔     Alive, Note, Done
+
+Either side may send End in place of any message.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+MAX_PROCESSES = 16
+"""Ranks on one host."""
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Line = Annotated[str, msgspec.Meta(max_length=4096)]
+
+
+class File(msgspec.Struct, frozen=True):
+    """A file as the joiner stores it: a relative path with "/", its bytes, and their SHA-256."""
+
+    name: _Line
+    size: _Count
+    digest: _Line
+
+
+class Package(msgspec.Struct, frozen=True):
+    """A distribution on the first host, a module of it, and whether the program surely needs it."""
+
+    name: _Line
+    version: _Line
+    module: _Line
+    required: bool
+
+
+class _Message(msgspec.Struct, tag=True, kw_only=True, frozen=True):
+    pass
+
+
+class Hello(_Message, kw_only=True, frozen=True):
+    """Who joins. All versions of thinwire must be able to read this, and `End`."""
+
+    version: _Line
+    name: _Line = ""
+    system: _Line = ""
+    has_script: bool = False
+
+
+class Offer(_Message, kw_only=True, frozen=True):
+    """What the joiner is to run.
+
+    Attributes:
+        host: the first host's name.
+        project: a name for the joiner's folder, which is the same at each run of this project.
+        command: the program and its arguments, with paths inside that folder.
+    """
+
+    host: _Line
+    project: _Line
+    command: list[str]
+    files: list[File]
+    packages: list[Package]
+
+
+class Wanted(_Message, kw_only=True, frozen=True):
+    """The positions in `Offer.files` of the files that the joiner lacks, and what it warns of."""
+
+    files: list[_Count]
+    warning: str = ""
+
+
+class Ready(_Message, kw_only=True, frozen=True):
+    """The joiner has the files, and will start so many ranks."""
+
+    processes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PROCESSES)]
+
+
+class Start(_Message, kw_only=True, frozen=True):
+    """The joiner's place in the run.
+
+    Attributes:
+        host: the position of the receiver in `names` and `processes`.
+        names: all hosts' names, each different.
+        processes: each host's number of ranks.
+        options: the options of `thinwire run` that all ranks get.
+        silence: the seconds of silence after which the run ends.
+    """
+
+    host: _Count
+    names: list[str]
+    processes: list[int]
+    options: list[str]
+    silence: float
+
+
+class Note(_Message, kw_only=True, frozen=True):
+    """A line for the joiner's user."""
+
+    text: str
+
+
+class Alive(_Message, kw_only=True, frozen=True):
+    """A sign of life."""
+
+
+class Done(_Message, kw_only=True, frozen=True):
+    """A joiner's ranks have ended well. From the first host: those of all hosts have."""
+
+
+class End(_Message, kw_only=True, frozen=True):
+    """The sender gives up, for this reason."""
+
+    reason: str
+
+
+Message = Hello | Offer | Wanted | Ready | Start | Note | Alive | Done | End

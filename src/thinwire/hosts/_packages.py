@@ -1,0 +1,109 @@
+"""The packages that a program needs on the first host, and how a joiner's differ from them."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import metadata
+
+from thinwire._base.system.shell import command_line
+from thinwire.errors import InputError
+from thinwire.hosts._messages import Package
+
+_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,98}[A-Za-z0-9])?")
+_ARCHIVE = re.compile(r".*\.(whl|zip|tar|tgz|tbz|txz|tlz|gz|bz2|xz|lz|lzma)", re.I)
+"""pip takes such a name for a file."""
+_VERSION = re.compile(r"[0-9][A-Za-z0-9.!_-]{0,49}")
+
+_LOADED_BY = {
+    "transformers": ("accelerate",),
+    "peft": ("transformers", "accelerate"),
+    "trl": ("transformers", "accelerate", "datasets", "peft"),
+    "llamafactory": ("transformers", "accelerate", "datasets", "peft", "trl"),
+}
+"""Libraries that load others only when they train, so that no script names those."""
+
+
+def packages_of(modules: Mapping[str, bool]) -> list[Package]:
+    """The installed distributions that bring these top-level modules, and torch.
+
+    Args:
+        modules: each module, with whether the program can't start without it.
+    """
+    implied = {other: False for name in modules for other in _LOADED_BY.get(name, ())}
+    wanted = {**implied, **modules, "torch": True}
+    owners = metadata.packages_distributions()
+    packages: dict[str, Package] = {}
+    for module, required in sorted(wanted.items(), key=lambda pair: (pair[1], pair[0])):
+        if module in sys.stdlib_module_names or module == "thinwire":
+            continue
+        # An editable install lists no modules, and is mostly named as its module.
+        name = next(iter(owners.get(module, ())), module)
+        if version := _version(name):
+            packages[name] = Package(name, version, module, required)
+    return sorted(filter(_is_plain, packages.values()), key=lambda package: package.name.lower())
+
+
+def compare_packages(packages: Sequence[Package], first: str, own: str, *, strict: bool) -> str:
+    """Name what is missing or unlike here, with the command that mends it. Imports nothing.
+
+    Args:
+        packages: as the first host has sent them.
+        first: the first host's name.
+        own: this host's name.
+        strict: whether a missing package that the program requires is an error.
+
+    Returns:
+        A warning, or nothing.
+
+    Raises:
+        InputError: such a package is missing, or a name is not that of a package.
+    """
+    if strange := [package for package in packages if not _is_plain(package)]:
+        raise InputError(f"{first} names a package that can't be one: {strange[0]!r}")
+    differences, pins, fatal = [], [], False
+    for package in packages:
+        version = _version(package.name)
+        if not version and not _is_importable(package.module):
+            differences.append(f"{package.name} is missing")
+            fatal |= strict and package.required
+        elif version and version != package.version:
+            differences.append(f"{package.name} is {version}, not {package.version}")
+        else:
+            continue
+        pins.append(f"{package.name}=={package.version}")
+    if not pins:
+        return ""
+    command = command_line([sys.executable, "-m", "pip", "install", *pins])
+    text = f"{own}'s packages differ from {first}'s: {'; '.join(differences)}."
+    if fatal:
+        raise InputError(f"{text} Run this on {own}, and join again:\n  {command}")
+    return f"{text} The run starts all the same. To match them, run this on {own}:\n  {command}"
+
+
+def _version(name: str) -> str:
+    """Without the build, as in +cpu: a host's own build suits its own cards."""
+    with contextlib.suppress(metadata.PackageNotFoundError, ValueError):
+        return (metadata.version(name) or "").partition("+")[0]
+    return ""
+
+
+def _is_importable(module: str) -> bool:
+    """Another distribution may bring the module, as opencv-python-headless does."""
+    with contextlib.suppress(ImportError, ValueError):
+        spec = importlib.util.find_spec(module)
+        return spec is not None and spec.origin is not None  # a folder of data has no origin
+    return False
+
+
+def _is_plain(package: Package) -> bool:
+    """Whether pip would read a name and a version, and no option, address or file."""
+    return bool(
+        _NAME.fullmatch(package.name)
+        and _VERSION.fullmatch(package.version)
+        and not _ARCHIVE.fullmatch(package.version)
+        and package.module.isidentifier()
+    )

@@ -1,0 +1,57 @@
+"""The ports of a host: one for the launcher, and after it one for each rank."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from thinwire.errors import InputError
+from thinwire.hosts._messages import MAX_PROCESSES
+from thinwire.serve.address import DEFAULT_PORT, Address
+from thinwire.serve.invitation import Invitation
+from thinwire.serve.listener import Listener
+from thinwire.wire._address import PORTS, open_ports
+
+_BLOCKS = range(DEFAULT_PORT, DEFAULT_PORT + 200, 20)
+"""The first port of each launcher on one machine. The later ones need a firewall rule too."""
+
+assert _BLOCKS.step > MAX_PROCESSES
+
+
+def open_listener(listen: Address | None, only: str | None) -> Listener:
+    """Listen where the user says, or else at the first default port that no other run holds.
+
+    Args:
+        listen: as `--listen` gives it.
+        only: the address to take by default, in place of all of this machine's.
+    """
+    if listen is not None:
+        return Listener(listen, "--listen")
+    for port in _BLOCKS[:-1]:
+        with contextlib.suppress(InputError):
+            return Listener(Address(only or "0.0.0.0", port), "--listen")
+    return Listener(Address(only or "0.0.0.0", _BLOCKS[-1]), "--listen")
+
+
+def rank_ports(port: int, processes: int, chosen: Address | None = None) -> range | None:
+    """The ports after a launcher's, or those of THINWIRE_PORTS. With `--listen` at port 0, any."""
+    if os.environ.get(PORTS, "").strip():
+        return open_ports()
+    if (chosen is not None and not chosen.port) or port + processes >= 1 << 16:
+        return None
+    return range(port + 1, port + 1 + processes)
+
+
+def describe_ports(invitation: Invitation, ports: range | None) -> str:
+    """The line that says what a firewall must let through."""
+    where = f"this machine listens at {', '.join(invitation.addresses)}"
+    if ports is None:
+        return f"{where}. A firewall must let in TCP port {invitation.port}"
+    if ports[0] == invitation.port + 1:
+        return f"{where}. A firewall must let in TCP ports {invitation.port}-{ports[-1]}"
+    return f"{where}. A firewall must let in TCP ports {invitation.port} and {span(ports)}"
+
+
+def span(ports: range) -> str:
+    """Ports as firewalls take them."""
+    return f"{ports[0]}-{ports[-1]}" if len(ports) > 1 else str(ports[0])

@@ -1,0 +1,176 @@
+"""The ranks of one host: how many, with which variables, and how they end."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from thinwire._base.cores import num_cores
+from thinwire._base.system.processes import ProcessTree, end_trees
+from thinwire._base.system.signals import describe_exit
+from thinwire.errors import InputError
+from thinwire.hosts._messages import MAX_PROCESSES, Start
+from thinwire.hosts._tunnel import LOOPBACK
+from thinwire.run.failure import ERROR_FILE, read_failure
+from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
+
+_LAST_WORDS = 3.0
+"""Seconds that a rank which has failed gets to print its error."""
+
+_COUNT_CARDS = "import torch; print(torch.accelerator.device_count())"
+
+
+def check_processes(asked: int | None) -> None:
+    """Raise an InputError for more ranks than a host may have."""
+    if asked and asked > MAX_PROCESSES:
+        raise InputError(f"--processes {asked}: a machine starts at most {MAX_PROCESSES} ranks")
+
+
+def count_processes(asked: int | None) -> int:
+    """As many as were asked for, or else one for each card, or one without any."""
+    if asked or not _torch_has_cards():
+        return asked or 1
+    # In a process of its own: the launcher would otherwise hold torch's memory for the whole run.
+    answer = subprocess.run(
+        [sys.executable, "-P", "-c", _COUNT_CARDS], capture_output=True, text=True, check=False
+    ).stdout.split()
+    return min(MAX_PROCESSES, int(answer[-1]) or 1) if answer and answer[-1].isdecimal() else 1
+
+
+def _torch_has_cards() -> bool:
+    """False for a build for the processor alone, as its file version.py shows."""
+    spec = importlib.util.find_spec("torch")
+    try:
+        text = Path(spec.origin or "").with_name("version.py").read_text("utf-8") if spec else ""
+    except OSError:
+        return True
+    return bool(re.search(r"^(cuda|hip|xpu)\b.*= *['\"]", text, re.M))
+
+
+def lasting(silence: float) -> float:
+    """The seconds for which connections must outlast a silence.
+
+    TCP doubles its pauses between attempts, so it may notice only after twice the time that a link
+    is back. The launchers decide when a run ends.
+    """
+    return 2 * silence + 30
+
+
+@dataclass(frozen=True, kw_only=True)
+class Placement:
+    """What the ranks of this host are started with.
+
+    Args:
+        start: the hosts of the run, and which of them this one is.
+        command: the program and its arguments, after any options for this host alone.
+        folder: where the ranks run.
+        keys: the invitation's secret.
+        store_port: the port of loopback that leads to torch's store.
+        address: this host's address on the way to the others, or an interface that the user named.
+        ports: where the ranks listen; None leaves that to the system.
+        first_address: the address at which a joiner has reached the first host.
+    """
+
+    start: Start
+    command: Sequence[str]
+    folder: Path
+    keys: Keys
+    store_port: int
+    address: str
+    ports: range | None
+    first_address: str = ""
+
+    def variables(self, local_rank: int) -> dict[str, str]:
+        """The whole environment of a rank."""
+        start, run = self.start, self.keys.sign("run")[:16]
+        processes, size = start.processes[start.host], sum(start.processes)
+        rank = sum(start.processes[: start.host]) + local_rank
+        defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": 1, "PYTHONUNBUFFERED": 1}
+        if processes > 1:
+            defaults["OMP_NUM_THREADS"] = max(1, num_cores() // processes)
+        own = {
+            "RANK": rank,
+            "LOCAL_RANK": local_rank,
+            "WORLD_SIZE": size,
+            "LOCAL_WORLD_SIZE": processes,
+            "GROUP_RANK": start.host,
+            "GROUP_WORLD_SIZE": len(start.processes),
+            "ROLE_NAME": "default",
+            "ROLE_RANK": rank,
+            "ROLE_WORLD_SIZE": size,
+            "MASTER_ADDR": LOOPBACK,
+            "MASTER_PORT": self.store_port,
+            "TORCHELASTIC_RUN_ID": run,
+            "TORCHELASTIC_RESTART_COUNT": 0,
+            "TORCHELASTIC_MAX_RESTARTS": 0,
+            "TORCHELASTIC_USE_AGENT_STORE": True,
+            TOKEN: self.keys.sign("ranks"),
+            "THINWIRE_HOSTS": 1,
+            "THINWIRE_HOST_ID": f"{run}/{start.host}",
+            "THINWIRE_HOST_NAME": start.names[start.host],
+            "THINWIRE_INTERFACE": self.address,
+            "THINWIRE_FIRST_ADDRESS": self.first_address,
+            "THINWIRE_PORTS": f"{self.ports[0]}-{self.ports[-1]}" if self.ports else "",
+            "THINWIRE_SILENCE": lasting(start.silence),
+        }
+        inherited = {name: value for name, value in os.environ.items() if name != TOKEN_FILE}
+        return {name: str(value) for name, value in (defaults | inherited | own).items()}
+
+
+class Ranks:
+    """Starts the ranks in a `with`, whose end leaves none of them and nothing that they started."""
+
+    def __init__(self, placement: Placement):
+        self._placement = placement
+        self._trees: list[ProcessTree] = []
+
+    def __enter__(self) -> Self:
+        placement, start = self._placement, self._placement.start
+        self._errors = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
+        command = [sys.executable, "-m", "thinwire", "run", *start.options, *placement.command]
+        try:
+            for index in range(start.processes[start.host]):
+                variables = placement.variables(index) | {ERROR_FILE: str(self._error_file(index))}
+                self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            for index, tree in enumerate(self._trees):
+                if self._error_file(index).exists():
+                    tree.wait(_LAST_WORDS)
+                    break
+        finally:
+            end_trees(self._trees)
+            self._errors.cleanup()
+
+    @property
+    def done(self) -> bool:
+        """Whether all have ended well."""
+        return all(tree.process.poll() == 0 for tree in self._trees)
+
+    def failure(self) -> tuple[str, int] | None:
+        """What has gone wrong, and the exit code for it; None while nothing has."""
+        start = self._placement.start
+        for index, tree in enumerate(self._trees):
+            code, file = tree.process.poll(), self._error_file(index)
+            rank = f"rank {sum(start.processes[: start.host]) + index} on {start.names[start.host]}"
+            if failure := read_failure(file):
+                return f"{rank} failed: {failure[0]}", failure[1]
+            if code:
+                return f"{rank} {describe_exit(code)}", code if 0 < code < 126 else 1
+        return None
+
+    def _error_file(self, index: int) -> Path:
+        return Path(self._errors.name, str(index))

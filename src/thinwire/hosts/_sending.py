@@ -1,0 +1,106 @@
+"""The first host's side of handing out the files."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+from thinwire._base.printing import printable
+from thinwire._base.system.names import unstorable
+from thinwire._version import __version__
+from thinwire.hosts._bundle import Bundle
+from thinwire.hosts._channel import PIECE, Channel, EndedError
+from thinwire.hosts._listing import listing, total
+from thinwire.hosts._messages import File, Hello, Offer, Wanted
+
+ANSWER = 3600.0
+"""Seconds that a joiner has to read the list, to answer, and to look at what it already has."""
+
+
+def host_name(given: str | None = None) -> str:
+    """A host's name for messages: one short printable line. By default this machine's."""
+    name = socket.gethostname().partition(".")[0] if given is None else given
+    return printable(name, lines=False).strip()[:40] or "host"
+
+
+def announcement(bundle: Bundle) -> list[str]:
+    """The lines that tell the first host's user what leaves this machine."""
+    head = f"each machine that joins gets {total(bundle.files)}:"
+    return [*([head, *listing(bundle.files)] if bundle.files else []), *bundle.remarks]
+
+
+def greet(channel: Channel, own: str) -> Hello:
+    """Learn who has come. Raises an `EndedError` for another version of thinwire."""
+    hello = channel.receive(Hello)
+    channel.peer = host_name(hello.name)
+    if hello.version != __version__:
+        raise EndedError(
+            f"{channel.peer} has thinwire {printable(hello.version, lines=False)}, and {own} has "
+            f"{__version__}. Install the same version on both"
+        )
+    return hello
+
+
+def hand_out(
+    channel: Channel, hello: Hello, bundle: Bundle, own: str, say: Callable[[str], None]
+) -> None:
+    """Offer the files, and send those that the joiner lacks. Blocks.
+
+    Raises:
+        EndedError: the joiner can't store them, declines, or is gone.
+    """
+    files = [] if hello.has_script else bundle.files
+    if not (hello.has_script or bundle.command):
+        raise EndedError(
+            f"{own} sends no files. Name your own copy of the script: thinwire join INVITATION "
+            "SCRIPT ARGS"
+        )
+    if hello.system == "Windows" and (problems := unstorable(file.name for file in files)):
+        name, problem = next(iter(problems.items()))
+        more = f", nor {len(problems) - 1} more" if len(problems) > 1 else ""
+        raise EndedError(
+            f"{channel.peer} runs Windows, which can't store {name!r} ({problem}){more}. Rename "
+            f"that on {own}, and start the run again"
+        )
+    command = [] if hello.has_script else bundle.command
+    channel.send(
+        Offer(host=own, project=_project(), command=command, files=files, packages=bundle.packages)
+    )
+    wanted = channel.receive(Wanted, ANSWER)
+    if wanted.warning:
+        say(wanted.warning)
+    if any(index >= len(files) for index in wanted.files):
+        raise EndedError(f"{channel.peer} asks for a file that was not offered")
+    if wanted.files:
+        say(f"sending {total([files[index] for index in wanted.files])} to {channel.peer}")
+    for index in wanted.files:
+        _send_file(channel, files[index], bundle.sources[index])
+
+
+def _send_file(channel: Channel, file: File, source: Path | bytes) -> None:
+    """Exactly the announced number of bytes go. If the file has changed, its digest shows it."""
+    if isinstance(source, bytes):
+        channel.write(source)
+        return
+    left = file.size
+    try:
+        with source.open("rb") as stream:
+            while left and (piece := stream.read(min(left, PIECE))):
+                channel.write(piece)
+                left -= len(piece)
+    except OSError:
+        pass
+    while left:
+        channel.write(bytes(size := min(left, PIECE)))
+        left -= size
+
+
+def _project() -> str:
+    """The working folder's name, and a mark that tells it from others of that name."""
+    folder = Path.cwd()
+    mark = hashlib.sha256(os.fsencode(f"{socket.gethostname()} {folder}")).hexdigest()[:6]
+    return f"{re.sub(r'[^A-Za-z0-9_]+', '-', folder.name).strip('-')[:30] or 'run'}-{mark}"

@@ -1,0 +1,152 @@
+"""While the ranks train: signs of life between the launchers, and one end for all hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+
+from thinwire._base.interrupts import handling
+from thinwire._base.observing import LastingStream
+from thinwire._base.printing import printable
+from thinwire._base.system.signals import unignored_endings
+from thinwire.errors import ThinwireError
+from thinwire.hosts._channel import Channel, EndedError
+from thinwire.hosts._listing import counted
+from thinwire.hosts._messages import Alive, Done, Note, Start
+from thinwire.hosts._ranks import Ranks
+
+NOTICE = 10.0
+"""Seconds of silence after which the user is told."""
+
+TRUST = (
+    "the training's traffic is not encrypted, and each machine trusts the others with running "
+    "code: use a trusted network or a VPN"
+)
+
+_TURN = 0.05
+_SIGN_EVERY = 1.0
+
+
+def say(text: str) -> None:
+    """Print lines of the launcher. They may quote another machine, or a file's name."""
+    LastingStream().write(f"{printable(text)}\n")
+
+
+def describe_start(start: Start) -> str:
+    """The line that says who takes part."""
+    hosts = zip(start.names, start.processes, strict=True)
+    return "starting " + ", ".join(f"{counted(count, 'rank')} on {name}" for name, count in hosts)
+
+
+class _Terminated(KeyboardInterrupt):
+    """A signal other than Ctrl-C has asked for the end."""
+
+
+@contextlib.contextmanager
+def telling(channels: Callable[[], Sequence[Channel]], own: str) -> Iterator[None]:
+    """Whatever ends the block early is told to the other hosts, with this host's name."""
+
+    def stop(number: int, _: FrameType | None) -> None:
+        raise _Terminated(signal.Signals(number).name)
+
+    try:
+        with handling(dict.fromkeys(unignored_endings(), stop)):
+            yield
+    except BaseException as error:
+        if isinstance(error, KeyboardInterrupt):
+            reason = f"{own} was stopped by {error if isinstance(error, _Terminated) else 'Ctrl-C'}"
+        else:
+            reason = str(error) if isinstance(error, ThinwireError) else f"{own} failed: {error!r}"
+        for channel in channels():
+            channel.end(reason)
+        raise
+
+
+class Watch:
+    """Watches this host's ranks and its connections to other launchers.
+
+    Args:
+        ranks: this host's.
+        channels: the first host's to all joiners, or a joiner's to the first host.
+        is_first: whether this is the first host.
+        silence: the seconds of silence after which the run ends.
+        say: prints a line.
+    """
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        channels: Sequence[Channel],
+        is_first: bool,
+        silence: float,
+        say: Callable[[str], None],
+    ):
+        self._ranks, self._channels, self._is_first = ranks, channels, is_first
+        self._silence, self._say = silence, say
+        self._running = list(channels)
+        self._silent: dict[Channel, float] = {}
+
+    def run(self) -> None:
+        """Return when the ranks of all hosts have ended well. Otherwise raise an `EndedError`."""
+        signed, reported = 0.0, False
+        for channel in self._channels:
+            channel.heard = time.monotonic()
+        while self._running or not self._ranks.done:
+            for channel in self._channels:
+                self._listen(channel)
+            self._check_ranks()
+            if not self._is_first and not reported and self._ranks.done:
+                self._channels[0].send(Done())
+                reported = True
+            if time.monotonic() - signed > _SIGN_EVERY:
+                signed = time.monotonic()
+                self._send_all(Alive())
+            time.sleep(_TURN)
+        if self._is_first:
+            self._send_all(Done())
+
+    def _check_ranks(self) -> None:
+        if failure := self._ranks.failure():
+            error = EndedError(failure[0])
+            error.exit_code = failure[1]
+            raise error
+
+    def _listen(self, channel: Channel) -> None:
+        while (message := channel.poll()) is not None:
+            if isinstance(message, Note):
+                self._say(message.text)
+            elif isinstance(message, Done) and channel in self._running:
+                self._running.remove(channel)
+                if not self._is_first:
+                    return
+        silent = time.monotonic() - channel.heard
+        if silent > self._silence:
+            raise EndedError(
+                f"{channel.peer} has been silent for {self._silence:g} s: its link is down, or it "
+                "sleeps. --silence on the first host allows more"
+            )
+        if silent > NOTICE and channel not in self._silent:
+            self._silent[channel] = channel.heard
+            self._notify(
+                f"{channel.peer} has been silent for {NOTICE:g} s. The run goes on if it is back "
+                f"within {self._silence - NOTICE:g} s"
+            )
+        elif silent < NOTICE and channel in self._silent:
+            self._notify(
+                f"{channel.peer} is back after {channel.heard - self._silent.pop(channel):.0f} s",
+                channel,
+            )
+
+    def _notify(self, text: str, concerned: Channel | None = None) -> None:
+        self._say(text)
+        for channel in self._channels if self._is_first else ():
+            if channel is not concerned and channel not in self._silent:
+                channel.send(Note(text=text))
+
+    def _send_all(self, message: Alive | Done) -> None:
+        for channel in self._channels:
+            with contextlib.suppress(EndedError):  # `_listen` finds that, and the reason
+                channel.send(message)

@@ -1,0 +1,174 @@
+"""The start of a connection that an invitation opens.
+
+Both sides send a greeting, by which a server tells an invited caller from a worker with a key file.
+TLS follows, and the caller compares the certificate with the invitation's fingerprint before it
+sends anything else. Then both prove the secret by `thinwire.wire.handshake`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import socket
+import ssl
+import threading
+import time
+from enum import IntEnum
+
+from thinwire._base.system.signals import interruptible
+from thinwire.errors import RendezvousError
+from thinwire.serve.address import Address
+from thinwire.serve.invitation import Invitation, fingerprint_of
+from thinwire.wire.handshake import admit, prove
+from thinwire.wire.keys import Keys
+
+GREETING = b"\x01thinwire invitation\n"
+
+_MAX_SKIPPED = 512
+"""Bytes before the greeting. A server speaks first, before it knows who calls."""
+
+_STAGGER = 0.3
+"""Seconds by which each address of an invitation is tried before the next."""
+
+
+class Purpose(IntEnum):
+    """Why a caller has come."""
+
+    FILES = 0
+    STORE = 1
+    WORK = 2
+    SIGN_OF_LIFE = 3
+    """The caller adds the number of its host."""
+
+
+class WrongHostError(RendezvousError):
+    """What answers at an address isn't the invitation's host, or refuses the secret."""
+
+
+class Inviter:
+    """The listening side.
+
+    Args:
+        keys: the secret, the certificate and its private key.
+    """
+
+    def __init__(self, keys: Keys):
+        tls = keys.server_tls()
+        assert tls is not None
+        self._keys, self._tls = keys, tls
+
+    def accept(self, sock: socket.socket, timeout: float) -> tuple[ssl.SSLSocket, int] | None:
+        """The encrypted connection and its `Purpose`; None for a caller without the invitation."""
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if not _await_greeting(sock, timeout, skipped=0):
+                return None
+            sock.sendall(GREETING)
+            encrypted = self._tls.wrap_socket(sock, server_side=True)
+            if (purpose := admit(encrypted, GREETING, timeout, self._keys)) is not None:
+                return encrypted, purpose
+        return None
+
+
+def call(invitation: Invitation, address: str, purpose: int, timeout: float) -> ssl.SSLSocket:
+    """Connect to the invitation's host at one of its addresses. Blocks.
+
+    Raises:
+        OSError: nothing answers there.
+        WrongHostError: what answers is another host, or doesn't accept the secret.
+    """
+    sock = _open(invitation, address, timeout)
+    _prove(sock, invitation, purpose, timeout)
+    return sock
+
+
+def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl.SSLSocket, str]:
+    """Try all addresses of an invitation. Returns the connection, and the address that led there.
+
+    Raises:
+        OSError: nothing answers; the message has the reason for each address.
+        WrongHostError: as for `call`.
+    """
+    outcomes: queue.Queue[tuple[str, ssl.SSLSocket | Exception]] = queue.Queue()
+    chosen = threading.Lock()
+
+    def attempt(address: str, delay: float) -> None:
+        time.sleep(delay)
+        try:
+            if not chosen.locked():
+                sock = _open(invitation, address, timeout)
+                outcomes.put((address, sock)) if chosen.acquire(blocking=False) else sock.close()
+        except (OSError, WrongHostError) as error:
+            outcomes.put((address, error))
+
+    for index, address in enumerate(invitation.addresses):
+        threading.Thread(target=attempt, args=(address, index * _STAGGER), daemon=True).start()
+    errors: list[tuple[str, Exception]] = []
+    while len(errors) < len(invitation.addresses):
+        with contextlib.suppress(queue.Empty):
+            address, outcome = outcomes.get(timeout=interruptible(None))
+            if isinstance(outcome, ssl.SSLSocket):
+                _prove(outcome, invitation, purpose, timeout)
+                return outcome, address
+            errors.append((address, outcome))
+    reasons = "; ".join(
+        f"{Address(address, invitation.port)}: {_reason(error)}" for address, error in errors
+    )
+    if any(isinstance(error, WrongHostError) for _, error in errors):
+        raise WrongHostError(
+            f"the invitation's host was not found ({reasons}). Each `thinwire run` prints a new "
+            "invitation: use the latest one"
+        )
+    # The other addresses may be those of virtual networks, which this machine has as well.
+    refused = isinstance(dict(errors)[invitation.addresses[0]], ConnectionRefusedError)
+    raise (ConnectionRefusedError if refused else OSError)(reasons)
+
+
+def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.minimum_version = ssl.TLSVersion.TLSv1_3
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the fingerprint decides
+    with socket.create_connection((address, invitation.port), timeout) as plain:
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        plain.sendall(GREETING)
+        if not _await_greeting(plain, timeout, _MAX_SKIPPED):
+            raise WrongHostError("another program listens there")
+        sock = tls.wrap_socket(plain)
+    if fingerprint_of(sock.getpeercert(binary_form=True) or b"") != invitation.fingerprint:
+        sock.close()
+        raise WrongHostError("the host there has another certificate")
+    return sock
+
+
+def _prove(sock: ssl.SSLSocket, invitation: Invitation, purpose: int, timeout: float) -> None:
+    try:
+        prove(sock, GREETING, purpose, timeout, invitation.keys)
+    except OSError as error:
+        sock.close()
+        if isinstance(error, TimeoutError):
+            raise
+        raise WrongHostError(
+            "the host does not accept the invitation's secret; copy the invitation again"
+        ) from None
+
+
+def _await_greeting(sock: socket.socket, timeout: float, skipped: int) -> bool:
+    """Read up to the end of the greeting, and no further. False if other bytes come."""
+    until, received = time.monotonic() + timeout, b""
+    while not received.endswith(GREETING):
+        if len(received) >= skipped + len(GREETING):
+            return False
+        sock.settimeout(max(0.001, until - time.monotonic()))
+        if not (byte := sock.recv(1)):
+            if received:
+                return False
+            raise ConnectionResetError("the connection was closed")
+        received += byte
+    sock.settimeout(timeout)
+    return True
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "no answer"
+    return getattr(error, "strerror", None) or str(error)
