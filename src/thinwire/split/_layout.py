@@ -84,7 +84,7 @@ def layout_of(model: Any) -> Layout:
             seen = lambda *_, n=name: places[n].add(min(len(returns), len(layers) - 1))  # noqa: E731
             for each in module.modules():
                 hooks.enter_context(each.register_forward_pre_hook(seen))
-        model(**batch_of(5))
+        model(**batch_of(model, 5))
     if entered != list(range(len(layers))):
         raise InputError(
             f"{type(model).__name__} can't be split: its layers {path} don't each run once in turn"

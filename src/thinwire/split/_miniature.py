@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import re
 from collections.abc import Iterator
@@ -12,48 +13,87 @@ import torch
 from thinwire._base.observing import one_line
 from thinwire.errors import InputError
 
-_VOCABULARY, _INNER, _EXPERTS, _WINDOW = 128, 32, 8, 4
-_MAX_PARAMS = 200e6
+_VOCABULARY, _INNER, _EXPERTS, _WINDOW, _WIDTH = 128, 32, 8, 4, 64
+_MAX_PARAMS = 60e6
+"""The proof holds 12 bytes for each: the weight, and its gradients whole and split."""
 
-_WIDTHS = re.compile(r"hidden_size|n_embd|d_model|embed_dim|word_embed_proj_dim")
-_HEADS = re.compile(r"(.*_)?heads?(_kv)?")
-_INNERS = re.compile(r".*intermediate_size.*|.*ffn_(dim|hidden_size)|n_inner|d_ff|dff")
+_WIDTHS = re.compile(
+    r"(attention_|backbone_)?hidden_size(_global)?|n_embd|d_model|word_embed_proj_dim|lru_width"
+    r"|(ple_)?(emb|embed|embedding)_dim|(input_|output_)?embedding_size|mamba_d_ssm"
+)
+_SSM_HEADS = re.compile(r"mamba_(n|num)_(heads|groups)|n_groups")
+"""These counts follow the width, because their heads together span it."""
+_HEADS = re.compile(r"(.*_)?heads(_kv|_per_layer)?|n_head|num_query_groups|o_groups")
+_INNERS = re.compile(
+    r".*intermediate_size.*|.*ffn_(dim|hidden_size)|[nd]_inner|d_?ff|dim_ff|feed_forward_size"
+    r"|.*(lora_|_low|adapter_|laurel_)rank|.*(d_state|state_size)|hidden_size_per_layer_input"
+)
 _NUM_EXPERTS = re.compile(r"(n|num|moe_num)_(local_|routed_)?experts")
-_WINDOWS = re.compile(r"sliding_window|window_size|attention_chunk_size")
+_CHOSEN_EXPERTS = re.compile(r"num_experts_per_tok(en)?|moe_(top)?k|top_k_experts")
+_WINDOWS = re.compile(r"sliding_window(_size)?|window_size|(attention_|mamba_)?chunk_size")
+_POSITIONS = re.compile(r"max_position_embeddings|n_positions|n_ctx|max_seq_len")
+_MAX_POSITIONS = 256
+_DEPTHS = re.compile(r"(conf_)?num_(hidden_layers|blocks|global_layers)|depth|encoder_layers")
+_NO_MEMORY = re.compile(r"out of memory|can't allocate memory|not enough memory|bad_alloc", re.I)
 
 
-def miniature_of(cls: Any, config: Any) -> Any:
-    """The narrowest form of the model that runs, in float32 on the CPU and in eval mode.
+def miniature_of(cls: Any, config: Any, card: torch.device | None = None) -> Any:
+    """The narrowest form of the model that runs, in float32 and in eval mode.
 
     It draws from the global random generator.
 
+    Args:
+        cls: the model's class.
+        config: the model's full-size config.
+        card: where to run it if it doesn't run on the CPU, as with kernels that need a card.
+
     Raises:
-        InputError: there is none.
+        InputError: there is none, or there is no memory for it.
     """
-    reason = "it would be too large"
-    for narrow in _narrower(config):
-        try:
-            with torch.device("meta"):
-                if _built(cls, narrow).num_parameters() > _MAX_PARAMS:
-                    continue
-            with torch.device("cpu"):
-                model = _built(cls, narrow)
-            with torch.no_grad():
-                for param in model.parameters():  # a weight that starts at 0 would hide its path
-                    param.add_(torch.randn_like(param), alpha=0.02)
-                model(**batch_of(5))
-            return model
-        except Exception as error:  # a config that doesn't add up may raise anything
-            reason = one_line(error)
+    reason = ""
+    for device in dict.fromkeys([torch.device("cpu"), card or torch.device("cpu")]):
+        for narrow in _narrower(config):
+            try:
+                with torch.device("meta"):
+                    if _built(cls, narrow).num_parameters() > _MAX_PARAMS:
+                        break
+                with torch.device("cpu"):
+                    model = _built(cls, narrow).to(device)
+                with torch.no_grad():
+                    for param in model.parameters():  # a weight of 0 would hide its path
+                        param.add_(torch.randn_like(param), alpha=0.02)
+                    model(**batch_of(model, 5))
+                return model
+            except Exception as error:  # a config that doesn't add up may raise anything
+                check_memory(error)
+                reason, model = one_line(error), None
     raise InputError(
         f"{cls.__name__} can't be split: thinwire tries a split on a miniature of the model first, "
-        f"and can't build one from this config ({reason})"
+        f"and can't build one from this config ({reason or 'it would be too large'})"
     )
 
 
-def batch_of(length: int) -> dict[str, Any]:
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether an allocation has failed, in main memory or on a card."""
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    return isinstance(error, RuntimeError) and bool(_NO_MEMORY.search(str(error)))
+
+
+def check_memory(error: Exception) -> None:
+    """Raise an InputError if this error of a miniature is a lack of memory."""
+    if is_out_of_memory(error):
+        raise InputError(
+            "this rank ran out of memory while it tried the split on a miniature of the model, "
+            f"which takes up to 1 GB ({one_line(error)}). Free some memory, or pass proof=False"
+        ) from error
+
+
+def batch_of(miniature: Any, length: int) -> dict[str, Any]:
     """Two random samples for a miniature, one of them padded."""
-    ids = torch.randint(4, _VOCABULARY // 2, (2, length), device="cpu")
+    vocabulary = min(miniature.config.get_text_config().vocab_size, _VOCABULARY // 2)
+    first = min(4, vocabulary // 2)  # the first tokens are often special
+    ids = torch.randint(first, vocabulary, (2, length), device="cpu").to(miniature.device)
     mask = torch.ones_like(ids)
     mask[0, -2:] = 0
     labels = ids.masked_fill(mask == 0, -100)
@@ -65,48 +105,72 @@ def _built(cls: Any, config: Any) -> Any:
 
 
 def _narrower(config: Any) -> Iterator[Any]:
-    """The config with fewer heads, then with all. Heads keep their size: rotary tables fit that."""
-    for heads in (2, 4, None):
-        narrow = copy.deepcopy(config)
-        try:
-            _shrink(narrow, heads)
-        except Exception:  # configs check what is assigned to them, each in its own way
-            continue
-        yield narrow
+    """Narrow copies of a config, the smallest first. The first has a width of its own. In the
+    others the width shrinks with the number of heads, as some models demand."""
+    for heads, width in ((2, _WIDTH), (2, None), (4, None), (8, None), (None, None)):
+        with contextlib.suppress(AttributeError, TypeError, ValueError):  # configs check themselves
+            narrow = copy.deepcopy(config)
+            _shrink(narrow, heads, width, narrow.get_text_config())
+            yield narrow
 
 
-def _shrink(config: Any, heads: int | None) -> None:
+def _shrink(config: Any, heads: int | None, width: int | None, text_config: Any) -> None:
     from transformers import PreTrainedConfig
 
     values = vars(config)
     values.pop("quantization_config", None)
     config._attn_implementation = "eager"  # other kernels may need a card
-    all_heads = getattr(config, "num_attention_heads", None)
-    share = min(1.0, heads / all_heads) if heads and isinstance(all_heads, int) else 1.0
-    experts = [v for key, v in values.items() if _NUM_EXPERTS.fullmatch(key) and type(v) is int]
-    chosen = getattr(config, "num_experts_per_tok", None)
-    groups = getattr(config, "n_group", None) or 1
-    enough = max(_EXPERTS, 2 * groups, 2 * chosen if isinstance(chosen, int) else 0)
+
+    def largest(pattern: re.Pattern[str]) -> int:
+        numbers = [v for key, v in values.items() if pattern.fullmatch(key) and type(v) is int]
+        return max(numbers, default=0)
+
+    all_heads = _number(config, "num_attention_heads") or largest(_HEADS)
+    all_width = _number(config, "hidden_size") or largest(_WIDTHS) or 1
+    head_share = min(1.0, heads / all_heads) if heads and all_heads else 1.0
+    width_share = min(1.0, width / all_width) if width else head_share
+    groups = _number(config, "n_group") or _number(config, "num_expert_group")
+    enough_experts = max(_EXPERTS, 2 * groups, 2 * largest(_CHOSEN_EXPERTS))
+    children = [value for value in values.values() if isinstance(value, PreTrainedConfig)]
+    is_tower = config is not text_config and text_config not in children
 
     def smaller(key: str, value: int) -> int:
-        if "vocab_size" in key:
+        if re.search(r"vocab(_size|$)", key):
             return min(value, _VOCABULARY)
         if re.search(r"token_(id|index)$", key):
             return value if value < _VOCABULARY else _VOCABULARY - 1 - value % (_VOCABULARY // 2)
-        if _WIDTHS.fullmatch(key) or _HEADS.fullmatch(key):
-            return max(min(value, 1), round(value * share))
-        if _INNERS.fullmatch(key) or key.endswith("lora_rank"):
-            return min(value, _INNER)
-        if _NUM_EXPERTS.fullmatch(key):
-            return min(value, enough)
-        return min(value, _WINDOW) if _WINDOWS.fullmatch(key) else value
+        for pattern, share in (
+            (_WIDTHS, width_share),
+            (_SSM_HEADS, width_share),
+            (_HEADS, head_share),
+        ):
+            if pattern.fullmatch(key):
+                return max(min(value, 1), round(value * share))
+        if is_tower and _DEPTHS.fullmatch(key):  # text never runs through images' or sounds' layers
+            return min(value, 1)
+        limits = {
+            _INNERS: _INNER,
+            _NUM_EXPERTS: enough_experts,
+            _WINDOWS: _WINDOW,
+            _POSITIONS: _MAX_POSITIONS,
+        }
+        return min([value, *(limit for pattern, limit in limits.items() if pattern.fullmatch(key))])
 
-    for key, value in list(values.items()):
-        if isinstance(value, PreTrainedConfig):
-            _shrink(value, heads)
-        elif type(value) is int:
-            values[key] = smaller(key, value)
-        elif isinstance(value, list) and all(type(each) is int for each in value):
-            values[key] = [smaller(key, each) for each in value]
-    if experts and "output_router_logits" in values:  # a trainer may ask for the routers' loss
+    def shrunk(key: str, value: Any) -> Any:
+        if isinstance(value, list):
+            return [shrunk(key, item) for item in value]
+        return smaller(key, value) if type(value) is int else value
+
+    for child in children:
+        _shrink(child, heads, width, text_config)
+    per_layer = getattr(values.get("_heterogeneity_spec"), "per_layer_overrides", {})
+    for settings in (values, *per_layer.values()):
+        settings |= {key: shrunk(key, value) for key, value in settings.items()}
+    # A trainer may ask for the routers' loss.
+    if largest(_NUM_EXPERTS) and "output_router_logits" in values:
         values["output_router_logits"] = True
+
+
+def _number(config: Any, name: str) -> int:
+    value = vars(config).get(config.attribute_map.get(name, name))
+    return value if type(value) is int else 0

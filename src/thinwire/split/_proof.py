@@ -17,7 +17,7 @@ from thinwire._base.observing import one_line
 from thinwire.errors import InputError
 from thinwire.split._channel import Channel
 from thinwire.split._layout import Layout
-from thinwire.split._miniature import batch_of
+from thinwire.split._miniature import batch_of, check_memory
 from thinwire.split._stage import Sent, Stage, stage_backward
 from thinwire.wire import Arrival, Comm, Packet, Tag
 
@@ -47,22 +47,25 @@ def prove(miniature: Any, layout: Layout, cuts: Sequence[int]) -> None:
     Raises:
         InputError: they differ; names the model, the cuts and the weight.
     """
-    batch = batch_of(9)
+    batch = batch_of(miniature, 9)
     refusal = (
         f"{type(miniature).__name__} can't be split before layer {', '.join(map(str, cuts))}: "
     )
     try:
         with torch.enable_grad(), stage_backward():
-            loss, grads = _split_pass(miniature, layout, cuts, batch)
+            parts = [_without(miniature, layout.absent(s, cuts)) for s in range(len(cuts) + 1)]
+            loss, grads = split_pass(parts, layout, cuts, batch)
             whole = miniature(**batch).loss
             whole.backward()
     except Exception as error:  # a layer that misses what another one leaves may raise anything
+        check_memory(error)
         raise InputError(f"{refusal}a split miniature of it fails ({one_line(error)})") from error
     floor = 1e-3 * max(p.grad.abs().max() for p in miniature.parameters() if p.grad is not None)
+    zero = torch.zeros_like(loss)
     pairs = {"the loss": (whole.detach(), loss)}
     for name, param in miniature.named_parameters():
-        right = torch.zeros_like(param) if param.grad is None else param.grad
-        pairs[f"the gradient of {name}"] = right, grads.get(name, torch.zeros_like(param))
+        right = zero if param.grad is None else param.grad
+        pairs[f"the gradient of {name}"] = right, grads.get(name, zero)
     miniature.zero_grad()
     for what, (right, found) in pairs.items():
         if not (found - right).abs().max() <= _TOLERANCE * max(right.abs().max(), floor):
@@ -72,15 +75,15 @@ def prove(miniature: Any, layout: Layout, cuts: Sequence[int]) -> None:
             )
 
 
-def _split_pass(
-    miniature: Any, layout: Layout, cuts: Sequence[int], batch: dict[str, Any]
+def split_pass(
+    parts: Sequence[Any], layout: Layout, cuts: Sequence[int], batch: dict[str, Any]
 ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    size, queues = len(cuts) + 1, defaultdict(deque)
+    """Run a batch through each stage's model, in this process. Return the loss and gradients."""
+    size, queues = len(parts), defaultdict(deque)
     stages: list[Stage] = []
-    for index in range(size):
-        model = _without(miniature, layout.absent(index, cuts))
+    for index, model in enumerate(parts):
         channel = Channel(cast(Comm, _Queues(size - 1 - index, size, queues)))
-        stages.append(Stage(model, layout, cuts, channel, torch.device("cpu")))
+        stages.append(Stage(model, layout, cuts, channel, batch["input_ids"].device))
     loss = torch.zeros(())
     for stage in stages:
         stage.stub_remote_modules()
@@ -95,7 +98,7 @@ def _split_pass(
         stage.drain()
         for name, param in stage.model.named_parameters():
             if param.grad is not None:  # tied weights are added up, as in a run
-                grads[name] = grads.get(name, 0) + param.grad
+                grads[name] = grads[name] + param.grad if name in grads else param.grad
     return loss.detach(), grads
 
 
