@@ -124,7 +124,7 @@ class _SplitTrainer:
         self._unanswered = 0
         for name in (
             *("train", "training_step", "compute_loss", "log", "_get_dataloader"),
-            *("evaluation_loop", "prediction_step", "_save", "_save_checkpoint"),
+            *("evaluation_loop", "prediction_step", "save_model", "_save", "_save_checkpoint"),
             *("_save_optimizer_and_scheduler", "_load_from_checkpoint", "_load_best_model"),
             *("_load_optimizer_and_scheduler", "_finalize_training"),
         ):
@@ -216,8 +216,11 @@ class _SplitTrainer:
     def _save(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self._channel.rank:
             follow(self._split, "save_pretrained")
-        else:
+            return
+        with leading(self._split, "save_pretrained"):
             plain(*args, **kwargs)
+
+    save_model = _save  # before transformers 5.23, only the rank that writes reaches `_save`
 
     def _save_checkpoint(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self._channel.rank:
