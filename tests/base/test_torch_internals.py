@@ -58,7 +58,7 @@ def test_clipping_warns_and_a_scaler_is_refused_when_their_names_are_gone(monkey
     monkeypatch.delattr(internals.CLIP)
     monkeypatch.delattr(internals.UNSCALE)
     with pytest.warns(UserWarning, match="has no torch") as warned:
-        stop = watch_gradients(Fake(body=Fake(comm=Fake(size=2))))
+        watch_gradients(loop := Fake(stops=[], body=Fake(comm=Fake(size=2))))
     try:
         assert "clipping sees only this rank's gradient" in str(warned[0].message)
         assert "_unscale_grads_" in str(warned[1].message)
@@ -66,4 +66,5 @@ def test_clipping_warns_and_a_scaler_is_refused_when_their_names_are_gone(monkey
         with pytest.raises(InputError, match="can't use a GradScaler"):
             torch.GradScaler("cpu").scale(torch.ones(1))
     finally:
-        stop()
+        for stop in loop.stops:
+            stop()

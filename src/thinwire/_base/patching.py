@@ -113,6 +113,26 @@ def substitute(target: str, value: Any, *, on: Any = None) -> Patch:
     return Patch() if owner is None else Patch(owner, name).apply(value)
 
 
+class SharedPatch:
+    """Applies `patch` to targets, each with its `around`, for as long as there are `users`."""
+
+    def __init__(self, arounds: dict[str, Callable[..., Any]]):
+        self.users: list[Any] = []
+        self._arounds, self._patches = arounds, []
+
+    def add(self, user: Any) -> Callable[[], None]:
+        """Add a user, and return how to remove it."""
+        self._patches = self._patches or [patch(*pair) for pair in self._arounds.items()]
+        self.users.append(user)
+
+        def remove() -> None:
+            self.users.remove(user)
+            while self._patches and not self.users:
+                self._patches.pop()()
+
+        return remove
+
+
 def _locate(target: str, owner: Any, needs: str = "") -> tuple[Any, str]:
     """The target's owner and attribute. The owner is None where a name may be missing, and is."""
     row, (home, _, name) = row_of(target), target.rpartition(".")

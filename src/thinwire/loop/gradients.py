@@ -12,15 +12,16 @@ handled in one of three ways:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import SharedPatch
 from thinwire._base.torch_internals import CLIP, UNSCALE, require
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._running import ended, running, running_loops
 from thinwire.loop.core._states import State
 from thinwire.loop.record._stats import Stats, together
@@ -93,28 +94,16 @@ def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
 
 # The patches of torch.
 
-_watching: list[Loop] = []
-_undo: list[Callable[[], None]] = []
 
-
-def watch_gradients(loop: Loop) -> Callable[[], None]:
-    """Tell a loop when its gradients are clipped or unscaled; returns how to stop. In a world of
-    one, only its unused layers are kept unused."""
-    if not _watching:
-        _undo.extend(patch(path, around) for path, around in _PATCHES.items())
-    _watching.append(loop)
-
-    def stop() -> None:
-        _watching.remove(loop)
-        while _undo and not _watching:
-            _undo.pop()()
-
-    return stop
+def watch_gradients(loop: Loop) -> None:
+    """Tell a loop when its gradients are clipped or unscaled, until it closes. In a world of one,
+    only its unused layers are kept unused."""
+    loop.stops += [_loops.add(loop), scalers.add(partial(_before_scaling, loop))]
 
 
 def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
     grads = tensors[0]
-    for loop in list(_watching):
+    for loop in list(_loops.users):
         grads = _grads_to_clip(loop, grads)
     return plain([grads or tensors[0], *tensors[1:]], *args, **kwargs)
 
@@ -142,17 +131,15 @@ def _grads_to_clip(loop: Loop, grads: list[torch.Tensor]) -> list[torch.Tensor]:
     return [grad for grad in grads if id(grad) not in left_out]
 
 
-def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
-    for loop in _watching:
-        if scaler.is_enabled() and loop.body.comm.size > 1:
-            require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
-            if loop.body.overlap is not None:
-                loop.body.overlap.scaled = True
-    return plain(scaler, outputs)
+def _before_scaling(loop: Loop, scaler: torch.GradScaler) -> None:
+    if scaler.is_enabled() and loop.body.comm.size > 1:
+        require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
+        if loop.body.overlap is not None:
+            loop.body.overlap.scaled = True
 
 
 def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any) -> Any:
-    loop = next((each for each in _watching if each.optimizer is optimizer), None)
+    loop = next((each for each in _loops.users if each.optimizer is optimizer), None)
     if loop is not None:
         loop.body.flat.keep_unused()
     if loop is None or loop.body.comm.size == 1:
@@ -175,7 +162,7 @@ def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: 
 
 def _step(plain: Any, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
     result = plain(scaler, optimizer, *args, **kwargs)
-    for loop in list(_watching):
+    for loop in list(_loops.users):
         if loop.optimizer is optimizer:
             _count_skipped_step(loop)
     return result
@@ -183,7 +170,7 @@ def _step(plain: Any, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: A
 
 def _update(plain: Any, *args: Any, **kwargs: Any) -> None:
     plain(*args, **kwargs)
-    for loop in list(_watching):  # a script may leave out `scaler.step` after an infinite norm
+    for loop in list(_loops.users):  # a script may leave out `scaler.step` after an infinite norm
         _count_skipped_step(loop)
 
 
@@ -195,10 +182,7 @@ def _count_skipped_step(loop: Loop) -> None:
         loop.on_step(None)
 
 
-_PATCHES: dict[str, Callable[..., Any]] = {
-    CLIP: _group,
-    UNSCALE: _unscale,
-    "torch.GradScaler.scale": _scale,
-    "torch.GradScaler.step": _step,
-    "torch.GradScaler.update": _update,
-}
+_SCALER = "torch.GradScaler"
+_loops = SharedPatch(
+    {CLIP: _group, UNSCALE: _unscale, f"{_SCALER}.step": _step, f"{_SCALER}.update": _update}
+)

@@ -5,6 +5,7 @@ This is no part of thinwire's public API. `tests/test_layers.py` keeps the other
 
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import Takeover, optimized
 from thinwire.loop.core._running import at_exit, running
@@ -84,5 +85,6 @@ __all__ = [
     "tell_epoch",
     "unwrapped",
     "watch_loads",
+    "watch_losses",
     "write_part",
 ]

@@ -267,7 +267,7 @@ def _begin(
     loop.samples = samples
     try:
         loop.begin()
-        loop.stops.append(watch_gradients(loop))
+        watch_gradients(loop)
         _start_journal(loop, wanted, name, seed, method, settings)
     except BaseException as error:
         loop.close(error)

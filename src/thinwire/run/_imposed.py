@@ -23,7 +23,7 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop import ddp_hook, keep_frozen, log
-from thinwire.loop.interface import open_hooks, optimizers_of, watch_loads
+from thinwire.loop.interface import open_hooks, optimizers_of, watch_loads, watch_losses
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import load_method
 from thinwire.run._frameworks import LIGHTNINGS
@@ -126,8 +126,7 @@ class _Hooking:
             return call(ddp, *args, **kwargs)
 
         patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
-        patch("torch.GradScaler.scale", _noting_scale)
-        patch("torch.Tensor.backward", self._logging_backward)
+        watch_losses(self._log_loss)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if not torch.is_grad_enabled() or ddp in self.hooked or ddp in self._without_optimizer:
@@ -148,11 +147,10 @@ class _Hooking:
                 if any(id(param) in held for param in ddp.parameters()):
                     self._without_optimizer.remove(ddp)
 
-    def _logging_backward(self, backward: Any, loss: Any, *args: Any, **kwargs: Any) -> None:
+    def _log_loss(self, loss: torch.Tensor) -> None:
         """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
-        backward(loss, *args, **kwargs)
-        if self._logs_loss and open_hooks and loss.numel() == 1 and not loss.is_meta:
-            log(loss=vars(loss).get("_unscaled", loss))
+        if self._logs_loss and open_hooks:
+            log(loss=loss)
 
 
 def _watch_accelerators(module: Any) -> None:
@@ -163,13 +161,6 @@ def _watch_accelerators(module: Any) -> None:
         watch_loads(accelerator)
 
     patch("accelerate.Accelerator.__init__", watched, on=module.Accelerator)
-
-
-def _noting_scale(scale: Any, scaler: Any, outputs: Any) -> Any:
-    scaled = scale(scaler, outputs)
-    if isinstance(scaled, torch.Tensor):
-        vars(scaled)["_unscaled"] = outputs.detach()
-    return scaled
 
 
 def _gathered(own: torch.Tensor) -> torch.Tensor:

@@ -43,7 +43,7 @@ from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._control import Control, LoopComm, disconnect
-from thinwire.loop.core._losses import BackwardLoss
+from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import Takeover
 from thinwire.loop.core._overlap import Overlap
@@ -162,14 +162,14 @@ class Loop:
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
-        self.stops: list[Callable[[], None]] = []
+        self.stops: list[Callable[[], object]] = []
 
         # STEP_TAKEN or CLOSED, which a restart of the program must not change; otherwise None.
         self._state: State | None = None
         self._rules = rules
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
-        self._loss: BackwardLoss | None = None
+        self._loss: torch.Tensor | None = None
         self._changes = Changes(model, optimizer)
         self._takeover = Takeover(optimizer)
         self._plan = Plan(
@@ -297,8 +297,7 @@ class Loop:
         if several or self._overlap is not None:
             self._watch_forward()
         if self.method.takes_loss:
-            self._loss = BackwardLoss()
-            self.stops.append(self._loss.stop)
+            self.stops.append(watch_losses(self._add_loss))
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -336,6 +335,11 @@ class Loop:
                 self.follow_changes()
             self.runner.advance(Request.FORWARD)
 
+    def _add_loss(self, loss: torch.Tensor) -> None:
+        """Under accumulation each pass has its share of the step's loss, so their sum is that."""
+        share = loss.float().sum()
+        self._loss = share if self._loss is None else self._loss + share.to(self._loss)
+
     def hold_gradients(self, held: bool) -> None:
         """Say whether further backward passes follow the next one before the step."""
         if self._overlap is not None:
@@ -357,8 +361,7 @@ class Loop:
             self._overlap.refuse_given("zero_grad() was called")
         follow_moves(self.flat)
         self.flat.begin_step()
-        if self._loss is not None:
-            self._loss.take()  # of a step that was skipped
+        self._loss = None  # of a step that was skipped
         self.decisions.zeroed(set_to_none)
 
     def on_step(self, closure: Any) -> Any:
@@ -430,8 +433,9 @@ class Loop:
         """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
         self.body.place = self.body.place._replace(step=self.steps + (self.stride or 0))
-        if self._loss is not None and (loss := self._loss.take()) is not None:
-            self.body.see({"loss": loss})
+        if self._loss is not None:
+            self.body.see({"loss": self._loss})
+            self._loss = None
         if self._ends is not None and not self.method.paced:
             self._ends.begin(self.steps + 1)
         self._advance_step(request)

@@ -1,46 +1,37 @@
-"""Takes the training loss from the script's backward passes, for methods that adapt to it."""
+"""Reports the script's GradScaler, and the losses on which the script calls `backward()`."""
 
 from __future__ import annotations
 
-import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import SharedPatch
 
 
-class BackwardLoss:
-    """Sums the scalars on which the script calls `backward()`, without a GradScaler's factor.
+def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+    for call in scalers.users:
+        call(scaler)
+    scaled = plain(scaler, outputs)
+    if _losses.users and isinstance(scaled, torch.Tensor):
+        vars(scaled)["_unscaled"] = outputs.detach()
+    return scaled
 
-    Under accumulation each pass has its share of the step's loss, so the sum is that loss.
-    """
 
-    def __init__(self) -> None:
-        self._sum: torch.Tensor | None = None
-        self._scaled: tuple[int, torch.Tensor] | None = None
-        self._undo = contextlib.ExitStack()
-        self._undo.callback(patch("torch.Tensor.backward", self._backward))
-        self._undo.callback(patch("torch.GradScaler.scale", self._scale))
+def _backward(plain: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+    plain(loss, *args, **kwargs)
+    for call in _losses.users if loss.numel() == 1 and not loss.is_meta else ():
+        call(vars(loss).get("_unscaled", loss).detach())
 
-    def take(self) -> torch.Tensor | None:
-        """The sum since the last call; None without a backward pass of a scalar."""
-        found, self._sum = self._sum, None
-        return found
 
-    def stop(self) -> None:
-        """Take the patches out of torch."""
-        self._undo.close()
+scalers = SharedPatch({"torch.GradScaler.scale": _scale})
+"""Its users are called with the GradScaler before it scales a loss."""
 
-    def _scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
-        scaled = plain(scaler, outputs)
-        if isinstance(outputs, torch.Tensor):
-            self._scaled = id(scaled), outputs.detach()
-        return scaled
+_losses = SharedPatch({"torch.Tensor.backward": _backward})
 
-    def _backward(self, plain: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        scaled, self._scaled = self._scaled, None
-        if loss.numel() == 1:
-            value = (scaled[1] if scaled and scaled[0] == id(loss) else loss).detach().float().sum()
-            self._sum = value if self._sum is None else self._sum + value.to(self._sum)
-        return plain(loss, *args, **kwargs)
+
+def watch_losses(call: Callable[[torch.Tensor], None]) -> Callable[[], object]:
+    """Call with each backward pass's scalar, without a GradScaler's factor; returns how to stop."""
+    stops = _losses.add(call), scalers.add(lambda _: None)
+    return lambda: [stop() for stop in stops]

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import SharedPatch
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop.core._control import AbstractGather, Control, LoopComm
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
@@ -40,8 +40,6 @@ class SameOrder(UserWarning):
     """A `DistributedSampler` is gone through again without `set_epoch`."""
 
 
-_watching: dict[int, Training] = {}
-_undo: list[Callable[[], None]] = []
 _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
     weakref.WeakKeyDictionary()
 )
@@ -59,19 +57,12 @@ def watch_samplers(training: Training) -> Callable[[], None]:
     Returns:
         How to stop; with the last loop the classes are as they were.
     """
-    key = id(training)
-    if not _watching:
-        _undo.append(patch("torch.utils.data.DistributedSampler.__iter__", _iter))
-        _undo.append(patch("torch.utils.data.DataLoader.__iter__", _loader_iter))
-    _watching[key] = training
+    remove = _trainings.add(training)
 
     def stop() -> None:
         global _last
-        _watching.pop(key, None)
-        if not _watching:
-            _last = None
-            while _undo:
-                _undo.pop()()
+        remove()
+        _last = _last if _trainings.users else None
 
     return stop
 
@@ -83,13 +74,13 @@ def last_loader() -> DataLoader[Any] | None:
 
 def _loader_iter(plain: Callable[..., Any], loader: DataLoader[Any]) -> Any:
     global _last
-    if any(training() is not None for training in _watching.values()):
+    if any(training() is not None for training in _trainings.users):
         _last = weakref.ref(loader)
     return plain(loader)
 
 
 def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterator[Any]:
-    told = [steps for training in _watching.values() if (steps := training()) is not None]
+    told = [steps for training in _trainings.users if (steps := training()) is not None]
     if told and sampler.shuffle:
         epoch, before = _seen.get(sampler, (None, 0))
         if epoch == sampler.epoch and 0 <= before < max(told):
@@ -104,6 +95,12 @@ def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterat
         elif epoch != sampler.epoch or before >= 0:
             _seen[sampler] = (sampler.epoch, max(told))
     return plain(sampler)
+
+
+_DATA = "torch.utils.data"
+_trainings = SharedPatch(
+    {f"{_DATA}.DistributedSampler.__iter__": _iter, f"{_DATA}.DataLoader.__iter__": _loader_iter}
+)
 
 
 class SameData(UserWarning):

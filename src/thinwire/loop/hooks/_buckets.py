@@ -23,7 +23,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
 from thinwire._base.fibers import inside_backward
-from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
 from thinwire.collectives import Sparse, all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets, prepare
@@ -32,6 +31,7 @@ from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
+from thinwire.loop.core._losses import scalers
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Journal, Values, VirtualSink
@@ -167,11 +167,10 @@ class DDPHook(AbstractHook):
         self._overflowed = False
         self._frozen = [param for param in self.model.parameters() if not param.requires_grad]
         if not method.exact:
-            self.undo.callback(patch("torch.GradScaler.scale", self._note_scale))
+            self.undo.callback(scalers.add(self._note_scale))
 
-    def _note_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+    def _note_scale(self, scaler: torch.GradScaler) -> None:
         self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0
-        return plain(scaler, outputs)
 
     def _settle_step(self) -> None:
         """Give the memories back what a step that was skipped has sent."""
