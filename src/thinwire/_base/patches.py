@@ -193,8 +193,24 @@ register(
         "to train, evaluate, save and resume a split model",
     ),
     Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
-    Row("peft.PeftModel", "save_pretrained", "to save the whole adapter"),
-    Row("transformers.PreTrainedModel", "_load_pretrained_model", "to load one stage's weights"),
+    Row("transformers.Trainer", "predict", "to give all ranks the predictions"),
+    Row("torch", "save", "to save the weights of all ranks"),
+    Row("safetensors.torch", "save save_file", "to save the weights of all ranks"),
+    Row("torch.distributed", "barrier", "to answer rank 0 while waiting for it"),
+    Row("peft.PeftModel", "__init__ save_pretrained", "to save the whole adapter"),
+    Row(
+        "peft.tuners.tuners_utils.BaseTuner",
+        "inject_adapter _create_and_replace merge_and_unload unload merge_adapter unmerge_adapter",
+        "to add and merge adapters on all ranks together",
+    ),
+    Row("peft.LoraModel", "add_weighted_adapter", "to keep the ranks' random states equal"),
+    Row("transformers.PreTrainedModel", "from_pretrained", "to split the model under --split"),
+    Row("transformers.TrainingArguments", "__post_init__", "to choose cuts that suit the batches"),
+    Row(
+        "transformers.PreTrainedModel",
+        "_load_pretrained_model _initialize_missing_keys",
+        "to load one stage's weights",
+    ),
     Row("transformers.modeling_utils", "get_checkpoint_shard_files", "to fetch one stage's files"),
 )
 register(

@@ -204,6 +204,11 @@ def storage_id(tensor: torch.Tensor) -> int:
     return tensor.untyped_storage()._cdata
 
 
+def without_subclasses() -> Any:
+    """A context in which torch doesn't call the `__torch_function__` of a tensor's class."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
 # Nested containers.
 
 
