@@ -1,6 +1,8 @@
 """`--method` on scripts without a line of thinwire: `thinwire run` under torchrun, and `launch`."""
 
+import html
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -9,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from thinwire.report import read_record
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -91,7 +94,7 @@ auto_measures(exchange=1.0).start()
 LOCAL = "localsgd:every=8"
 
 
-def ranks(folder, script, *words, size=2):
+def ranks(folder, script, *words, size=2, hosts=False):
     """Run `thinwire run WORDS` as the ranks of one host; returns their exit codes and output."""
     (folder / "t.py").write_text(COMMON + script)
     store = host_store("127.0.0.1")
@@ -101,6 +104,10 @@ def ranks(folder, script, *words, size=2):
     started = []
     for rank in range(size):
         own = {k: str(v) for k, v in (place | {"RANK": rank, "LOCAL_RANK": rank}).items()}
+        if hosts:
+            own |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "THINWIRE_INTERFACE": "127.0.0.1"}
+            own |= {"THINWIRE_HOST_ID": str(rank), "THINWIRE_HOST_NAME": "ab"[rank]}
+            own |= {"THINWIRE_HOSTS": "1"}
         with (folder / f"log-{rank}").open("w") as log:
             command = [sys.executable, "-m", "thinwire", "run", *words]
             options = {"cwd": folder, "env": os.environ | own, "stdout": log, "stderr": log}
@@ -212,9 +219,9 @@ def test_everything_after_a_module_is_its_own(tmp_path):
         (WRAP + "train(model.module, optimizer); print('SAVED')", "has taken 10 optimizer steps"),
         ("sys.exit(0)", "has ended without reaching a place where localsgd can act"),
         ("torch.multiprocessing.spawn(print, nprocs=2)", "starts ranks of its own"),
-        ("import subprocess; subprocess.run(['torchrun', 'a.py'])", "reach: torchrun a.py"),
+        ("import subprocess; subprocess.run(['deepspeed', 'a.py'])", "reach: deepspeed a.py"),
     ],
-    ids=["plain loop", "past the wrapper", "no training", "spawn", "torchrun"],
+    ids=["plain loop", "past the wrapper", "no training", "spawn", "deepspeed"],
 )
 def test_a_script_where_the_method_cannot_act_is_an_error(tmp_path, script, said):
     codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")
@@ -229,6 +236,94 @@ def test_a_scripts_exception_is_shown_as_its_own_and_ends_the_other_rank(tmp_pat
     assert codes == [1, 1]
     assert "broken" in (tmp_path / "log-0").read_text()
     assert 'Traceback (most recent call last):\n  File "t.py"' in (tmp_path / "log-1").read_text()
+
+
+# What the run says.
+
+TALKS_SOON = """
+from thinwire.loop.record import _progress
+_progress._FIRST_LINE = _progress._SEND = 0.0
+"""
+
+
+@pytest.mark.parametrize(
+    ("flags", "label"),
+    [(["--method", LOCAL], LOCAL), (["--method", "ssgd"], "ssgd"), ([], "auto")],
+    ids=["a loop", "buckets", "no method"],
+)
+def test_every_host_says_how_it_goes_and_whether_it_helped(tmp_path, flags, label):
+    codes, output = ranks(tmp_path, TALKS_SOON + DDP, *flags, "--out", "out", "t.py", hosts=True)
+    assert codes == [0, 0], output
+    (run,) = read_record(tmp_path / "out").runs
+    assert (run.start.label, run.start.nodes, run.end.samples) == (label, ["a", "b"], 184)
+    assert re.match(r"2 hosts trained on \S+ samples a second .* of [ab] alone", run.end.outcome)
+    assert html.escape(run.end.outcome) in (tmp_path / "out/report.html").read_text()
+    for rank, where in enumerate(["Report: out/report.html", "The report is on a, in "]):
+        lines = (tmp_path / f"log-{rank}").read_text()
+        assert "a and b have met; the link carries about" in lines
+        assert f"t.py trains with {label.replace(':', ' ')} on 2 ranks" in lines
+        assert re.search(rf"step 2; .*{'ab'[rank]} does \d+ % and waits", lines)
+        assert ("auto chose" in lines) == (label == "auto")
+        assert lines.splitlines()[-1].startswith(f"thinwire: {run.end.outcome} {where}")
+
+
+def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_line(tmp_path):
+    script = "import thinwire as tw\ntrain(*tw.distribute(net, optimizer, method='localsgd'))"
+    codes, output = ranks(tmp_path, TALKS_SOON + script, "--quiet", "t.py", hosts=True)
+    assert codes == [0, 0], output
+    lines = [line for line in output.splitlines() if line.startswith("thinwire:")]
+    assert [line.split(" on ")[0] for line in lines] == ["thinwire: 2 hosts trained"] * 2
+    (page,) = tmp_path.glob("runs/run-*/report.html")
+    assert read_record(page).runs[0].start.label == "localsgd"
+
+
+# Trainings in other processes.
+
+WRAPPERS = {
+    "a child": "subprocess.run([sys.executable, 'inner.py'], check=True)",
+    "torchrun in a shell": "os.system(f'{sys.executable} -m torch.distributed.run inner.py')",
+    "accelerate launch": "from accelerate.commands.launch import main\n"
+    "sys.argv[1:] = ['inner.py']; main()",
+}
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_a_training_that_the_program_starts_gets_the_method(tmp_path, wrapper):
+    (tmp_path / "inner.py").write_text(COMMON + DDP)
+    (tmp_path / "outer.py").write_text("import os, subprocess, sys\n" + WRAPPERS[wrapper])
+    codes, output = ranks(tmp_path, "", "--method", LOCAL, "outer.py")
+    assert codes == [0, 0], output
+    torch.testing.assert_close(torch.load(tmp_path / "saved.pt")["weight"], local_sgd(8))
+    assert output.count("Report: ") == 1
+
+
+OPENS_THEN_STARTS = """
+import subprocess, sys, torch
+def main():
+    torch.distributed.init_process_group("gloo")
+    subprocess.run([sys.executable, "inner.py"], check=True)
+if __name__ == "__main__":
+    main()
+"""
+
+
+def test_a_tools_command_may_open_a_group_before_it_starts_its_script(tmp_path):
+    (tmp_path / "inner.py").write_text(COMMON + DDP.replace("torch.distributed.init_pro", "#"))
+    (tmp_path / "tool.py").write_text(OPENS_THEN_STARTS)
+    (package := tmp_path / "tool-1.dist-info").mkdir()
+    (package / "METADATA").write_text("Name: tool\nVersion: 1\n")
+    (package / "entry_points.txt").write_text("[console_scripts]\nfine-tune = tool:main\n")
+    codes, output = ranks(tmp_path, "", "--method", LOCAL, "fine-tune", "sft", "--config", "a")
+    assert codes == [0, 0], output
+    torch.testing.assert_close(torch.load(tmp_path / "saved.pt")["weight"], local_sgd(8))
+
+
+def test_a_child_that_would_hang_at_its_parents_group_is_stopped(tmp_path):
+    (tmp_path / "inner.py").write_text(COMMON + DDP)
+    (tmp_path / "outer.py").write_text(OPENS_THEN_STARTS)
+    codes, output = ranks(tmp_path, "", "--method", LOCAL, "outer.py")
+    assert codes == [1, 1], output
+    assert "Give thinwire inner.py itself" in output
 
 
 def thinwire(folder, line):

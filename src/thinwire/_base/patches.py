@@ -166,6 +166,10 @@ register(
     Row(f"{_LIGHTNING}.Trainer", "__init__ fit", "to name the run's ranks, and add the callback"),
     Row("lightning.fabric.Fabric", "__init__", "to name the run's ranks"),
     Row("accelerate.Accelerator", "__init__", "to learn which checkpoint a script loads"),
+    Row("torch.distributed.launcher.api", "launch_agent", "to run torchrun's script as this rank"),
+    Row("accelerate.commands.launch", "simple_launcher", "to run its script as this rank"),
+    Row("subprocess", "run", "to run the script that a tool's command starts as this rank"),
+    Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child that would hang"),
     Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )

@@ -70,7 +70,7 @@ def run(
     config: ConfigOption = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="The folder for rank 0's record. Default: runs/run-DATE-TIME."),
+        typer.Option(help="The folder for the record and the report. Default: runs/run-DATE-TIME."),
     ] = None,
     interface: Annotated[
         str,
@@ -100,6 +100,10 @@ def run(
             help="Predict the step time from the cluster's description first. The report shows the "
             "prediction beside the measurement.",
         ),
+    ] = False,
+    quiet: Annotated[
+        bool,
+        typer.Option("--quiet", help="With a script, leave out thinwire's lines of progress."),
     ] = False,
     send: Annotated[
         list[str],
@@ -170,7 +174,7 @@ def run(
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise InputError(f"--{name.replace('_', '-')} has no effect without --hosts")
     if what and _is_program(what[0]):
-        return _run_program(context, what, method, interface)
+        return _run_program(context, what, method, interface, out)
     refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
     from thinwire.run.real import Running, run_here, start_processes
 
@@ -255,28 +259,35 @@ class RunCommand(TyperCommand):
 
 def _is_program(word: str) -> bool:
     """Whether a word begins a program, and is not a cluster."""
-    if word == "-m" or word.endswith(".py"):
+    from thinwire.run.program import Program
+
+    if word == "-m" or word.endswith(".py") or Program(target=word).tool is not None:
         return True
     return Path(word).is_file() and Path(word).read_bytes().startswith(b"#!")
 
 
-def _run_program(context: typer.Context, words: list[str], method: str, interface: str) -> int:
+def _run_program(
+    context: typer.Context, words: list[str], method: str, interface: str, out: Path | None
+) -> int:
     from thinwire.run.program import Program
 
     program = Program.of(words)
-    if context.get_parameter_source("method") is not ParameterSource.COMMANDLINE:
+    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
+    if not has_method and "RANK" not in os.environ:
         script = shlex.join(words[: len(words) - len(program.arguments)])
         raise InputError(
-            f"{program.target} is a script: thinwire simulate office {script} runs it on a virtual "
-            f"cluster, torchrun --nproc-per-node 4 {script} for real. To give it a method, put "
+            f"{program.target} is a script: thinwire run --hosts 2 {script} trains it on two PCs, "
+            f"and thinwire simulate office {script} on a virtual cluster. To give it a method, put "
             f"that first: torchrun --nproc-per-node 4 -m thinwire run --method auto {script}"
         )
-    refuse_others(context, ("what", "method", "interface"), "with a script, which torchrun starts")
+    allowed = ("what", "method", "interface", "out", *_FOR_ALL_RANKS)
+    refuse_others(context, allowed, "with a script, which torchrun starts")
     if interface:
         os.environ["THINWIRE_INTERFACE"] = interface
     from thinwire.run.unedited import run_with_method
 
-    return run_with_method(program, method)
+    options = {"out": out and str(out), "quiet": context.params["quiet"]}
+    return run_with_method(program, method if has_method else None, **options)
 
 
 def _one_cluster(what: list[str]) -> str:

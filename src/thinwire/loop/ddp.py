@@ -166,6 +166,7 @@ class HookSettings:
         """
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
         launch = current_launch()
+        method = method or (None if arguments else launch.default)
         chosen, passes = choose_method(*launch.method_for(method or "gtopk", arguments))
         idle = [key for key in options if key not in ("deadline", "interface")]
         as_buckets = passes == 1 and not idle

@@ -35,7 +35,8 @@ from thinwire.loop.hooks._wrappers import (
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
-from thinwire.loop.record._journal import Journal, VirtualSink
+from thinwire.loop.record._journal import Journal, Training, VirtualSink, asked, method_name
+from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
 
 __all__ = [
@@ -51,9 +52,11 @@ __all__ = [
     "Part",
     "ShardedLoader",
     "Takeover",
+    "Training",
     "VirtualSink",
     "add_forward_pre_hook",
     "alive",
+    "asked",
     "at_exit",
     "begin_loops",
     "between_rounds",
@@ -69,6 +72,7 @@ __all__ = [
     "group_rank",
     "is_complete",
     "keep_frozen",
+    "method_name",
     "open_hook",
     "open_hooks",
     "optimized",
@@ -82,6 +86,7 @@ __all__ = [
     "running",
     "schedulers_of",
     "share",
+    "start_journal",
     "tell_epoch",
     "unwrapped",
     "watch_loads",

@@ -4,6 +4,7 @@
 
     python, torchrun                  nothing is asked, and the script's arguments hold
     compare, run --method, launch     `method` takes the place of the script's method
+    run, run --hosts                  `default` is the method of a script that names none
     serve, join                       `role` takes the training over
 
 A launcher sets the context once, before the script's first line.
@@ -14,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
@@ -42,6 +43,14 @@ class Role(Protocol):
         ...
 
 
+class Ending(NamedTuple):
+    """How a training has ended: its closing line, and the folder and host of its record."""
+
+    outcome: str
+    folder: str
+    host: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class Launch:
     """What a launcher asks for.
@@ -51,12 +60,20 @@ class Launch:
         settings: of that method.
         role: takes the training over; None where the script's ranks train by themselves.
         on_start: called with the model, in its wrappers, whenever a method has begun to train it.
+        default: the method where the script names neither a method nor a setting.
+        record: the run folder. With one, every host prints its progress.
+        quiet: whether this host leaves out those lines.
+        on_end: called on the first rank of each host when such a training has ended.
     """
 
     method: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
     role: Role | None = None
     on_start: Callable[[nn.Module], None] = lambda model: None
+    default: str | None = None
+    record: str | None = None
+    quiet: bool = False
+    on_end: Callable[[Ending], None] = lambda ending: None
 
     def method_for(
         self, own: str | Method, settings: Mapping[str, Any]

@@ -221,6 +221,18 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
     return follow
 
 
+def scheduled_steps(loop: Loop) -> int:
+    """The training's length as the loop's schedulers know it; 0 if they don't."""
+    steps = 0
+    for scheduler, _ in schedulers_of([loop]):
+        if scheduler.last_epoch >= loop.steps - 2:  # it counts steps, not epochs
+            for part in (scheduler, *getattr(scheduler, "lr_lambdas", ())):
+                values = getattr(part, "keywords", None) or getattr(part, "__dict__", {})
+                for key in ("total_steps", "T_max", "num_training_steps"):
+                    steps = max(steps, int(values.get(key) or 0))
+    return steps if steps > loop.steps else 0
+
+
 def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
     """The schedulers of the loops' optimizers, without those that another one steps."""
     found = alive("torch.optim.lr_scheduler", "LRScheduler", loops[0].optimizer)

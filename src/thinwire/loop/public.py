@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import warnings
@@ -34,14 +35,16 @@ from thinwire.loop.core._steps import rules_for
 from thinwire.loop.gradients import watch_gradients
 from thinwire.loop.hooks._base import close_hooks, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
-from thinwire.loop.record._journal import Asked, Journal, VirtualSink, asked
+from thinwire.loop.pacing import scheduled_steps
+from thinwire.loop.record._journal import Asked, Training, asked
+from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._files import end_last_watch
 from thinwire.loop.shared._local_files import watch_local_files
 from thinwire.loop.shared._model import keep_one_model
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
-from thinwire.wire.virtual.remote import RemoteComm, session
+from thinwire.wire.virtual.remote import session
 
 __all__ = [
     "Distributed",
@@ -127,8 +130,8 @@ def distribute(
         optimizer: an optimizer of the model's parameters, or a list of optimizers that share no
             parameter. Frozen parameters are not exchanged until they are unfrozen.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
-            "ssgd", and "auto" under `thinwire serve`. `--method` on thinwire's command line
-            overrides it.
+            "ssgd", and "auto" under `thinwire run` and `serve`. `--method` on thinwire's command
+            line overrides it.
         name: tells several distributed models apart; it must be equal on all ranks.
         seed: the seed of the method's random choices.
         samples: the size of this rank's own data set, by which fedavg and astw weigh the ranks. By
@@ -167,7 +170,7 @@ def distribute(
         refuse_prepared(model, each)
     launch = current_launch()
     if method is None:
-        method = "ssgd" if launch.role is None else "auto"
+        method = (not settings and launch.default) or ("ssgd" if launch.role is None else "auto")
     method, settings = launch.method_for(method, settings)
     arguments = dict(
         method=method, name=name, seed=seed, clipping=clipping, non_finite=non_finite,
@@ -288,23 +291,22 @@ def _start_journal(
     settings: Mapping[str, Any],
 ) -> None:
     """Give the loop a journal if a record, TensorBoard or a progress display is wanted."""
-    comm, size = loop.comm, loop.comm.size
-    if isinstance(comm, RemoteComm):
-        if comm.rank == 0:
-            loop.keep(Journal(VirtualSink(comm), size, wanted.every))
-        return
-    if not wanted.anything:
-        return
-    # What reports are made of takes half a second to load.
-    from thinwire.loop.record._recording import RankSink, RootSink, run_line
-
-    if comm.rank:
-        sink = RankSink(wanted, comm, loop.flat)
-    else:
-        run = run_line(loop, method, settings, name, seed)
-        sink = RootSink(wanted, comm, loop, run, part=len(running) or None)
-    loop.keep(Journal(sink, size, wanted.every))
-    sink.start()
+    scheduled = functools.cache(lambda: scheduled_steps(loop))
+    told = loop.method.steps if isinstance(loop.method, Auto) else 0
+    training = Training(
+        comm=loop.comm,
+        method=method,
+        settings=settings,
+        name=name,
+        seed=seed,
+        params=lambda: [loop.flat.params_P],
+        agree=loop.method.traits.agree,
+        length=lambda: loop.length or told or scheduled(),
+        endpoints=lambda: [loop.comm, *(other.comm for other in running if other is not loop)],
+        servers=loop.servers,
+    )
+    if (journal := start_journal(training, wanted, part=len(running) or None)) is not None:
+        loop.keep(journal)
 
 
 def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:

@@ -140,7 +140,8 @@ class Comparison:
     """Every row, the target, and the labels of the baselines that are in the record.
 
     `baselines` maps those of `BASELINES` to the labels that stand for them. `asked` is the target
-    as given, which is known also where what it is relative to is not.
+    as given, which is known also where what it is relative to is not. `outcome` is the closing line
+    of a record that holds one training of a script.
     """
 
     target: Target | None
@@ -148,6 +149,7 @@ class Comparison:
     rows: tuple[MethodSummary, ...]
     baselines: dict[str, str]
     mode: str
+    outcome: str = ""
 
     def row(self, label: str) -> MethodSummary:
         """The row of a label that is in the record."""
@@ -217,6 +219,7 @@ def compare(record: Record, target: str | float | None = None) -> Comparison:
             speedup = _speedup(rows[label], row)
             if speedup is not None:
                 row.speedup[base] = speedup
+    outcomes = [run.end.outcome for run in record.runs if run.end and run.end.outcome]
     modes = dict.fromkeys(run.start.mode for run in record.runs)
     return Comparison(
         target=goal,
@@ -224,6 +227,7 @@ def compare(record: Record, target: str | float | None = None) -> Comparison:
         rows=tuple(rows.values()),
         baselines=baselines,
         mode=" and ".join(modes),
+        outcome=outcomes[0] if len(outcomes) == 1 and target is None else "",
     )
 
 

@@ -195,7 +195,8 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     `own_steps` is how many batches each worker has learnt from. Where there are servers, `commits`
     is how often each has sent them a tensor, `staleness` how many other models they had given out
     meanwhile, on average, and `stalest` at most. `nodes` names the workers of a run that they
-    joined as it went, and replaces `Run.nodes`.
+    joined as it went, and replaces `Run.nodes`. `outcome` is the closing line of a script's run:
+    whether the other hosts helped.
 
     `joules` is per node, of a real run per host; empty where nothing measures or states power.
     `energy_source` says whether a real run's are "measured" or "estimated", `sensors` has the
@@ -231,6 +232,7 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     sensors: dict[str, float] = {}
     energy_notes: list[str] = []
     nodes: list[str] = []
+    outcome: str = ""
 
 
 Line: TypeAlias = (

@@ -23,6 +23,8 @@ _NAMES = {"ddp": "plain DDP", "ssgd": "S-SGD without overlap", "alone": "one mac
 
 def verdict(comparison: Comparison) -> str:
     """The sentence for a comparison."""
+    if comparison.outcome:
+        return comparison.outcome
     if not any(row.seeds for row in comparison.rows):
         return "No verdict: no run has finished."
     if comparison.target is None:

@@ -1,4 +1,4 @@
-"""The user's program, as `python` takes it: a file or `-m MODULE`, and its arguments."""
+"""The user's program, as `python` takes it: a file or `-m MODULE`. Or a tool's command."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 from thinwire.errors import InputError
@@ -19,7 +20,7 @@ class Program:
     """A program that runs in this process.
 
     Args:
-        target: a file's path or a module's name.
+        target: a file's path, a module's name, or the command of an installed Python package.
         is_module: whether `target` followed `-m`.
         arguments: the program's own.
     """
@@ -46,6 +47,17 @@ class Program:
         """What messages call it."""
         return self.target if self.is_module else Path(self.target).name
 
+    @property
+    def tool(self) -> metadata.EntryPoint | None:
+        """The entry point, if the target is the command of an installed package, such as `trl`."""
+        path = Path(self.target)
+        in_this_folder = path.name == self.target and path.is_file()
+        if self.is_module or path.suffix not in ("", ".exe") or in_this_folder:
+            return None
+        if path.name != self.target and not path.is_file():
+            return None
+        return next(iter(metadata.entry_points(group="console_scripts", name=path.stem)), None)
+
     def check(self) -> None:
         """Raise an InputError if this host lacks the program. Imports nothing."""
         if self.is_module:
@@ -54,10 +66,10 @@ class Program:
                 raise InputError(f"{self.target} is a file: leave out -m")
             if not package or importlib.util.find_spec(package) is None:
                 raise InputError(f"-m {self.target}: {sys.executable} has no module {package!r}")
-        elif not Path(self.target).is_file():
-            hint = "give a Python file, or -m and a module"
+        elif not Path(self.target).is_file() and self.tool is None:
+            hint = "give a Python file, -m and a module, or the command of an installed package"
             if command := shutil.which(self.target):
-                hint = f"if the command is a Python program, give its path, {command}"
+                hint = f"{command} isn't a command of the packages of {sys.executable}"
             raise InputError(f"{self.target}: no such file in {os.getcwd()}; {hint}")
 
     def run(self) -> None:
@@ -67,6 +79,8 @@ class Program:
         if self.is_module:
             runpy.run_module(self.target, run_name="__main__", alter_sys=True)
             return
+        if (tool := self.tool) is not None:
+            sys.exit(tool.load()())
         if os.getcwd() in sys.path[1:2] and sys.path[0] == os.getcwd():  # `python -m thinwire`
             del sys.path[0]
         sys.path[0] = str(Path(self.target).resolve().parent)

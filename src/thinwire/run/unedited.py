@@ -1,4 +1,4 @@
-"""`thinwire run --method M SCRIPT`: one rank of a script that needs no line of thinwire.
+"""`thinwire run [--method M] SCRIPT`: one rank of a script that needs no line of thinwire.
 
 The method acts through a Trainer, through DistributedDataParallel or through the script's own line
 of thinwire. Whether it did is checked, so that no script trains in its plain way unnoticed.
@@ -6,6 +6,8 @@ of thinwire. Whether it did is checked, so that no script trains in its plain wa
 
 from __future__ import annotations
 
+import atexit
+import dataclasses
 import os
 import re
 import shlex
@@ -14,16 +16,29 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+import msgspec
+import torch.distributed as dist
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
-from thinwire._base.patching import substitute
+from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
-from thinwire.loop.interface import choose_method, close_hooks, end_loops, running
+from thinwire.loop.interface import (
+    choose_method,
+    close_hooks,
+    end_loops,
+    method_name,
+    open_hooks,
+    running,
+)
+from thinwire.loop.launch import current_launch, set_launch
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._imposed import impose
+from thinwire.run._report import RunReport
+from thinwire.run.children import Handover, keep_launchers_here, keep_script_here
+from thinwire.run.failure import tell_launcher
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.rendezvous import place_from_environment
@@ -31,10 +46,22 @@ from thinwire.wire.rendezvous import place_from_environment
 _TRIAL_STEPS = 10
 """Optimizer steps that a script may take before the method has begun, as for a warm-up."""
 
-_LAUNCHER = re.compile(
-    r"(^|[\s/])(torchrun|deepspeed|accelerate launch|torch\.distributed\.(run|launch)"
-    r"|accelerate\.commands\.launch)\s"
-)
+_LAUNCHER = re.compile(r"(^|[\s/])(deepspeed|mpirun|mpiexec)\s")
+"""Launchers whose ranks can't be kept in this process."""
+
+
+class Request(msgspec.Struct, kw_only=True):
+    """What the command line asks of a rank, and of the Pythons that it starts.
+
+    Args:
+        method: as `--method` gives it; None is the script's own, or else `auto`.
+        out: the run folder; None is a new one.
+        quiet: whether to leave out the lines of progress.
+    """
+
+    method: str | None = None
+    out: str | None = None
+    quiet: bool = False
 
 
 def check_method(method: str) -> MethodSpec:
@@ -44,8 +71,13 @@ def check_method(method: str) -> MethodSpec:
     return spec
 
 
-def run_with_method(program: Program, method: str) -> int:
+def run_with_method(program: Program, method: str | None, **options: Any) -> int:
     """Run a program as this process's rank, with a method in place of its own. Blocks.
+
+    Args:
+        program: a script, a module or a tool's command.
+        method: see `Request`.
+        options: the other fields of `Request`.
 
     Returns:
         0, or 1 after an exception of the program, which has been printed.
@@ -53,18 +85,21 @@ def run_with_method(program: Program, method: str) -> int:
     Raises:
         InputError: the method can't act in this program.
     """
-    spec = check_method(method)
+    request = Request(method=method, **options)
+    check_method(method or "auto")
     program.check()
     if place_from_environment() is None:
         script = f"-m {program.target}" if program.is_module else program.target
-        line = f"thinwire run --method {method} {script}"
+        script = f"--method {method} {script}" if method else script
         raise InputError(
-            f"a method needs several processes. On this machine: torchrun --nproc-per-node 2 -m "
-            f"{line}. On several: thinwire launch --method {method} hosts.toml {script}"
+            f"a method needs several processes. On several PCs: thinwire run --hosts 2 {script}. "
+            f"On this machine: torchrun --nproc-per-node 2 -m thinwire run {script}"
         )
-    watch = _Watch(program, spec)
-    place_frameworks()
-    impose(spec, watch.on_start)
+    report = RunReport(request.out)
+    request.out = report.folder
+    watch = _Watch(program, request, report, Handover.offer(msgspec.json.encode(request)))
+    if program.tool is not None:
+        keep_script_here(until=lambda: watch.started)
     try:
         try:
             program.run()
@@ -74,37 +109,88 @@ def run_with_method(program: Program, method: str) -> int:
         finish()
         watch.check_end()
     except BaseException as error:
+        tell_launcher(error)
         close_hooks(error)
         end_loops(list(running), error)
         if isinstance(error, ThinwireError) or not isinstance(error, Exception):
             raise
         _print_from_program(error)
         return 1
+    finally:
+        report.close()
     return 0
 
 
-class _Watch:
-    """Checks that the method acts: before the script has trained for long, and at its end."""
+def adopt_child(folder: str) -> None:
+    """Give this process the method of the rank above it; see `children.py`."""
+    handover = Handover(folder)
+    request = msgspec.json.decode(handover.request.read_bytes(), type=Request)
+    report = RunReport(request.out)
+    atexit.register(report.close)  # first, so that it runs after the training has ended
+    words = [word for word in sys.orig_argv[1:] if not word.startswith("-")]
+    program = Program(target=words[0] if words and "-c" not in sys.orig_argv else "python")
+    _Watch(program, request, report, handover)
+    if handover.group.exists():
 
-    def __init__(self, program: Program, spec: MethodSpec):
-        self._program, self._spec = program, spec
-        self._started, self._steps, self._pid = False, 0, os.getpid()
+        def refuse(*_: Any, **__: Any) -> NoReturn:
+            raise InputError(
+                f"{program.name} can't open a process group, because the program that started it "
+                f"holds one at the same address. Give thinwire {program.target} itself"
+            )
+
+        patch("torch.distributed.rendezvous._create_c10d_store", refuse)
+
+
+class _Watch:
+    """Imposes the method, and checks that it acts: before the script has trained for long, and at
+    its end.
+
+    Attributes:
+        started: whether the method has begun in this process.
+    """
+
+    def __init__(self, program: Program, request: Request, report: RunReport, handover: Handover):
+        self._program, self._request, self._handover = program, request, handover
+        self._spec = MethodSpec.parse(request.method or "auto")
+        self.started, self._steps, self._pid = False, 0, os.getpid()
         self._counting = register_optimizer_step_pre_hook(self._on_step)
         sys.addaudithook(self._on_event)
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
+        keep_launchers_here()
+        place_frameworks()
+        impose(self._spec, self.on_start)
+        launch = dataclasses.replace(
+            current_launch(),
+            method=request.method and self._spec.name,
+            default="auto",
+            record=report.folder,
+            quiet=request.quiet,
+            on_end=report.endings.append,
+        )
+        set_launch(launch)
 
     def on_start(self, model: nn.Module) -> None:
         """See `Launch`."""
-        if not self._started and rank() == 0 and size() > 1:
-            tell(f"{self._program.name} trains with {self._spec.label} on {size()} ranks")
-        self._started = True
+        leads_host = int(os.environ.get("LOCAL_RANK", rank())) == 0
+        if not self.started and leads_host and size() > 1 and not self._request.quiet:
+            tell(f"{self._program.name} trains with {self._label()} on {size()} ranks")
+        self.started = True
         self._counting.remove()
+        self._handover.started.touch()
+        self._handover.withdraw()
+
+    def _label(self) -> str:
+        if self._request.method is not None:
+            return self._spec.label
+        trainings = [*running, *open_hooks]
+        return method_name(trainings[0].method) if trainings else "a split model"
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""
         asked_for_help = not {"-h", "--help"}.isdisjoint(self._program.arguments)
-        if not (self._started or asked_for_help or (self._steps and _unwrapped_alone())):
+        started = self.started or self._handover.started.exists()
+        if not (started or asked_for_help or (self._steps and _unwrapped_alone())):
             self._refuse("has ended")
 
     def _on_step(self, *_: Any) -> None:
@@ -122,9 +208,11 @@ class _Watch:
         )
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Ranks that the program starts itself would not have the method."""
-        if event not in ("subprocess.Popen", "os.exec", "os.system") or self._started:
+        """The program starts a process; see `children.py`."""
+        if event not in ("subprocess.Popen", "os.exec", "os.system") or self.started:
             return
+        if dist.is_initialized() and event != "os.exec":
+            self._handover.group.touch()
         words = arguments[0 if event == "os.system" else 1]
         line = _line(words if isinstance(words, list | tuple) else [words])
         if os.getpid() == self._pid and _LAUNCHER.search(line):

@@ -290,6 +290,13 @@ class SocketComm(Comm):
         """See `Comm`."""
         self._endpoint.needs = ranks
 
+    def poll(self, src: int, tag: Tag) -> Packet | None:
+        """The next packet from `src` with this tag, or None if none has come. Never blocks."""
+        key = self._run.encode((self._key, tag))
+        with self._loop.lock:
+            arrival = self._endpoint.take(src, key)
+        return None if arrival is None else arrival[1]
+
     def _check_source(self, src: int) -> None:
         if src != ANY and (not 0 <= src < self._transport.num_endpoints or src == self.rank):
             raise InputError(

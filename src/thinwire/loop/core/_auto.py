@@ -20,7 +20,7 @@ from thinwire import collectives
 from thinwire._base.observing import tell
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
-from thinwire.loop.pacing import schedulers_of
+from thinwire.loop.pacing import scheduled_steps
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.planner.kinds import (
@@ -215,13 +215,7 @@ class Chooser:
         first = self._first
         if (known := self._auto.steps or first.length) or len(self._times) < TIMED_STEPS:
             return known
-        for each, _ in schedulers_of([first]):
-            if each.last_epoch >= first.steps - 2:  # it counts steps, not epochs
-                for part in (each, *getattr(each, "lr_lambdas", ())):
-                    values = getattr(part, "keywords", None) or getattr(part, "__dict__", {})
-                    for key in ("total_steps", "T_max", "num_training_steps"):
-                        known = max(known, int(values.get(key) or 0))
-        return known if known > first.steps else 0
+        return scheduled_steps(first)
 
     def _busy(self) -> float:
         """A clock that stands still while this rank waits for others."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,6 +44,7 @@ class AbstractHook(ABC):
     Attributes:
         loops: that run the method, one for each optimizer; none where it works on buckets.
         model: the module inside the wrappers.
+        length: steps of the whole training, where the method works on buckets; 0 if unknown.
         comm: this rank's endpoint; its `meter` counts what is sent.
         before_training: called before each training forward pass of a script's own loop.
         undo: closed with the hook.
@@ -60,7 +62,7 @@ class AbstractHook(ABC):
         self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
         self._cautions: Cautions | None = None
-        self.model = model
+        self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
         self._closed = False
@@ -78,6 +80,7 @@ class AbstractHook(ABC):
         if self.loops:
             self.loops[0].expect(steps, pacing_hint, shown_every)
         else:
+            self.length = int(steps) if 0 < steps < math.inf else 0
             self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
             self._cautions.length(steps)
 

@@ -34,7 +34,9 @@ from thinwire.loop.core._control import Control, LoopComm, connect_ranks, discon
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._wrappers import ranks_of
-from thinwire.loop.record._journal import Journal, Values, VirtualSink
+from thinwire.loop.launch import current_launch
+from thinwire.loop.record._journal import Journal, Training, Values, asked
+from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
@@ -87,10 +89,8 @@ def bucket_hook(
         comm = connect_ranks(method, num_params, {"method inside DDP": repr(method)}, options)
     hook = DDPHook(method, comm, model, ddp, options)
     hook.open()
-    if isinstance(comm, RemoteComm) and comm.rank == 0:
-        hook.journal = Journal(VirtualSink(comm), comm.size, _LOG_EVERY)
-        hook.journal.count(model)
     if ddp is None:
+        _start_journal(hook)
         return hook
     with contextlib.ExitStack() as failed:
         failed.push(hook)
@@ -103,8 +103,25 @@ def bucket_hook(
             except RuntimeError as error:  # one of torch's built-in ones
                 raise InputError(_ONE_HOOK) from error
         _hook_of[ddp] = hook
+        _start_journal(hook)
         failed.pop_all()
     return hook
+
+
+def _start_journal(hook: DDPHook) -> None:
+    """On real machines, a hook on buckets is recorded only under `thinwire run`. Blocks."""
+    if isinstance(hook.comm, RemoteComm) or current_launch().record is not None:
+        training = Training(
+            comm=hook.comm,
+            method=current_launch().method or hook.method,
+            params=lambda: [param for param in hook.model.parameters() if param.requires_grad],
+            agree=True,
+            length=lambda: hook.length,
+        )
+        part = len(open_hooks) - 1 or None
+        hook.journal = start_journal(training, asked(None, None, False, _LOG_EVERY), part)
+    if hook.journal is not None:
+        hook.journal.count(hook.model)
 
 
 def open_hook(method: Method, comm: LoopComm, model: nn.Module | None = None) -> DDPHook:
@@ -143,7 +160,7 @@ class DDPHook(AbstractHook):
     """Exchanges the buckets of one DDP model; made by `ddp_hook`.
 
     Attributes:
-        journal: rank 0's, on the virtual cluster.
+        journal: under `thinwire run`, and rank 0's on the virtual cluster; otherwise None.
     """
 
     def __init__(
@@ -267,7 +284,8 @@ class DDPHook(AbstractHook):
     def _write_back(self) -> None:
         pending, self._pending = self._pending, []
         for future in pending:
-            future.wait()
+            with self.comm.phase("wait"):
+                future.wait()
             while self._writes:
                 self._writes.pop()()
 
@@ -320,8 +338,12 @@ class DDPHook(AbstractHook):
                 self._memories.of_param[id(param)] = own[0]["own"][name]
 
     def _end(self, error: BaseException | None) -> None:
-        if error is None and self.journal is not None:
-            self.journal.end()
+        try:
+            if self.journal is not None:
+                self.journal.end() if error is None else self.journal.fail(error)
+        except BaseException as late:
+            disconnect(self.comm, late)
+            raise
         disconnect(self.comm, error)
 
 

@@ -6,10 +6,10 @@ import contextlib
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import nn
@@ -18,6 +18,9 @@ from thinwire._base.observing import LastingStream, tell
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.launch import current_launch
+from thinwire.methods import METHODS, Auto, Method
+from thinwire.wire.meter import Meter
 from thinwire.wire.virtual.remote import RemoteComm
 
 RECORD = "THINWIRE_RECORD"
@@ -51,6 +54,41 @@ class Asked:
         return self.progress or self.record is not None or self.tensorboard is not None
 
 
+@dataclass(frozen=True, kw_only=True)
+class Training:
+    """What a journal needs to know of the training that it records.
+
+    Args:
+        comm: this rank's endpoint.
+        method: the method, as the script gave it; "split" for a split model.
+        settings: its settings, as the script gave them.
+        name: tells several distributed models apart.
+        seed: the method's seed.
+        params: returns the trained parameters.
+        agree: whether all ranks must end with equal parameters.
+        length: returns the steps of the whole training, or 0 if they are unknown.
+        endpoints: returns this rank's endpoints, if further optimizers have their own.
+        servers: the byte meters of the parameter servers in this process.
+    """
+
+    comm: Any
+    method: str | Method
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    name: str = ""
+    seed: int = 0
+    params: Callable[[], Sequence[torch.Tensor]]
+    agree: bool
+    length: Callable[[], int]
+    endpoints: Callable[[], Sequence[Any]] = tuple
+    servers: Sequence[Meter] = ()
+
+
+def method_name(method: str | Method) -> str:
+    """A method's name on the command line, or else that of its class."""
+    known = {cls: key for key, cls in (METHODS | {"auto": Auto}).items()}
+    return method if isinstance(method, str) else known.get(type(method), type(method).__name__)
+
+
 def asked(
     record: str | os.PathLike[str] | None,
     tensorboard: str | os.PathLike[str] | None,
@@ -64,11 +102,13 @@ def asked(
     """
     if not isinstance(every, int) or every < 1:
         raise InputError(f"log_every = {every!r}: a whole number of steps, at least 1, is needed")
-    folder = record or os.environ.get(RECORD)
+    launch = current_launch()
+    folder = record or launch.record or os.environ.get(RECORD)
     return Asked(
         record=Path(folder) if folder else None,
         tensorboard=Path(tensorboard) if tensorboard else None,
-        progress=_progress() if progress is None else progress,
+        # A launcher prints lines of its own.
+        progress=launch.record is None and (_progress() if progress is None else progress),
         every=every,
     )
 
@@ -103,8 +143,8 @@ class Sink(ABC):
         """Add a remark to the record."""
 
     @abstractmethod
-    def end(self, steps: int, samples: int) -> None:
-        """All has gone well; all ranks call. May block."""
+    def end(self, steps: int, samples: int, outcome: str = "") -> None:
+        """All has gone well, and `outcome` is the closing line. All ranks call. May block."""
 
     @abstractmethod
     def fail(self, error: BaseException, steps: int) -> None:
@@ -143,11 +183,21 @@ class VirtualSink(Sink):
         """See `Sink`."""
         self._comm.note(text)
 
-    def end(self, steps: int, samples: int) -> None:
+    def end(self, steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`: the clock server sees it."""
 
     def fail(self, error: BaseException, steps: int) -> None:
         """See `Sink`: the clock server sees it."""
+
+
+class Reporting(Protocol):
+    """Prints a training's progress on every host; see `_progress.py`."""
+
+    def count(self, samples: float) -> None: ...
+    def stepped(self, step: int) -> None: ...
+    def note(self, text: str) -> None: ...
+    def end(self) -> str: ...
+    def stop(self) -> None: ...
 
 
 class Journal:
@@ -159,19 +209,20 @@ class Journal:
     Args:
         sink: where lines go.
         size: number of ranks.
-        every: steps.
+        every: steps between two lines.
+        progress: under `thinwire run`; otherwise None.
 
     Attributes:
         steps: done.
     """
 
-    def __init__(self, sink: Sink, size: int, every: int):
-        self._sink = sink
-        self.note, self.served = sink.note, sink.served
+    def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
+        self._sink, self._progress = sink, progress
+        self.served = sink.served
         self._size = size
         self._every = every
         self.steps = 0
-        self._samples = self._counted = 0
+        self._samples = self._counted = 0.0
         self._held: dict[str, Any] | None = None
         self._held_step = 0
         self._pending: dict[str, Any] = {}
@@ -183,9 +234,21 @@ class Journal:
 
         def forward(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
             if module.training and torch.is_grad_enabled():
-                self._samples += num_samples([*args, kwargs])
+                self.add_samples(num_samples([*args, kwargs]))
 
         self._unhook = add_forward_pre_hook(model, forward, with_kwargs=True)
+
+    def add_samples(self, samples: int, share: float = 1.0) -> None:
+        """A training forward pass begins, of whose work this rank does a share."""
+        self._samples += samples * share
+        if self._progress is not None:
+            self._progress.count(samples * share)
+
+    def note(self, text: str) -> None:
+        """Record a remark that rank 0 has printed, and repeat it on the other hosts."""
+        self._sink.note(text)
+        if self._progress is not None:
+            self._progress.note(text)
 
     def stepped(self, step: int, stride: int = 1) -> None:
         """So many steps are done; the last one, with its samples, counts `stride` times."""
@@ -196,7 +259,9 @@ class Journal:
         if step % self._every < stride or step == stride:
             self._held, self._pending = self._pending, {}
             self._held_step = step
-            self._sink.measure(step, self._samples)
+            self._sink.measure(step, round(self._samples))
+        if self._progress is not None:
+            self._progress.stepped(step)
 
     def log(self, step: int, values: Values) -> None:
         """Take note of numbers that belong to a step.
@@ -217,7 +282,7 @@ class Journal:
         if "accuracy" in found or held_out is not None:
             accuracy = float(found.pop("accuracy", math.nan))
             loss = float(found.pop("loss", math.nan) if held_out is None else held_out)
-            self._sink.evaluation(self.steps, self._samples * self._size, accuracy, loss)
+            self._sink.evaluation(self.steps, round(self._samples * self._size), accuracy, loss)
         if not found:
             return
         if self._held is not None and step <= self._held_step:
@@ -238,7 +303,8 @@ class Journal:
     def end(self) -> None:
         """The loop has ended well; all ranks call. May block."""
         self._stop()
-        self._sink.end(self.steps, self._samples)
+        outcome = "" if self._progress is None else self._progress.end()
+        self._sink.end(self.steps, round(self._samples), outcome)
 
     def fail(self, error: BaseException) -> None:
         """The loop has ended by an error. Doesn't raise: that error is what matters."""
@@ -251,6 +317,8 @@ class Journal:
         if self._unhook is not None:
             self._unhook()
             self._unhook = None
+        if self._progress is not None:
+            self._progress.stop()
         self._write()
 
 

@@ -6,29 +6,31 @@ Rank 0 writes all three. The other ranks collect their lines and send them to ra
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import math
 import os
 import socket
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+import torch
 from rich.console import Console
 
-from thinwire._base.flat import Flat, digest
+from thinwire._base.flat import digest
 from thinwire._base.observing import LastingStream, Observer
 from thinwire._base.printing import guarded
 from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.record._journal import Asked, Sink
-from thinwire.methods import METHODS, Method
+from thinwire.loop.launch import current_launch
+from thinwire.loop.record._journal import Asked, Sink, Training, method_name
+from thinwire.methods import Method
 from thinwire.report import Line, Recorder, Run, RunView
 from thinwire.report.heading import header
 from thinwire.report.recorder import part_name
@@ -76,21 +78,18 @@ def event_writer(folder: Path) -> Any:
     return SummaryWriter(str(folder))
 
 
-def run_line(
-    loop: Loop, method: str | Method, settings: Mapping[str, Any], name: str, seed: int
-) -> Run:
-    """The line that begins a loop in its record, still without the hosts. Runs of one method with
-    other settings, or of other pairs, get other labels.
+def host_name() -> str:
+    """What the run calls this machine."""
+    return os.environ.get("THINWIRE_HOST_NAME") or socket.gethostname()
 
-    Args:
-        loop: that has just begun.
-        method: as the script gave it.
-        settings: as the script gave them.
-        name: of the pair.
-        seed: of the method.
-    """
-    known, built = {cls: key for key, cls in METHODS.items()}, type(loop.method)
-    short = method if isinstance(method, str) else known.get(built, built.__name__)
+
+def _run_line(training: Training) -> Run:
+    """The line that begins a training in its record, still without the hosts. Runs of one method
+    with other settings, or of other models, get other labels."""
+    method, settings, name, seed = training.method, training.settings, training.name, training.seed
+    short, launch = method_name(method), current_launch()
+    if short == launch.method:
+        settings = settings or launch.settings
     given = ",".join(f"{key}={value}" for key, value in settings.items())
     label = short + (f":{given}" if given else "") + (f" ({name})" if name else "")
     if isinstance(method, Method) and is_dataclass(method):
@@ -103,7 +102,7 @@ def run_line(
         mode="real",
         settings=dict(settings),
         nodes=[],
-        num_params=loop.flat.params_P.numel(),
+        num_params=sum(param.numel() for param in training.params()),
     )
 
 
@@ -113,13 +112,13 @@ class RankSink(Sink):
     Args:
         asked: what to tell; alike on all ranks as to whether there is a record.
         comm: this rank's.
-        flat: the parameters.
+        training: what is recorded.
     """
 
-    def __init__(self, asked: Asked, comm: SocketComm, flat: Flat):
+    def __init__(self, asked: Asked, comm: SocketComm, training: Training):
         self._asked = asked
         self._comm = comm
-        self._flat = flat
+        self._params = training.params
         address = comm.local_address
         self._interface = interface_of(address) if address else None
         self._start = self._measured(0)
@@ -128,12 +127,13 @@ class RankSink(Sink):
         self._at = 0, 0.0
         self._own = RankResult()
         self._record = RunWriter("", self._own.collect)
-        self._energy = RankMeter(flat.params_P.device, host_id()) if asked.record else None
+        device = next((param.device for param in training.params()), torch.device("cpu"))
+        self._energy = RankMeter(device, host_id()) if asked.record else None
 
     def start(self) -> None:
         """Meet the other ranks' sinks, and count from now on. All ranks call. Blocks."""
         if self._asked.record is not None:
-            self._open(self._asked.record, Control(self._comm).share(socket.gethostname(), "hosts"))
+            self._open(self._asked.record, Control(self._comm).share(host_name(), "hosts"))
         if self._energy is not None:
             self._energy.start()
         meter = self._comm.meter
@@ -167,10 +167,10 @@ class RankSink(Sink):
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
         """See `Sink`: nothing."""
 
-    def end(self, steps: int, samples: int) -> None:
+    def end(self, steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`."""
         self._results(steps, samples)
-        del self._flat  # what is logged later needs no parameters
+        del self._params  # what is logged later needs no parameters
 
     def fail(self, error: BaseException, steps: int) -> None:
         """See `Sink`: rank 0 learns of it by itself."""
@@ -188,7 +188,7 @@ class RankSink(Sink):
     def _result(self, steps: int, samples: int) -> RankResult:
         own = self._own
         own.energy = self._energy.stop() if self._energy else None
-        own.digest = Observer("the digest of the parameters")(digest, self._flat.params_P) or ""
+        own.digest = Observer("the digest of the parameters")(_digest, self._params()) or ""
         own.totals = Totals.of(self._comm.meter, steps)
         own.totals.sent -= self._start.sent
         own.totals.messages -= self._messages_before
@@ -217,15 +217,14 @@ class RootSink(RankSink):
     Args:
         asked: what to tell.
         comm: rank 0's.
-        loop: that is told of.
-        run: see `run_line`.
+        training: what is recorded.
         part: of the record, see `Recorder`; a number where another loop has the main file.
     """
 
-    def __init__(self, asked: Asked, comm: SocketComm, loop: Loop, run: Run, part: int | None):
-        super().__init__(asked, comm, loop.flat)
-        self._run = run
-        self._should_agree = loop.method.traits.agree
+    def __init__(self, asked: Asked, comm: SocketComm, training: Training, part: int | None):
+        super().__init__(asked, comm, training)
+        self._run = run = _run_line(training)
+        self._should_agree = training.agree
         self._record = RunWriter(run.run)
         self._part = part
         self._view: RunView | None = None
@@ -233,7 +232,7 @@ class RootSink(RankSink):
         self._draw = Observer("TensorBoard")
         self._end_time: float | None = None
         self._events = event_writer(asked.tensorboard) if asked.tensorboard else None
-        self._servers = loop.servers
+        self._servers = training.servers
         self._began = time.perf_counter()
         self._last = self._now = self._start
 
@@ -323,7 +322,7 @@ class RootSink(RankSink):
                     self._draw(self._events.add_scalar, name, value, step)
             self._draw(self._events.flush)
 
-    def end(self, steps: int, samples: int) -> None:
+    def end(self, steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`."""
         self._end_time = self._time()  # before the others are waited for
         results = self._results(steps, samples)
@@ -335,6 +334,7 @@ class RootSink(RankSink):
             results,
             samples=sum(each.samples for each in results),
             digest=results[0].digest,
+            outcome=outcome,
             agree=not self._should_agree or len({each.digest for each in results} - {""}) <= 1,
             **(energy_fields(readings) if len(readings) == self._comm.size else {}),
         )
@@ -373,7 +373,13 @@ class RootSink(RankSink):
         if view is not None:
             with contextlib.suppress(Exception):
                 view.__exit__(None, None, None)
-        del self._flat  # what is logged later needs no parameters
+        del self._params  # what is logged later needs no parameters
+
+
+def _digest(params: Sequence[torch.Tensor]) -> str:
+    if len(params) == 1:
+        return digest(params[0])
+    return hashlib.blake2b("".join(map(digest, params)).encode(), digest_size=8).hexdigest()
 
 
 def _counted(own: RankResult) -> str:

@@ -1,0 +1,124 @@
+"""What the ranks' counters say about a training: how far it is, and whether the hosts helped.
+
+The rate of a host alone is estimated from the run itself. It is the host's samples over the time in
+which it neither waited nor exchanged. The first step is counted apart, because it warms up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from thinwire.report.words import join_words, percent_words, size_words, time_words
+
+_HELPS = 1.05
+"""A smaller gain is within the error of the estimate."""
+
+
+class Counters(msgspec.Struct, kw_only=True):
+    """One rank's work since its first forward pass.
+
+    Attributes:
+        samples: that it has trained on. A stage of a split counts its share of each sample.
+        elapsed: seconds.
+        busy: those seconds in which it did what it would also do alone.
+        first_samples, first_busy: the same for the first step.
+        sent: bytes, by the method and by torch's group on the wire.
+        final: whether the rank's training has ended.
+    """
+
+    samples: float = 0.0
+    elapsed: float = 0.0
+    busy: float = 0.0
+    first_samples: float = 0.0
+    first_busy: float = 0.0
+    sent: int = 0
+    final: bool = False
+
+    @property
+    def rate_alone(self) -> float:
+        """Samples a second without the other ranks; 0 before the second step."""
+        seconds = self.busy - self.first_busy
+        return (self.samples - self.first_samples) / seconds if seconds > 0 else 0.0
+
+
+@dataclass(frozen=True)
+class Host:
+    """A machine's name, and the counters of its ranks."""
+
+    name: str
+    ranks: Sequence[Counters]
+
+    @property
+    def rate(self) -> float:
+        """Samples a second in this run."""
+        return sum(rank.samples / rank.elapsed for rank in self.ranks if rank.elapsed)
+
+    @property
+    def waiting(self) -> float:
+        """The share of its time that went into waiting and exchanging."""
+        elapsed = sum(rank.elapsed for rank in self.ranks)
+        return max(0.0, 1 - sum(rank.busy for rank in self.ranks) / elapsed) if elapsed else 0.0
+
+    def seconds_alone(self, samples: float) -> float:
+        """Seconds in which it would train on so many samples by itself; infinite if unknown."""
+        rate = sum(rank.rate_alone for rank in self.ranks)
+        rest = samples - sum(rank.first_samples for rank in self.ranks)
+        return max(rank.first_busy for rank in self.ranks) + rest / rate if rate else float("inf")
+
+
+def progress_line(step: int, length: int, seconds_left: float, hosts: Sequence[Host]) -> str:
+    """The step, the time left, and each host's share of the work and its waiting.
+
+    >>> fast = Counters(samples=60, elapsed=10, busy=9)
+    >>> slow = Counters(samples=20, elapsed=10, busy=10)
+    >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])])
+    'step 40 of 100, 15 s left; a does 75 % and waits 10 %, b does 25 % and waits 0 %'
+    """
+    place = f"step {step}"
+    if step <= length:
+        place += f" of {length}, {_duration(seconds_left)} left"
+    total = sum(host.rate for host in hosts) or 1.0
+    shares = [
+        f"{host.name} does {percent_words(host.rate / total)} "
+        f"and waits {percent_words(host.waiting)}"
+        for host in hosts
+        if host.rate
+    ]
+    return "; ".join(filter(None, [place, ", ".join(shares)]))
+
+
+def closing_line(hosts: Sequence[Host], is_split: bool = False) -> str:
+    """Whether the other hosts helped, and what they sent."""
+    ranks = [rank for host in hosts for rank in host.ranks]
+    samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
+    sent = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
+    fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
+    alone = fastest.seconds_alone(samples)
+    if not seconds or alone == float("inf"):
+        return f"The training was too short to be timed. {sent}"
+    speed = f"{_number(samples / seconds)} samples a second for {_duration(seconds)}"
+    if len(hosts) == 1:
+        return f"{len(ranks)} rank{'s' * (len(ranks) > 1)} on one host trained on {speed}. {sent}"
+    gain, fits = alone / seconds, ", if the model fitted there" * is_split
+    text = (
+        f"{len(hosts)} hosts trained on {speed}: {gain:.2f}× the "
+        f"{_number(samples / alone)} of {fastest.name} alone{fits}."
+    )
+    if gain < _HELPS:
+        others = join_words([host.name for host in hosts if host is not fastest])
+        text += (
+            f" {others} did not help{' the speed' * is_split}: {fastest.name} waited "
+            f"{percent_words(fastest.waiting)} of the time."
+        )
+    return f"{text} {sent}"
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def _duration(seconds: float) -> str:
+    return time_words(float(round(seconds)) if seconds >= 10 else seconds)

@@ -1,0 +1,187 @@
+"""What every host prints while `thinwire run` trains, from the counters of all ranks.
+
+Each rank sends its counters to the others every few seconds, and reads theirs when it prints. No
+rank waits for these messages before the training has ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from thinwire._backend.connections import METER
+from thinwire._base.observing import tell
+from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patching import patch_everywhere
+from thinwire._base.printing import printable
+from thinwire.loop.core._auto import time_all_reduce
+from thinwire.loop.launch import Ending, current_launch
+from thinwire.loop.record._journal import Training
+from thinwire.loop.record._outcome import Counters, Host, closing_line, progress_line
+from thinwire.loop.record._recording import host_name
+from thinwire.report.words import join_words
+from thinwire.runtime.control import packed, share, unpacked
+from thinwire.units import format_rate, format_time
+from thinwire.wire.sockets import SocketComm
+
+_FIRST_LINE, _NEXT_LINE, _SEND = 10.0, 30.0, 4.0
+"""Seconds until the first line, between two lines, and between two messages of a rank."""
+
+_PROBE_BYTES = 16 << 20
+"""The link's speed is extrapolated to an exchange of this size."""
+
+_EXCHANGING = ("select", "encode", "send", "wait", "merge")
+"""The phases that a rank alone would not have."""
+
+_TAG = "progress"
+
+
+class Progress:
+    """Counts this rank's work, and prints on the first rank of each host.
+
+    Args:
+        comm: this rank's endpoint.
+        training: what is counted.
+    """
+
+    def __init__(self, comm: SocketComm, training: Training):
+        self._comm, self._training = comm, training
+        self._peers = [rank for rank in range(comm.size) if rank != comm.rank]
+        hosts = comm.hosts or range(comm.size)
+        self._hosts = [
+            [rank for rank in range(comm.size) if hosts[rank] == host]
+            for host in dict.fromkeys(hosts)
+        ]
+        self._leads_host = any(ranks[0] == comm.rank for ranks in self._hosts)
+        self._counters = [Counters() for _ in range(comm.size)]
+        self._names: list[str] = []
+        self._folder = ""
+        self._start: tuple[float, float] | None = None
+        self._first_step: tuple[int, float] | None = None
+        self._sent_before = 0
+        self._print_at, self._send_at = _FIRST_LINE, 0.0
+        self._undo: Callable[[], None] = lambda: None
+
+    def start(self, folder: str) -> None:
+        """Learn the hosts' names and the run folder, and time the link. All ranks call. Blocks."""
+        by_rank = share(self._comm, [host_name(), folder], "progress names")
+        names = [printable(by_rank[ranks[0]][0], lines=False) for ranks in self._hosts]
+        self._names = [
+            f"{name} (rank {ranks[0]})" if names.count(name) > 1 else name
+            for name, ranks in zip(names, self._hosts, strict=True)
+        ]
+        self._folder = printable(by_rank[0][1])
+        if len(self._hosts) > 1:
+            self._say(f"{join_words(self._names)} have met; {self._time_link()}")
+        self._sent_before = self._sent()
+        self._undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._collective)
+
+    def _time_link(self) -> str:
+        meter, count = self._comm.meter, len(self._hosts)
+        sent, received, messages = meter.sent, meter.received, meter.messages_sent
+        latency, seconds = time_all_reduce(self._comm, _PROBE_BYTES)
+        meter.left_out.sent += meter.sent - sent
+        meter.left_out.received += meter.received - received
+        meter.left_out.messages_sent += meter.messages_sent - messages
+        rate = 2 * (count - 1) / count * _PROBE_BYTES / max(seconds - latency, 1e-6)
+        return (
+            f"the {'slowest ' * (count > 2)}link carries about "
+            f"{format_rate(float(f'{rate:.2g}'))}, "
+            f"and a small exchange takes {format_time(float(f'{latency:.2g}'))}"
+        )
+
+    def _collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._comm.phase("wait"):
+            return plain(*args, **kwargs)
+
+    def _endpoints(self) -> Sequence[Any]:
+        return self._training.endpoints() or [self._comm]
+
+    def _clock(self) -> tuple[float, float]:
+        """The time, and the seconds so far that went into waiting and exchanging."""
+        phases = [comm.meter.phases.seconds() for comm in self._endpoints()]
+        lost = sum(seconds.get(name, 0.0) for seconds in phases for name in _EXCHANGING)
+        return self._comm.now(), lost
+
+    def _sent(self) -> int:
+        return METER.sent + sum(comm.meter.sent for comm in self._endpoints())
+
+    def count(self, samples: float) -> None:
+        """A training forward pass of so many samples begins."""
+        self._start = self._start or self._clock()
+        self._counters[self._comm.rank].samples += samples
+
+    def stepped(self, step: int) -> None:
+        """An optimizer step has ended, and the training is at this step. Doesn't block."""
+        if self._start is None:
+            return
+        own, (now, lost) = self._counters[self._comm.rank], self._clock()
+        own.elapsed = now - self._start[0]
+        own.busy = own.elapsed - (lost - self._start[1])
+        if self._first_step is None:
+            self._first_step = step, own.elapsed
+            own.first_samples, own.first_busy = own.samples, own.busy
+        if own.elapsed >= self._send_at:
+            self._send_at = own.elapsed + _SEND
+            self._send(own)
+            self._receive(wait=False)
+        if own.elapsed >= self._print_at and step > self._first_step[0]:
+            self._print_at = own.elapsed + _NEXT_LINE
+            self._receive(wait=False)
+            step_time = (own.elapsed - self._first_step[1]) / (step - self._first_step[0])
+            length = self._training.length() if self._leads_host else 0
+            self._say(progress_line(step, length, (length - step) * step_time, self._by_host()))
+
+    def _send(self, own: Counters) -> None:
+        own.sent = self._sent() - self._sent_before
+        packet = packed(msgspec.to_builtins(own))
+        for peer in self._peers:
+            self._comm.post(peer, packet, _TAG)
+
+    def _receive(self, wait: bool) -> None:
+        """Read what the other ranks have sent; with `wait`, up to their last messages."""
+        for peer in self._peers:
+            while not self._counters[peer].final:
+                comm = self._comm
+                packet = comm.wait(peer, _TAG, math.inf).packet if wait else comm.poll(peer, _TAG)
+                if packet is None:
+                    break
+                self._counters[peer] = msgspec.convert(unpacked(packet), Counters)
+
+    def _by_host(self) -> list[Host]:
+        return [
+            Host(name, [self._counters[rank] for rank in ranks])
+            for name, ranks in zip(self._names, self._hosts, strict=True)
+        ]
+
+    def note(self, text: str) -> None:
+        """Repeat on the other hosts what rank 0 has printed."""
+        if self._comm.rank:
+            self._say(text)
+
+    def _say(self, text: str) -> None:
+        if self._leads_host and not current_launch().quiet:
+            tell(text)
+
+    def end(self) -> str:
+        """Return the closing line, and give it to the launcher. All ranks call. Blocks."""
+        self.stop()
+        own = self._counters[self._comm.rank]
+        if self._start is not None:
+            # The last exchange counts, but not what the script has done since its last step.
+            own.elapsed = own.busy + self._clock()[1] - self._start[1]
+        own.final = True
+        self._send(own)
+        self._receive(wait=True)
+        line = closing_line(self._by_host(), self._training.method == "split")
+        if self._leads_host:
+            current_launch().on_end(Ending(line, self._folder, self._names[0]))
+        return line
+
+    def stop(self) -> None:
+        """Leave torch.distributed as it was."""
+        undo, self._undo = self._undo, lambda: None
+        undo()

@@ -1,0 +1,145 @@
+"""Brings the launcher's method to a training that the program starts in another process.
+
+* A child Python finds a `sitecustomize` module on its path, and takes the method before its first
+  line. That also reaches through shells and other wrappers.
+* torchrun and `accelerate launch` would start ranks of their own. This process is a rank already,
+  so they run their script here instead.
+* A tool such as `trl` opens a process group while it reads its arguments, and a child could not
+  open a second one at the same address. So a tool's script runs in the tool's process.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
+from thinwire.errors import InputError
+from thinwire.run.program import Program
+
+_SITECUSTOMIZE = """\
+import importlib, os, sys
+
+own = sys.modules.pop(__name__)
+sys.path[:] = [path for path in sys.path if path != os.path.dirname(__file__)]
+try:
+    importlib.import_module(__name__)  # the system's own
+except ImportError:
+    sys.modules[__name__] = own
+if not any("multiprocess" in word for word in getattr(sys, "orig_argv", ())):
+    try:
+        from thinwire.run.unedited import adopt_child
+
+        adopt_child(os.path.dirname(__file__))
+    except Exception as error:  # torch.distributed then fails with this text, before any training
+        os.environ["MASTER_PORT"] = "thinwire can't act in %s: %s" % (sys.executable, error)
+"""
+
+_OF_THIS_RANK = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_THREADS")
+"""Variables that an inner launcher must not change."""
+
+
+class Handover:
+    """A folder in which a rank and the Pythons below it leave notes for each other.
+
+    Attributes:
+        request: the file with the launcher's request.
+        started: exists once the method has begun in a child.
+        group: exists while the rank itself has a process group.
+    """
+
+    def __init__(self, folder: str):
+        self._folder = folder
+        self.request, self.started, self.group = (
+            Path(folder, name) for name in ("request.json", "started", "group")
+        )
+
+    @staticmethod
+    def offer(request: bytes) -> Handover:
+        """Have every Python that this process starts from now on take the request."""
+        folder, pid = tempfile.mkdtemp(prefix="thinwire-"), os.getpid()
+        atexit.register(lambda: os.getpid() == pid and shutil.rmtree(folder, ignore_errors=True))
+        Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE, "utf-8")
+        (handover := Handover(folder)).request.write_bytes(request)
+        _set_path([folder, *_path()])
+        return handover
+
+    def withdraw(self) -> None:
+        """The training runs in this process, so its children are helpers and stay as they are."""
+        _set_path([folder for folder in _path() if folder != self._folder])
+
+
+def _path() -> list[str]:
+    return [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
+
+
+def _set_path(folders: Sequence[str]) -> None:
+    os.environ["PYTHONPATH"] = os.pathsep.join(folders)
+    if not folders:
+        del os.environ["PYTHONPATH"]
+
+
+def keep_launchers_here() -> None:
+    """Have torchrun and `accelerate launch` run their script in this process, as this rank."""
+
+    def torchrun(_: Any, config: Any, entrypoint: Any, args: list[Any], **__: Any) -> Any:
+        if callable(entrypoint):
+            return {int(os.environ["RANK"]): entrypoint(*args)}
+        _run_here([entrypoint, *map(str, args)])
+        return {}
+
+    def accelerate(_: Any, args: Any) -> None:
+        module = sys.modules["accelerate.commands.launch"]
+        _run_here(*module.prepare_simple_launcher_cmd_env(args))
+
+    for module, name, around in (
+        ("torch.distributed.launcher.api", "launch_agent", torchrun),
+        ("accelerate.commands.launch", "simple_launcher", accelerate),
+    ):
+        when_imported(module, lambda home, n=f"{module}.{name}", a=around: patch(n, a, on=home))
+
+
+def keep_script_here(until: Callable[[], bool]) -> None:
+    """Have a tool's `subprocess.run` of a Python script run it in this process, until then."""
+
+    def run(plain: Any, args: Any, *more: Any, **options: Any) -> Any:
+        is_plain_call = not more and options.keys() <= {"check", "env"}
+        if until() or not is_plain_call or isinstance(args, str) or _program_of(args) is None:
+            return plain(args, *more, **options)
+        _run_here(args, options.get("env"))
+        return subprocess.CompletedProcess(args, 0)
+
+    patch("subprocess.run", run)
+
+
+def _program_of(command: Sequence[Any]) -> Program | None:
+    """What a command line of this Python runs; None for any other command."""
+    if not isinstance(command, list | tuple):
+        return None
+    python, *words = map(os.fsdecode, command)
+    words = words[words[:1] == ["-u"] :]
+    if python != sys.executable or not words or (words[0].startswith("-") and words[0] != "-m"):
+        return None
+    return Program.of(words)
+
+
+def _run_here(command: Sequence[Any], env: Mapping[str, str] | None = None) -> None:
+    if (program := _program_of(command)) is None:
+        raise InputError(
+            f"the program starts ranks of its own by {command[0]}, which the method can't reach. "
+            "Give thinwire the Python script or module that those ranks run"
+        )
+    os.environ.update({k: v for k, v in (env or {}).items() if k not in _OF_THIS_RANK})
+    try:
+        program.run()
+    except SystemExit as end:
+        if end.code:
+            raise

@@ -1,0 +1,49 @@
+"""The closing line's gain, against trainings whose times are known."""
+
+from thinwire.loop.record._outcome import Counters, Host, closing_line, progress_line
+
+
+def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
+    first = step_time + warm_up
+    return Counters(
+        samples=steps * batch,
+        elapsed=elapsed,
+        busy=steps * step_time + warm_up,
+        first_samples=batch,
+        first_busy=first,
+        sent=sent,
+    )
+
+
+def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
+    # Alone, b would take 150 steps of 1 s.
+    hosts = [Host("a", [rank(50, 2, 100, sent=10**6)]), Host("b", [rank(100, 1, 100, sent=10**6)])]
+    assert closing_line(hosts) == (
+        "2 hosts trained on 15 samples a second for 100 s: 1.50× the 10 of b alone. 2 MB were sent."
+    )
+
+
+def test_a_warm_up_is_paid_once_by_a_host_alone():
+    hosts = [Host(name, [rank(100, 1, 200, warm_up=100)]) for name in "ab"]
+    assert "1.50× " in closing_line(hosts)  # 300 s alone, and not 400
+
+
+def test_the_ranks_of_a_host_add_up():
+    hosts = [Host("a", [rank(100, 1, 100)] * 2), Host("b", [rank(100, 1, 100)])]
+    assert "1.50× the 20 of a alone" in closing_line(hosts)
+
+
+def test_a_host_that_did_not_help_is_named():
+    hosts = [Host("a", [rank(100, 1, 400)]), Host("b", [rank(100, 4, 400)])]
+    assert "0.50× the 10 of a alone. b did not help: a waited 75 % of" in closing_line(hosts)
+
+
+def test_no_gain_is_claimed_on_one_host_or_after_one_step():
+    assert "×" not in closing_line([Host("a", [rank(100, 1, 100)] * 2)])
+    assert "too short" in closing_line([Host(name, [rank(1, 1, 1)]) for name in "ab"])
+    assert "too short" in closing_line([Host(name, [Counters()]) for name in "ab"])
+
+
+def test_an_unknown_length_and_a_host_not_yet_heard_of_are_left_out():
+    hosts = [Host("a", [rank(10, 1, 20)]), Host("b", [Counters()])]
+    assert progress_line(10, 0, -5.0, hosts) == "step 10; a does 100 % and waits 50 %"
