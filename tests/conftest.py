@@ -82,6 +82,48 @@ def frameworks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def num_hosts() -> int:
+    return 2
+
+
+@pytest.fixture(scope="module")
+def _host_groups() -> Iterator[dict[int, Any]]:
+    groups: dict[int, Any] = {}
+    yield groups
+    for group in groups.values():
+        group.close()
+
+
+@pytest.fixture
+def on_hosts(
+    request: pytest.FixtureRequest,
+    frameworks: None,
+    tmp_path: Path,
+    num_hosts: int,
+    _host_groups: dict[int, Any],
+) -> Iterator[Any]:
+    """The test's function runs on several ranks: see `helpers/host_processes.py`."""
+    from host_processes import HostProcesses
+
+    if num_hosts not in _host_groups:
+        _host_groups[num_hosts] = HostProcesses(request.path, num_hosts)
+    yield _host_groups[num_hosts]
+    if not _host_groups[num_hosts].usable:
+        _host_groups.pop(num_hosts).close()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Call a test with the fixture `on_hosts` there, and not here."""
+    fixtures = pyfuncitem.funcargs
+    if "on_hosts" not in fixtures:
+        return None
+    parameters = pyfuncitem.callspec.params if hasattr(pyfuncitem, "callspec") else {}
+    fixtures["on_hosts"].run(pyfuncitem.originalname, parameters, fixtures["tmp_path"])
+    return True
+
+
 @functools.cache
 def _addresses(host: str) -> list[str]:
     ask = "import socket, sys; print(*socket.gethostbyname_ex(sys.argv[1])[2])"

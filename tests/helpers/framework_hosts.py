@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import gc
-import importlib
-import inspect
 import io
-import sys
 import warnings
-from pathlib import Path
 
 import pytest
 import torch
@@ -19,34 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.testing.processes import run_processes
 
 X = torch.randn(3, 40, 8, 4, generator=torch.Generator().manual_seed(0))
 """By rank and step."""
 EVERY = 4
-
-
-def on_hosts(size, folder, *checks, deadline=400):
-    """Each check runs on all ranks, each a host with a folder of its own."""
-    common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "test"}
-    env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(size)]
-    file, names = inspect.getfile(checks[0]), [check.__name__ for check in checks]
-    ended = run_processes(host, size, folder, file, names, env_of=env_of, deadline=deadline)
-    assert ended == [None] * size, ended
-
-
-def host(rank, size, folder, file, names):
-    torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    warnings.filterwarnings("error", "thinwire: ")
-    dist.init_process_group("gloo")
-    sys.path.append(str(Path(file).parent))
-    checks = vars(importlib.import_module(Path(file).stem))
-    for check in map(checks.get, names):
-        gc.freeze()
-        (own := Path(folder, check.__name__, f"host{rank}")).mkdir(parents=True)
-        with contextlib.chdir(own):
-            check()
 
 
 def gathered(value):

@@ -9,18 +9,15 @@ bits on both hosts, and a method that plain torch can imitate must end as that d
 The network and the imitation are those of `tests/loop/test_combinations.py`.
 """
 
-import contextlib
-import gc
 import os
 import random
 import runpy
-import traceback
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
-from framework_hosts import gathered, on_hosts, one_model, said
+from framework_hosts import gathered, one_model, said
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -165,19 +162,10 @@ def judge(d):
         assert saved.tolist() == shared, "the stray file"
 
 
-def draws():
-    for d in map(draw, range(SEED, SEED + COUNT)):
-        gc.freeze()
-        Path(folder := str(d.number)).mkdir()
-        with contextlib.chdir(folder):
-            try:
-                judge(d)
-            except Exception:
-                raise AssertionError(f"{vars(d)}\n{traceback.format_exc(-3)}") from None
-
-
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.usefixtures("frameworks")
-def test_any_combination_in_a_trainer_is_right(tmp_path):
-    on_hosts(2, tmp_path, draws, deadline=300 + 10 * COUNT)
+@pytest.mark.usefixtures("on_hosts")
+@pytest.mark.parametrize("number", range(SEED, SEED + COUNT))
+def test_any_combination_in_a_trainer_is_right(number):
+    print(vars(d := draw(number)))
+    judge(d)

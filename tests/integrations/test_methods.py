@@ -5,7 +5,7 @@ Every framework trains on the same batches in the same order, with accumulation 
 
 from __future__ import annotations
 
-import gc
+import functools
 import itertools
 import time
 import warnings
@@ -23,9 +23,8 @@ from thinwire.errors import InputError
 from thinwire.loop.core import _auto
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.methods import METHODS, load_method
-from thinwire.testing.processes import run_processes
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
 STEPS, SAVED_AT, PASSES, BATCH = 10, 6, 2, 4
 X = torch.randn(STEPS * PASSES * 2 * BATCH, 6, generator=torch.Generator().manual_seed(0))
@@ -82,6 +81,7 @@ def step(model, optimizer, number):
     optimizer.zero_grad()
 
 
+@functools.cache
 def plain_loop(method):
     model, more = Net(), {}
     if METHODS[method].traits.kind == "overlapped":
@@ -223,42 +223,25 @@ def all_gathered(value):
     return found
 
 
-def on_two_hosts(program, *args):
-    common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "test"}
-    env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(2)]
-    results = run_processes(host, 2, program.__name__, *args, env_of=env_of, deadline=600)
-    assert results == [None, None]
-
-
-def host(rank, size, program, *args):
-    torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    warnings.filterwarnings("error", "thinwire: ")
-    dist.init_process_group("gloo")
-    globals()[program](*args)
-
-
-def every_method(folder):
-    expected = {method: plain_loop(method) for method in DETERMINISTIC}
-    for name, train in FRAMEWORKS.items():
-        trainer = name in ("trainer", "lightning")
-        for method in RUNNING if trainer else ["diloco", "topk"]:
-            gc.freeze()  # or each Trainer's collections walk through all that is imported
-            case = f"{method} in {name}"
-            model, saved = train(method, f"{folder}/{case}", False)
-            assert all_gathered(weights(model)) == [weights(model)] * 2, case
-            assert model.evaluated[0] == loaded(saved) != weights(Net()), case
-            assert all_gathered(loaded(saved)) == [loaded(saved)] * 2, case
-            # Without no_sync, DDP's buckets are exchanged in each of a step's passes.
-            if method in expected and (trainer or method != "topk"):
-                assert weights(model) == expected[method], case
-            if method in RESUMED:
-                assert weights(train(method, f"{folder}/{case}", True)[0]) == weights(model), case
-
-
 @pytest.mark.support("Frameworks", "every method of own loops; resuming inside a round", "works")
-def test_methods_equal_the_plain_loop_show_one_model_and_resume(tmp_path):
-    on_two_hosts(every_method, str(tmp_path))
+@pytest.mark.parametrize(
+    ("framework", "method"),
+    [
+        *itertools.product(("trainer", "lightning"), RUNNING),
+        *itertools.product(("accelerate", "fabric", "ddp"), ("diloco", "topk")),
+    ],
+)
+def test_a_method_equals_the_plain_loop_shows_one_model_and_resumes(framework, method, tmp_path):
+    train, folder = FRAMEWORKS[framework], f"{tmp_path}/run"
+    model, saved = train(method, folder, False)
+    assert all_gathered(weights(model)) == [weights(model)] * 2
+    assert model.evaluated[0] == loaded(saved) != weights(Net())
+    assert all_gathered(loaded(saved)) == [loaded(saved)] * 2
+    # Without no_sync, DDP's buckets are exchanged in each of a step's passes.
+    if method in DETERMINISTIC and (framework in ("trainer", "lightning") or method != "topk"):
+        assert weights(model) == plain_loop(method)
+    if method in RESUMED:
+        assert weights(train(method, folder, True)[0]) == weights(model)
 
 
 def with_adam(folder, shown_every, resume):
@@ -277,30 +260,45 @@ def with_adam(folder, shown_every, resume):
     return trainer.callback_handler.callbacks[-1].hook.method, weights(trainer.model)
 
 
-def auto(folder):
-    global SAVED_AT
-    SAVED_AT, links = 9, []  # after the choice
-    _auto.time_all_reduce = lambda *_: (0.0, links[-1])
-    busy, clock = _auto.Chooser._busy, itertools.count()
-    _auto.Chooser._busy = lambda _: next(clock)
-    for name, link in itertools.product(("trainer", "lightning", "ddp"), (0.0, 100.0)):
-        gc.freeze()
-        links.append(link)
-        whole = weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", False)[0])
-        assert all_gathered(whole) == [whole] * 2
-        assert (whole == plain_loop("ssgd")) == (not link), name
-        links.append(100 - link)
-        assert weights(FRAMEWORKS[name]("auto", f"{folder}/{name}{link}", True)[0]) == whole, name
-    links.append(20.0)  # so few steps that they hide the exchange
-    for resume in (False, True):
-        method, found = with_adam(f"{folder}/streamed", 400, resume)
-        assert method.merge == "keep"
-        whole = whole if resume else found
-        assert all_gathered(found) == [whole] * 2
-    assert 10 % with_adam(f"{folder}/aligned", 10, False)[0].every == 0
-    _auto.Chooser._busy = busy
-    links.append(0.0)
-    trainer = trainer_for("auto", f"{folder}/unequal", max_steps=2 * STEPS)
+def fix_times(monkeypatch, exchange):
+    """For `auto`, a step takes one second and an exchange so many."""
+    clock = itertools.count()
+    monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, exchange))
+    monkeypatch.setattr(_auto.Chooser, "_busy", lambda _: next(clock))
+
+
+@pytest.mark.parametrize("exchange", [0.0, 100.0])
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "ddp"])
+def test_auto_chooses_by_the_link_and_resumes_with_its_choice(
+    framework, exchange, tmp_path, monkeypatch
+):
+    monkeypatch.setitem(globals(), "SAVED_AT", 9)  # after the choice
+    fix_times(monkeypatch, exchange)
+    whole = weights(FRAMEWORKS[framework]("auto", f"{tmp_path}/run", False)[0])
+    assert all_gathered(whole) == [whole] * 2
+    assert (whole == plain_loop("ssgd")) == (not exchange)
+    fix_times(monkeypatch, 100 - exchange)
+    assert weights(FRAMEWORKS[framework]("auto", f"{tmp_path}/run", True)[0]) == whole
+
+
+def test_auto_resumes_streaming(tmp_path, monkeypatch):
+    fix_times(monkeypatch, 20.0)  # so few steps that they hide the exchange
+    (method, whole), (resumed_method, resumed) = (
+        with_adam(tmp_path, 400, x) for x in (False, True)
+    )
+    assert method.merge == resumed_method.merge == "keep"
+    assert all_gathered(whole) == all_gathered(resumed) == [whole] * 2
+
+
+def test_auto_ends_its_rounds_at_a_trainers_evaluations(tmp_path, monkeypatch):
+    fix_times(monkeypatch, 20.0)
+    assert 10 % with_adam(tmp_path, 10, False)[0].every == 0
+
+
+def test_auto_goes_by_speed(tmp_path, monkeypatch):
+    monkeypatch.setitem(globals(), "SAVED_AT", 9)
+    monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, 0.0))
+    trainer = trainer_for("auto", tmp_path, max_steps=2 * STEPS)
     trainer.model.delay = 0.1 * tw.rank()
     trainer.train()
     fast, slow = all_gathered(trainer.model.seen)
@@ -308,46 +306,36 @@ def auto(folder):
     assert len(fast) > len(slow)
 
 
-def test_auto_chooses_resumes_and_goes_by_speed(tmp_path):
-    on_two_hosts(auto, str(tmp_path))
-
-
-def inexact_checkpoints(folder):
-    whole = weights(in_ddp("diloco", f"{folder}/a", False)[0])
+def test_a_script_is_told_what_is_not_resumed(tmp_path):
+    whole = weights(in_ddp("diloco", f"{tmp_path}/a", False)[0])
     for method, text in (
         ("diloco", "lacks the per-rank state"),
         ("localsgd", "was saved with DiLoCo"),
     ):
         with warnings.catch_warnings(record=True, action="always") as told:
-            model, _ = in_ddp(method, f"{folder}/a", True, of_rank=0)
+            model, _ = in_ddp(method, f"{tmp_path}/a", True, of_rank=0)
         assert any(text in str(each.message) for each in told) == (tw.rank() == 0)
         # With the outer momentum, the mean of two replicas trains almost as they would have.
         assert (weights(model) == pytest.approx(whole, abs=0.01)) == (method == "diloco")
 
+
+def test_a_state_dict_inside_a_round_is_the_shared_model(tmp_path):
     model = DistributedDataParallel(net := Net())
     optimizer = sgd(net, "diloco")
     with tw.ddp_hook(model, **line("diloco")):
         step(model, optimizer, 0)
-        tw.save(f"{folder}/ours")
+        tw.save(f"{tmp_path}/ours")
         own, shown = weights(net), loaded(net.state_dict())
         assert all_gathered(shown) == [shown] * 2
         assert shown != own
 
 
-def test_a_script_is_told_what_is_not_resumed_and_saves_the_shared_model(tmp_path):
-    on_two_hosts(inexact_checkpoints, str(tmp_path))
-
-
-def trainer_features(folder):
-    for check in (by_speed, best_model, half_written, other_base, scaled):
-        check(f"{folder}/{check.__name__}")
-
-
-def by_speed(folder):
+@pytest.mark.support("Frameworks", "the Trainer: steps by speed", "works")
+def test_a_trainer_goes_by_speed(tmp_path):
     """Each sample is trained on once, also after resuming inside a round."""
     more = {"train_sampling_strategy": "random", "logging_steps": 1, "lr_scheduler_type": "linear"}
     for resume in (False, True):
-        trainer = trainer_for("diloco", folder, {"pace": "speed"}, **more)
+        trainer = trainer_for("diloco", tmp_path, {"pace": "speed"}, **more)
         trainer.model.delay = 0.1 * tw.rank()
         with warnings.catch_warnings(record=True, action="always") as told:
             trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
@@ -361,12 +349,13 @@ def by_speed(folder):
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 
-def best_model(folder):
+@pytest.mark.support("Frameworks", "the Trainer: `load_best_model_at_end`", "works")
+def test_a_trainer_ends_with_its_best_model(tmp_path):
     from safetensors.torch import load_file
 
     worst = {"metric_for_best_model": "loss", "greater_is_better": True}
     every = {"eval_steps": 3, "save_steps": 3}
-    trainer = trainer_for("sparseloco", folder, load_best_model_at_end=True, **worst, **every)
+    trainer = trainer_for("sparseloco", tmp_path, load_best_model_at_end=True, **worst, **every)
     trainer.train()
     assert trainer.state.best_global_step < STEPS
     best = loaded(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
@@ -374,32 +363,32 @@ def best_model(folder):
     assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
 
 
-def half_written(folder):
+def test_a_trainer_resumes_from_the_newest_whole_checkpoint(tmp_path):
     from thinwire.integrations.transformers import last_checkpoint
 
-    trainer = trainer_for("diloco", folder, max_steps=7)
+    trainer = trainer_for("diloco", tmp_path, max_steps=7)
     own = Path(trainer.args.output_dir)
     assert last_checkpoint(own) is None
     trainer.train()
-    longer = trainer_for("diloco", folder, save_strategy="no")
+    longer = trainer_for("diloco", tmp_path, save_strategy="no")
     longer.train(last_checkpoint(own))  # from the last one, which was saved after the method's end
     assert weights(longer.model) == plain_loop("diloco")
     (own / "checkpoint-7/thinwire_1.pt").unlink(missing_ok=True)
     assert last_checkpoint(own) == str(own / "checkpoint-6")
-    trainer = trainer_for("diloco", folder)
+    trainer = trainer_for("diloco", tmp_path)
     with pytest.raises(InputError, match=r"different steps, by rank: \[6, 7\]"):
         trainer.train(str(own / f"checkpoint-{6 + tw.rank()}"))
     tw.finish()
 
 
-def other_base(folder):
+def test_a_trainer_gets_rank_0s_frozen_weights(tmp_path):
     """DDP doesn't broadcast, and a frozen weight that differs still becomes rank 0's."""
     from transformers import Trainer
 
     from thinwire.integrations.transformers import ThinwireCallback
 
     for method, added in ("ssgd", False), ("diloco", False), ("diloco", True):
-        trainer = trainer_for(method, folder, eval_strategy="no")
+        trainer = trainer_for(method, tmp_path, eval_strategy="no")
         if added:
             given = {"train_dataset": ROWS, "optimizers": (trainer.optimizer, None)}
             trainer = Trainer(trainer.model, trainer.args, **given)
@@ -411,14 +400,10 @@ def other_base(folder):
         assert weights(trainer.model) == plain_loop(method)
 
 
-def scaled(folder):
+@pytest.mark.support("Frameworks", "the Trainer: float16", "works")
+def test_a_trainer_with_a_grad_scaler_equals_the_plain_loop(tmp_path):
     """With a GradScaler, Accelerate keeps its own reference to the optimizer's step."""
-    trainer = trainer_for("diloco", folder)
+    trainer = trainer_for("diloco", tmp_path)
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
     trainer.train()
     assert weights(trainer.model) == plain_loop("diloco")
-
-
-@pytest.mark.support("Frameworks", "the Trainer: steps by speed, best model, float16", "works")
-def test_the_trainers_features_work_beside_local_steps(tmp_path):
-    on_two_hosts(trainer_features, str(tmp_path))

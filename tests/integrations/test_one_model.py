@@ -24,7 +24,6 @@ from framework_hosts import (
     gathered,
     mean_after,
     network,
-    on_hosts,
     one_model,
     said,
     step,
@@ -38,10 +37,13 @@ import thinwire as tw
 from thinwire.loop.hooks import _checkpoints, _group
 from thinwire.loop.shared import _mean
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
+on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])
 
 
-def saved_by_rank_0_alone():
+@pytest.mark.support("Frameworks", "a DDP script that evaluates or saves on one rank", "works")
+@on_two_and_three
+def test_what_rank_0_alone_saves_is_the_shared_model():
     """With and without barriers, in the middle and at the end; saving changes no training."""
     from safetensors.torch import load_file, save_file
 
@@ -71,7 +73,8 @@ def saved_by_rank_0_alone():
         assert vector(torch.load("d")) == vector(script.model)
 
 
-def last_file_is_the_final_model():
+@on_two_and_three
+def test_the_last_file_is_the_final_model():
     """Also where the method would end with a step of its own."""
     for method in ("diloco", "slowmo", "streaming"):
         script = Script(method).train(6)
@@ -82,7 +85,8 @@ def last_file_is_the_final_model():
         assert tw.rank() or vector(torch.load("last")) == final, method
 
 
-def evaluated_by_all():
+@on_two_and_three
+def test_all_ranks_evaluate_the_shared_model():
     script = Script().train(6)
     with torch.no_grad():
         scores = script.ddp.eval()(X[0, 0]).tolist()
@@ -92,7 +96,8 @@ def evaluated_by_all():
     assert one_model(script.model) == close_to(mean_after(9))
 
 
-def batch_norm_and_a_collective_in_each_step():
+@on_two_and_three
+def test_batch_norm_is_shared_beside_a_collective_in_each_step():
     def state(weights):
         return {name: x.tolist() for name, x in weights.items()}
 
@@ -112,7 +117,8 @@ def batch_norm_and_a_collective_in_each_step():
     assert tw.rank() or state(torch.load("last")[1]) == final
 
 
-def moving_average():
+@on_two_and_three
+def test_a_file_with_a_moving_average_is_named():
     """A state dict after every step costs no exchange, and each file gets a word of its own."""
     script = Script()
     average = copy.deepcopy(script.model)
@@ -138,7 +144,8 @@ def moving_average():
     ]
 
 
-def too_late():
+@on_two_and_three
+def test_a_file_that_comes_too_late_is_named():
     """The other ranks have gone on, or are busy: each file is told of, and nobody hangs."""
     script = Script()
     store = dist.distributed_c10d._get_default_store()
@@ -162,7 +169,8 @@ def too_late():
     assert tw.rank() or ("has gone on training" in warned[0] and "is busy" in warned[2])
 
 
-def changed_while_shared():
+@on_two_and_three
+def test_weights_that_change_while_shared_stay():
     """Weights that are loaded or changed meanwhile stay, and a teacher is shared too."""
     model = network()
     model.teacher = nn.Parameter(torch.zeros(5), requires_grad=False)
@@ -197,7 +205,8 @@ class ScheduleFree(torch.optim.SGD):
         ScheduleFree.train(self, 0.5, False)
 
 
-def schedule_free():
+@on_two_and_three
+def test_a_schedule_free_optimizer_evaluates_the_shared_model():
     def final(evaluates):
         script = Script(optimizer=ScheduleFree).train(6)
         if evaluates:
@@ -214,22 +223,12 @@ def schedule_free():
     assert final(True) == close_to(final(False))
 
 
-def ends_with_the_group():
-    """The last check: nothing works without the group."""
+@on_two_and_three
+def test_the_method_ends_with_the_process_group():
     script = Script().train(6)
     dist.destroy_process_group()
     assert script.hook.closed
     assert vector(script.model) == close_to(mean_after(6))
-
-
-@pytest.mark.support("Frameworks", "a DDP script that evaluates or saves on one rank", "works")
-@pytest.mark.parametrize("size", [2, 3])
-def test_a_script_sees_the_shared_model_or_is_told_at_each_file(size, tmp_path):
-    on_hosts(
-        size, tmp_path, saved_by_rank_0_alone, last_file_is_the_final_model, evaluated_by_all,
-        batch_norm_and_a_collective_in_each_step,
-        moving_average, too_late, changed_while_shared, schedule_free, ends_with_the_group,
-    )  # fmt: skip
 
 
 # Transformers' Trainer.
@@ -241,12 +240,15 @@ def trained(resume=None, **settings):
     return one_model(trainer.model)
 
 
-def resumes_on_every_host():
+@pytest.mark.support(
+    "Frameworks", "the Trainer: resuming on hosts without a shared folder", "works"
+)
+def test_a_trainer_resumes_on_every_host(monkeypatch):
     from transformers.trainer_utils import get_last_checkpoint
 
     from thinwire.integrations.transformers import last_checkpoint
 
-    _group._PIECE = 5000
+    monkeypatch.setattr(_group, "_PIECE", 5000)
     saving, unbroken = {"save_strategy": "steps", "save_steps": 3}, trained()
     trained(max_steps=6, **saving, output_dir="each", save_on_each_node=True)
     with said() as told:
@@ -272,7 +274,7 @@ def resumes_on_every_host():
     assert tw.rank() or [text for text in told() if "lacks the per-rank state" in text]
 
 
-def evaluated_before_the_training():
+def test_a_trainer_may_evaluate_before_the_training():
     for settings in ({}, {"method": "ssgd"}):
         trainer = trainer_for(max_steps=5, **settings)
         trainer.evaluate()
@@ -283,14 +285,14 @@ def evaluated_before_the_training():
         assert one_model(trainer.model) == trained(max_steps=5, **settings)
 
 
-def another_size_of_step():
+def test_resuming_with_another_batch_says_what_is_skipped():
     trained(max_steps=3, save_strategy="steps", save_steps=3)
     with said() as told:
         trained(True, per_device_train_batch_size=8)
     assert tw.rank() or [text for text in told() if "skips 0.25 epochs" in text]
 
 
-def best_model_of_one_host():
+def test_all_ranks_end_with_the_best_model_of_one_host():
     from safetensors.torch import load_file
 
     trainer = trainer_for(
@@ -302,7 +304,7 @@ def best_model_of_one_host():
     assert tw.rank() or final == sorted(vector(load_file("out/checkpoint-3/model.safetensors")))
 
 
-def evaluating_changes_no_schedule_free_training():
+def test_evaluating_changes_no_schedule_free_training():
     def final(**settings):
         trainer = trainer_for(optimizer=ScheduleFree, **settings)
         trainer.train()
@@ -312,7 +314,7 @@ def evaluating_changes_no_schedule_free_training():
     assert final(eval_strategy="steps", eval_steps=3) == close_to(final())
 
 
-def losses_have_one_scale():
+def test_losses_have_one_scale():
     """A classifier that learns nothing has the loss of one process, whoever reports it."""
     import transformers as t
 
@@ -336,7 +338,7 @@ def losses_have_one_scale():
     assert first["ssgd"] == pytest.approx(first["localsgd"], rel=1e-5)
 
 
-def gradients_lie_in_the_flat_vector():
+def test_gradients_lie_in_the_flat_vector():
     import transformers as t
 
     trainer, inside = trainer_for(max_steps=3), []
@@ -351,7 +353,7 @@ def gradients_lie_in_the_flat_vector():
     assert inside == [True] * 3
 
 
-def old_transformers():
+def test_an_old_trainer_is_warned_of_its_broadcast():
     """Before 5.3, the Trainer makes the settings of DDP only when it wraps the model."""
     from accelerate import DistributedDataParallelKwargs
 
@@ -362,24 +364,13 @@ def old_transformers():
     assert sum("DDP sends the whole model" in text for text in told()) == (tw.rank() == 0)
 
 
-@pytest.mark.support(
-    "Frameworks", "the Trainer: resuming on hosts without a shared folder", "works"
-)
-def test_a_trainer_resumes_and_ends_with_one_model_and_one_scale(tmp_path):
-    on_hosts(
-        2, tmp_path, resumes_on_every_host, another_size_of_step, best_model_of_one_host,
-        evaluating_changes_no_schedule_free_training, losses_have_one_scale,
-        gradients_lie_in_the_flat_vector, old_transformers, evaluated_before_the_training,
-    )  # fmt: skip
-
-
 # Lightning and Accelerate.
 
 
-def lightning_resumes_from_rank_0s_file():
+def test_lightning_resumes_from_rank_0s_file(monkeypatch):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    _checkpoints._PIECE = 500
+    monkeypatch.setattr(_checkpoints, "_PIECE", 500)
     for resume in ("last", "saved/last.ckpt"):
         shutil.rmtree("saved", ignore_errors=True)
         fitted([ModelCheckpoint("saved", save_last=True)], max_steps=6)
@@ -388,7 +379,7 @@ def lightning_resumes_from_rank_0s_file():
         assert one_model(resumed) == close_to(mean_after(9))
 
 
-def lightning_averages_weights():
+def test_lightning_averages_weights():
     """The callback validates each rank's own moving average, and ends with it."""
     from lightning.pytorch.callbacks import WeightAveraging
 
@@ -400,7 +391,7 @@ def lightning_averages_weights():
     )
 
 
-def lightning_unfreezes():
+def test_lightning_unfreezes():
     """DDP by itself would leave each rank with a backbone of its own."""
     from lightning.pytorch.callbacks import BackboneFinetuning
 
@@ -413,7 +404,7 @@ def lightning_unfreezes():
         assert one_model(module.backbone) != vector(network()[0])
 
 
-def accelerate_saves_and_loads():
+def test_accelerate_saves_and_loads():
     from accelerate import Accelerator
     from safetensors.torch import load_file
 
@@ -432,7 +423,7 @@ def accelerate_saves_and_loads():
     assert sorted(vector(load_file("state/model.safetensors"))) == close_to(sorted(mean_after(6)))
 
 
-def fabric_loads_rank_0s_file():
+def test_fabric_loads_rank_0s_file():
     from lightning import Fabric
 
     for resume in (False, True):
@@ -449,10 +440,3 @@ def fabric_loads_rank_0s_file():
                 fabric.save("saved", state)
         tw.finish()
         assert one_model(net) == close_to(mean_after(9))
-
-
-def test_lightning_and_accelerate_share_and_resume_without_a_shared_folder(tmp_path):
-    on_hosts(
-        2, tmp_path, lightning_resumes_from_rank_0s_file, lightning_averages_weights,
-        lightning_unfreezes, accelerate_saves_and_loads, fabric_loads_rank_0s_file,
-    )  # fmt: skip

@@ -13,7 +13,6 @@ from framework_hosts import (
     TINY,
     Script,
     fitted,
-    on_hosts,
     one_model,
     said,
     trainer_for,
@@ -22,7 +21,7 @@ from torch.distributed import all_reduce
 
 import thinwire as tw
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("frameworks")]
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
 
 def collectives_so_far():
@@ -52,7 +51,8 @@ def waits_of(trainer):
     yield steps, costs(told)
 
 
-def trl_trainers():
+@pytest.mark.support("Frameworks", "TRL's SFT and DPO without waits between rounds", "works")
+def test_trl_trainers_wait_only_after_rounds():
     """They gather a dozen metrics in each step, and here they log after each."""
     import transformers as t
     import trl
@@ -87,7 +87,7 @@ def trl_trainers():
             assert trainer.state.log_history[-2]["num_tokens"] == 10 * 2 * 2 * 2 * 9
 
 
-def sums_keep_their_scale():
+def test_sums_keep_their_scale():
     from transformers import Trainer
 
     class Gathering(Trainer):
@@ -102,7 +102,7 @@ def sums_keep_their_scale():
         assert found == ([], [])
 
 
-def a_contrastive_loss_gets_the_others_rows():
+def test_a_contrastive_loss_gets_the_others_rows():
     from transformers import Trainer
 
     class Contrastive(Trainer):
@@ -120,7 +120,7 @@ def a_contrastive_loss_gets_the_others_rows():
     )
 
 
-def settings_that_wait_are_named():
+def test_settings_that_wait_are_named():
     from transformers import TrainerCallback
 
     class Deciding(TrainerCallback):
@@ -138,7 +138,7 @@ def settings_that_wait_are_named():
             assert [remedy in text for text in told] == [True] * (tw.rank() == 0), told
 
 
-def lightning_asks_only_after_rounds():
+def test_lightning_asks_only_after_rounds():
     counts, quiet = [], {"enable_checkpointing": False, "limit_val_batches": 0}
     with said() as told:
         fitted(logs=lambda *_: counts.append(collectives_so_far()), limit_train_batches=9, **quiet)
@@ -155,7 +155,7 @@ def lightning_asks_only_after_rounds():
     assert ["sync_dist=False" in text for text in costs(told)] == [True] * (tw.rank() == 0)
 
 
-def a_scripts_own_collectives_are_counted_once():
+def test_a_scripts_own_collectives_are_counted_once():
     for every, expected in (1, ["in 15 of 20 steps: 15 collectives"]), (EVERY, []):
         script = Script()
         with said() as told:
@@ -163,12 +163,3 @@ def a_scripts_own_collectives_are_counted_once():
             tw.finish()
         assert len(costs(told)) == (0 if tw.rank() else len(expected))
         assert all(part in text for text in costs(told) for part in expected)
-
-
-@pytest.mark.support("Frameworks", "TRL's SFT and DPO without waits between rounds", "works")
-def test_nobody_waits_between_rounds_or_the_cost_is_told(tmp_path):
-    on_hosts(
-        2, tmp_path, a_scripts_own_collectives_are_counted_once, sums_keep_their_scale,
-        a_contrastive_loss_gets_the_others_rows, settings_that_wait_are_named,
-        lightning_asks_only_after_rounds, trl_trainers,
-    )  # fmt: skip
