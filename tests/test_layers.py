@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
+import re
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -92,6 +94,8 @@ NOT_IN_CLI = (
     *("thinwire.report.charts", "thinwire.report.figures", "thinwire.report.pages"),
 )
 """What computes, starts, listens, writes or draws. The command line leaves that to `api`."""
+
+TRAINER_FILES = ("trainer", "training_args")
 
 WRITING = ("open", "write_text", "write_bytes", "mkdir", "touch", "rename", "unlink", "rmdir")
 
@@ -193,6 +197,21 @@ def test_other_packages_use_the_declared_interface_of_the_loop():
         if not name.startswith(declared)
     ]
     assert inside == []
+
+
+def test_one_file_has_the_private_names_of_transformers_trainer():
+    spec = importlib.util.find_spec("transformers") or pytest.skip("needs transformers")
+    source = "".join(Path(spec.origin).with_name(f"{n}.py").read_text() for n in TRAINER_FILES)
+    private = set(re.findall(r"(?:def |self\.)(_[a-z]\w+)", source))
+    users = {}
+    for path in FILES:
+        text = path.read_text()
+        if "Trainer" in text or "trainer" in text:
+            # Attributes of anything but `self`, and words in strings.
+            used = re.findall(r'(?<!self)\.(_\w+)|[" ](_\w+)(?=[\w ]*")', text)
+            users[path.relative_to(ROOT).as_posix()] = {a or b for a, b in used} & private
+    assert "_run_epoch" in users.pop("integrations/transformers/_internals.py")
+    assert {file: names for file, names in users.items() if names} == {}
 
 
 def test_modules_lie_in_packages():

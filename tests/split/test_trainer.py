@@ -151,12 +151,17 @@ def cases(load, out):
 
 
 def resumed(root, name, model, out):
-    """From the checkpoint that two ranks wrote halfway, beside one that was cut off."""
+    """From the checkpoint that two ranks wrote halfway, beside later ones that were cut off."""
     folder = root / out / name
     if os.environ.get("RANK", "0") == "0":
         shutil.copytree(root / "two" / name / "0/checkpoint-2", folder / "0/checkpoint-2")
         if out == "three":
-            (folder / "0/checkpoint-4").mkdir()
+            (folder / "0/checkpoint-3").mkdir()
+            for step, pattern in (4, "trainer_state.json"), (5, "*.safetensors"):
+                late = folder / f"0/checkpoint-{step}"
+                shutil.copytree(root / "two" / name / "0/checkpoint-4", late)
+                file = min(late.glob(pattern))
+                file.write_bytes(file.read_bytes()[:-20])
     return train(model, folder, resume=True)
 
 

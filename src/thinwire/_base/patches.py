@@ -176,7 +176,6 @@ register(
 register(
     "Under `thinwire serve` and `join`",
     Row("transformers.TrainingArguments", "eval_on_start", "to evaluate on the server only"),
-    Row("transformers.Trainer", "_run_epoch", "to keep the server from training"),
     Row("transformers.PreTrainedTokenizerBase", "from_pretrained", "to compare vocabularies"),
     Row("thinwire.loop.sharding.ShardedLoader", "__iter__", "to let the server divide the data"),
 )
@@ -191,10 +190,8 @@ register(
     Row("accelerate.Accelerator", "clip_grad_norm_", "to clip on ranks that have no gradient"),
     Row(
         "transformers.Trainer",
-        "__init__ train training_step compute_loss log _get_dataloader evaluation_loop "
-        "prediction_step _save _save_checkpoint _save_optimizer_and_scheduler "
-        "_load_from_checkpoint _load_best_model _load_optimizer_and_scheduler _finalize_training",
-        "to train, evaluate, save and resume a split model",
+        "__init__ train training_step compute_loss log evaluation_loop prediction_step",
+        "to train and evaluate a split model",
     ),
     Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
     Row("transformers.Trainer", "predict", "to give all ranks the predictions"),

@@ -22,7 +22,7 @@ from thinwire.loop.hooks._checkpoint_files import (
 from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
 from thinwire.loop.hooks._group import end_with_one_model, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._waits import between_rounds
+from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.hooks._wrappers import (
     alive,
     ddp_in,
@@ -41,6 +41,7 @@ from thinwire.loop.sharding import ShardedLoader
 
 __all__ = [
     "KEY",
+    "REMEDIES",
     "AbstractHook",
     "Control",
     "ForwardCost",

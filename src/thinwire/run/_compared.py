@@ -16,9 +16,7 @@ import torch
 from torch import nn
 
 from thinwire._base.flat import digest
-from thinwire._base.importing import when_imported
-from thinwire._base.patching import patch
-from thinwire.run._frameworks import redirect_outputs
+from thinwire.run._frameworks import redirect_outputs, when_trainer_imported
 from thinwire.run._imposed import impose
 from thinwire.run.settings import MethodSpec
 
@@ -63,19 +61,15 @@ def join_comparison(rank: int) -> None:
             start.write_text(" ".join(map(digest, trained)))
 
     impose(MethodSpec.parse(method), note_start)
-    when_imported("transformers.trainer", _evaluate_first)
+    when_trainer_imported(lambda internals: internals.wrap_train(None, _evaluate_first))
     redirect_outputs(start.with_name(_OUTPUT))
     # A script without seeds of its own still gives every method the same model and data.
     for seed in (torch.manual_seed, np.random.seed, random.seed):
         seed(rank)
 
 
-def _evaluate_first(module: Any) -> None:
+def _evaluate_first(trainer: Any, train: Any, checkpoint: Any) -> Any:
     """The comparison's target is a share of the fall from the loss before the first step."""
-
-    def evaluating(train: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if trainer.args.eval_strategy != "no":
-            trainer.args.eval_on_start = True
-        return train(trainer, *args, **kwargs)
-
-    patch("transformers.Trainer.train", evaluating, on=module.Trainer)
+    if trainer.args.eval_strategy != "no":
+        trainer.args.eval_on_start = True
+    return train(checkpoint)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -19,6 +21,13 @@ LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _FABRICS = ("lightning.fabric", "lightning_fabric")
 _TRAINER, _FABRIC = "lightning.pytorch.Trainer.__init__", "lightning.fabric.Fabric.__init__"
 _SPAWNING = re.compile("^(auto|ddp_spawn|ddp_fork|ddp_notebook)")
+
+
+def when_trainer_imported(change: Callable[[Any], None]) -> None:
+    """Call `change` with the module that wraps Trainers, once a script has imported that class."""
+    if importlib.util.find_spec("accelerate"):  # no Trainer can be made without it
+        name = "thinwire.integrations.transformers._internals"
+        when_imported("transformers.trainer", lambda _: change(importlib.import_module(name)))
 
 
 def place_frameworks() -> None:

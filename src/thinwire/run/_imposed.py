@@ -26,7 +26,7 @@ from thinwire.loop import ddp_hook, keep_frozen, log
 from thinwire.loop.interface import open_hooks, optimizers_of, watch_loads, watch_losses
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import load_method
-from thinwire.run._frameworks import LIGHTNINGS
+from thinwire.run._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
 
@@ -62,35 +62,25 @@ _added: weakref.WeakSet[Any] = weakref.WeakSet()
 
 def add_trainer_callback() -> None:
     """Give every Trainer of transformers the callback when it is first used, unless it has it."""
-    when_imported("transformers.trainer", _add_to_transformers)
+    when_trainer_imported(_add_to_transformers)
 
 
-def _add_to_transformers(module: Any) -> None:
-    def with_callback(train: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        from thinwire.integrations.transformers._callback import resuming
+def _add_to_transformers(internals: Any) -> None:
+    from thinwire.integrations.transformers._checkpoints import train_from_agreed
 
-        _give_callback("transformers", trainer.callback_handler.callbacks)
-        return resuming(trainer, functools.partial(train, trainer), *args, **kwargs)
-
-    def scoring(plain: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        """A score before the training must have the scale of those after it."""
-        _give_callback("transformers", trainer.callback_handler.callbacks)
-        return plain(trainer, *args, **kwargs)
-
-    for name, around in ("train", with_callback), ("evaluate", scoring), ("predict", scoring):
-        patch(f"transformers.Trainer.{name}", around, on=module.Trainer)
+    internals.wrap_train(None, train_from_agreed)  # a callback that comes now can't do that
+    for name in ("train", "evaluate", "predict"):  # an early score needs the later ones' scale
+        internals.wrap(None, name, functools.partial(_with_callback, "transformers"))
 
 
 def _add_to_lightning(module: Any) -> None:
-    def with_callback(fit: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        _give_callback("lightning", trainer.callbacks)
-        return fit(trainer, *args, **kwargs)
-
-    patch("lightning.pytorch.Trainer.fit", with_callback, on=module.Trainer)
+    around = functools.partial(_with_callback, "lightning")
+    patch("lightning.pytorch.Trainer.fit", around, on=module.Trainer)
 
 
-def _give_callback(framework: str, callbacks: list[Any]) -> Any:
-    """Append the framework's `ThinwireCallback` if it is missing; returns its module."""
+def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Append the framework's `ThinwireCallback` if it is missing, and call the Trainer's method."""
+    callbacks = getattr(trainer, "callback_handler", trainer).callbacks
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
     found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]
     if not found:
@@ -98,7 +88,7 @@ def _give_callback(framework: str, callbacks: list[Any]) -> Any:
         _added.add(added)
     elif len(found) > 1 and found[0] in _added:  # the script has added its own since
         callbacks.remove(found[0])
-    return integration
+    return plain(trainer, *args, **kwargs)
 
 
 # DistributedDataParallel, also inside Accelerate and Fabric.

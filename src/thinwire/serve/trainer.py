@@ -10,11 +10,10 @@ from typing import Any
 
 import transformers
 from transformers import EarlyStoppingCallback, PrinterCallback, ProgressCallback, TrainerCallback
-from transformers.trainer_utils import has_length
 
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import substitute
 from thinwire.errors import InputError
-from thinwire.integrations.transformers._callback import _caller
+from thinwire.integrations.transformers import _internals as internals
 from thinwire.loop.interface import end_loops, refresh_scaled_steps, unwrapped
 from thinwire.serve.facts import trainer_facts
 from thinwire.serve.pacing import Pacing, Training
@@ -49,15 +48,12 @@ class ServedCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Join the run, or serve all of it."""
-        caller = _caller()
-        self._trainer = trainer = caller["self"]
-        _check(trainer, caller.get("resume_from_checkpoint"))
-        handler, optimizer = trainer.callback_handler, unwrapped(trainer.optimizer)
-        ours = self._callback
-        handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
+        trainer, checkpoint, _ = internals.begin_training(self._callback)
+        _check(trainer, checkpoint)
+        self._trainer, optimizer = trainer, unwrapped(trainer.optimizer)
         batch = args.train_batch_size * args.gradient_accumulation_steps
-        loader, passes = kwargs["train_dataloader"], args.gradient_accumulation_steps
-        self._epoch_steps = -(-len(loader) // passes) if has_length(loader) else state.max_steps
+        loader = kwargs["train_dataloader"]
+        self._epoch_steps = internals.steps_per_epoch(args, loader) or state.max_steps
         every = {"steps": state.eval_steps, "epoch": self._epoch_steps}
         facts = {"samples of a step": str(batch), "steps": str(state.max_steps)}
         training = Training(
@@ -67,39 +63,28 @@ class ServedCallback(TrainerCallback):
             evaluate=self._evaluate,
             facts=facts | trainer_facts(args) | data_fingerprint(trainer.train_dataset),
             remarks={"autocast": "bfloat16" if args.bf16 else "float16" if args.fp16 else "off"},
-            report_loss=self._report_loss,
+            report_loss=lambda loss: internals.set_mean_loss(trainer, loss),
         )
         self._pacing = self.begin(trainer.model, optimizer, self._arguments, training)
         self.undo.callback(
             substitute("transformers.TrainingArguments.eval_on_start", False, on=args)
         )
         if self._pacing is None:
-            self.undo.callback(
-                patch("transformers.Trainer._run_epoch", lambda *_, **__: None, on=trainer)
-            )
+            self.undo.callback(internals.skip_epochs(trainer))
             state.global_step, control.should_training_stop = state.max_steps, True
             state.epoch = state.max_steps / self._epoch_steps
             return
         refresh_scaled_steps(optimizer)
-        self.undo.callback(
-            patch("transformers.Trainer.training_step", self._training_step, on=trainer)
-        )
+        self.undo.callback(internals.wrap_step(trainer, on_loss=self._count_loss))
         plain: Any = getattr(loader, "base_dataloader", loader)
         self._pacing.begin(plain, training)
-        self._jump(state, self._pacing.place)
+        internals.jump_to_step(trainer, self._pacing.place)
 
-    def _training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Give the method and the server each batch's loss; callbacks get it only now and then."""
+    def _count_loss(self, loss: Any) -> None:
+        """Give the method and the server each batch's loss."""
         assert self._pacing is not None
-        share = plain(*args, **kwargs)
-        loss = share * self._trainer.current_gradient_accumulation_steps
         self._pacing.loop.log({"loss": loss})
         self._pacing.count_loss(loss)
-        return share
-
-    def _report_loss(self, loss: float) -> None:
-        """The server's Trainer has taken no step; it divides this sum by the run's steps."""
-        self._trainer._total_loss_scalar = loss * self._trainer.state.max_steps
 
     def _evaluate(self) -> tuple[float, float] | None:
         trainer = self._trainer
@@ -113,22 +98,13 @@ class ServedCallback(TrainerCallback):
         loss = next((value for key, value in found.items() if key.endswith("_loss")), math.nan)
         return found.get("eval_accuracy", math.nan), found.get("eval_loss", loss)
 
-    def _jump(self, state: Any, step: int) -> None:
-        """The Trainer divides its losses by differences of steps, which must stay this worker's."""
-        for name in vars(self._trainer).keys() & {
-            "_globalstep_last_logged",
-            "_initial_global_step",
-        }:
-            vars(self._trainer)[name] += step - state.global_step
-        state.global_step = step
-
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Take the run's step for the Trainer's."""
         pacing, before = self._pacing, state.global_step - 1
         if pacing is None:
             raise InputError("a server can't skip this Trainer's own training loop")
         stopped = control.should_training_stop and state.global_step < state.max_steps
-        self._jump(state, state.max_steps if pacing.over else pacing.place)
+        internals.jump_to_step(self._trainer, state.max_steps if pacing.over else pacing.place)
         state.epoch = state.global_step / self._epoch_steps
         if args.logging_strategy == "steps":
             every = state.logging_steps

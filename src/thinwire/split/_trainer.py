@@ -19,9 +19,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from accelerate.state import AcceleratorState, PartialState
+from accelerate.utils import DistributedType
+from transformers import TrainingArguments
 
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError
+from thinwire.integrations.transformers import _internals as internals
+from thinwire.integrations.transformers._checkpoints import STATE_FILE, checkpoints_in, is_whole
 from thinwire.split._channel import tensor_of
 from thinwire.split._gradients import catch_up
 from thinwire.split._leading import fetch_optimizer, follow, leading
@@ -38,8 +43,7 @@ _EQUAL = re.compile(
     r"|optim|adam_.*|lr_.*|warmup_.*|fp16|load_best_model_at_end|eval_on_start|save_only_model"
 )
 """The arguments that must be equal on all ranks. Batches are compared by themselves."""
-_STATE = "trainer_state.json"
-_SMALL_FILES = (_STATE, "scheduler.pt", "scaler.pt", "rng_state.pth", FACTS)
+_SMALL_FILES = (STATE_FILE, "scheduler.pt", "scaler.pt", "rng_state.pth", FACTS)
 _UNANSWERED = 4
 """Evaluation batches that a stage may be ahead, beside those that keep later stages busy."""
 
@@ -47,19 +51,13 @@ _UNANSWERED = 4
 @functools.cache
 def patch_trainer() -> None:
     """Have Accelerate see one process from now on, and Trainers take care of a split model."""
-    try:
-        from accelerate.state import AcceleratorState, PartialState
-        from accelerate.utils import DistributedType
-        from transformers import Trainer
-    except ImportError:
-        return
     alone = {"num_processes": 1, "process_index": 0, "local_process_index": 0, "backend": None}
     for state in (PartialState._shared_state, AcceleratorState._shared_state):
         if state:  # TrainingArguments that were made before the model
             state.update(alone, distributed_type=DistributedType.NO)
     patch("accelerate.PartialState.__init__", _without_launcher)
-    patch("transformers.Trainer.__init__", _init, on=Trainer)
-    patch("transformers.Trainer.train", _check_adopted, on=Trainer)
+    internals.wrap(None, "__init__", _init)
+    internals.wrap_train(None, _check_adopted)
     patch("accelerate.Accelerator.clip_grad_norm_", _clip)
 
 
@@ -87,8 +85,6 @@ def _init(plain: Callable[..., None], trainer: Any, model: Any = None, args: Any
     split = split_of(model)
     if split is None:
         return plain(trainer, model, args, *rest, **kwargs)
-    from transformers import TrainingArguments
-
     args = args or TrainingArguments(output_dir="tmp_trainer")
     for key in _REFUSED:
         if getattr(args, key, None):
@@ -102,57 +98,46 @@ def _place(args: Any, rank: int) -> None:
     """Give the arguments this rank's card alone, and its rank, so that only rank 0 prints."""
     if args.device.type != "cpu" and torch.accelerator.device_count() > 1:
         index = int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count()
-        device = args.distributed_state.device = torch.device(args.device.type, index)
-        vars(args).update(_setup_devices=device, _n_gpu=1)
+        internals.set_only_device(args, torch.device(args.device.type, index))
         torch.accelerator.set_device_index(index)
     if rank:
         state = args.distributed_state = copy.copy(args.distributed_state)
         state.__dict__ = vars(state) | {"process_index": rank, "local_process_index": rank}
 
 
-def _check_adopted(plain: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+def _check_adopted(trainer: Any, train: Callable[..., Any], checkpoint: Any) -> Any:
     if split_of(trainer.model) is not None and "_split_trainer" not in vars(trainer):
         raise InputError("give a split model to the Trainer as `model`, and not by `model_init`")
-    return plain(trainer, *args, **kwargs)
+    return train(checkpoint)
 
 
 class _SplitTrainer:
-    """Wraps the methods of one Trainer that have the same names as its own."""
+    """Wraps the methods of one Trainer that have the same names or roles as its own."""
 
     def __init__(self, trainer: Any, split: Split):
         self._trainer, self._split, self._channel = trainer, split, split.channel
         self._unanswered = 0
-        for name in (
-            *("train", "training_step", "compute_loss", "log", "_get_dataloader"),
-            *("evaluation_loop", "prediction_step", "save_model", "_save", "_save_checkpoint"),
-            *("_save_optimizer_and_scheduler", "_load_from_checkpoint", "_load_best_model"),
-            *("_load_optimizer_and_scheduler", "_finalize_training"),
-        ):
-            patch(f"transformers.Trainer.{name}", getattr(self, name), on=trainer)
+        internals.wrap_train(trainer, self.train)
+        internals.wrap_step(trainer, self.training_step)
+        public = ("compute_loss", "log", "evaluation_loop", "prediction_step", "save_model")
+        for name in (*public, *internals.SPLIT_METHODS):
+            internals.wrap(trainer, name, getattr(self, name))
 
     # Training.
 
-    def train(
-        self,
-        plain: Callable[..., Any],
-        resume_from_checkpoint: Any = None,
-        *args: Any,
-        **kwargs: Any,
-    ) -> Any:
-        if any(
-            type(c).__name__ == "ThinwireCallback" for c in self._trainer.callback_handler.callbacks
-        ):
+    def train(self, trainer: Any, train: Callable[..., Any], asked: Any) -> Any:
+        if any(type(c).__name__ == "ThinwireCallback" for c in trainer.callback_handler.callbacks):
             raise InputError(
                 "leave ThinwireCallback out: it joins replicas, and a split model has none"
             )
-        arguments = vars(self._trainer.args).items()
+        arguments = vars(trainer.args).items()
         self._channel.compare("Trainer.train", {k: v for k, v in arguments if _EQUAL.fullmatch(k)})
-        found = self._checkpoint(resume_from_checkpoint) if self._channel.rank == 0 else None
+        found = self._checkpoint(asked) if asked and self._channel.rank == 0 else None
         found = self._channel.of_rank_0("the start of training", found)
         with self._brought(found) if found else contextlib.nullcontext() as folder:
             if folder:
                 self._keep_bits(Path(folder) / FACTS)
-            out = plain(folder, *args, **kwargs)
+            out = train(folder)
         return out._replace(training_loss=out.metrics["train_loss"])
 
     def training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -178,7 +163,7 @@ class _SplitTrainer:
         logs.update(self._channel.of_rank_0("Trainer.log", _numbers(logs)))
         return plain(logs, *args, **kwargs)
 
-    def _get_dataloader(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def make_loader(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The loader's workers are seeded by the rank, and must draw alike."""
         state = self._trainer.args.distributed_state
         with substitute("accelerate.PartialState.process_index", 0, on=state):
@@ -213,23 +198,23 @@ class _SplitTrainer:
 
     # Saving.
 
-    def _save(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def save_weights(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self._channel.rank:
             follow(self._split, "save_pretrained")
             return
         with leading(self._split, "save_pretrained"):
             plain(*args, **kwargs)
 
-    save_model = _save  # before transformers 5.23, only the rank that writes reaches `_save`
+    save_model = save_weights  # before transformers 5.23, only the rank that writes gets there
 
-    def _save_checkpoint(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def save_checkpoint(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self._channel.rank:
             follow(self._split, "a checkpoint", self._trainer.optimizer)
             return
         with leading(self._split, "a checkpoint"):
             plain(*args, **kwargs)
 
-    def _save_optimizer_and_scheduler(self, plain: Callable[..., None], folder: str) -> None:
+    def save_optimizer(self, plain: Callable[..., None], folder: str) -> None:
         optimizer = self._trainer.optimizer
         whole = fetch_optimizer(self._split, optimizer, folder)
         with substitute("torch.optim.Optimizer.state_dict", lambda: whole, on=optimizer):
@@ -237,23 +222,18 @@ class _SplitTrainer:
 
     # Resuming.
 
-    def _checkpoint(self, asked: Any) -> str | None:
+    def _checkpoint(self, asked: Any) -> str:
         """Rank 0's checkpoint to resume from. True is the newest that was written to its end."""
-        if not asked:
-            return None
-        if asked is not True:
-            if not _is_whole(Path(asked)):
-                raise InputError(
-                    f"{asked} is no whole checkpoint on rank 0's machine: it has no {_STATE}. A "
-                    "split model resumes from the folder of rank 0"
-                )
-            return str(asked)
-        folder = Path(self._trainer.args.output_dir)
-        steps = {p.name.removeprefix("checkpoint-"): p for p in folder.glob("checkpoint-*")}
-        whole = {int(k): path for k, path in steps.items() if k.isdecimal() and _is_whole(path)}
-        if not whole:
+        folder = Path(self._trainer.args.output_dir if asked is True else asked)
+        candidates = reversed(checkpoints_in(folder).values()) if asked is True else [folder]
+        if whole := next(filter(is_whole, candidates), None):
+            return str(whole)
+        if asked is True:
             raise InputError(f"{folder} has no checkpoint on rank 0's machine to resume from")
-        return str(whole[max(whole)])
+        raise InputError(
+            f"{asked} is no whole checkpoint on rank 0's machine: its {STATE_FILE} or its weights "
+            "are missing or cut off. A split model resumes from the folder of rank 0"
+        )
 
     @contextlib.contextmanager
     def _brought(self, checkpoint: str) -> Iterator[str]:
@@ -288,7 +268,7 @@ class _SplitTrainer:
             goes_on = "so this run does, too" if keep else f"and this run goes on with {now!r}"
             say(f"the checkpoint was trained with bits={stored!r}, {goes_on}.")
 
-    def _load_from_checkpoint(self, plain: Callable[..., None], folder: str, *args: Any) -> None:
+    def load_weights(self, plain: Callable[..., None], folder: str, *args: Any) -> None:
         path = Path(folder)
         if any(path.glob("adapter_config.json")) or any(path.glob("*/adapter_config.json")):
             plain(folder, *args)
@@ -298,7 +278,7 @@ class _SplitTrainer:
             with leading(self._split, "loading weights"):
                 load_model(self._split, path)
 
-    def _load_optimizer_and_scheduler(self, _: Callable[..., None], folder: str | None) -> None:
+    def load_optimizer(self, _: Callable[..., None], folder: str | None) -> None:
         if folder is None or not (schedule := Path(folder, "scheduler.pt")).exists():
             return
         trainer = self._trainer
@@ -309,24 +289,16 @@ class _SplitTrainer:
                 load_optimizer(self._split, trainer.optimizer, Path(folder, "optimizer.pt"))
         trainer.lr_scheduler.load_state_dict(torch.load(schedule, weights_only=True))
 
-    def _finalize_training(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def end_training(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         state = self._trainer.state
         catch_up()
         best = self._channel.of_rank_0("the end of training", state.best_model_checkpoint)
         state.best_model_checkpoint = best
         return plain(*args, **kwargs)
 
-    def _load_best_model(self, _: Callable[..., None]) -> None:
+    def load_best(self, _: Callable[..., None]) -> None:
         with self._brought(self._trainer.state.best_model_checkpoint) as folder:
-            self._trainer._load_from_checkpoint(folder)
-
-
-def _is_whole(checkpoint: Path) -> bool:
-    """The Trainer writes its state last."""
-    try:
-        return bool(json.loads((checkpoint / _STATE).read_bytes()))
-    except (OSError, ValueError):
-        return False
+            getattr(self._trainer, internals.SPLIT_METHODS["load_weights"])(folder)
 
 
 def _numbers(values: dict[str, Any]) -> dict[str, float]:

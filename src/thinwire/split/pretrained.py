@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import importlib.util
 import itertools
 import os
 from collections.abc import Mapping, Sequence
@@ -80,9 +81,11 @@ def split_pretrained(
     from thinwire.split._loading import class_and_config, load_stage
     from thinwire.split._model import add_anchor, split_class
     from thinwire.split._saving import patch_peft
-    from thinwire.split._trainer import patch_trainer
 
-    patch_trainer()
+    if importlib.util.find_spec("accelerate"):  # no Trainer can be made without it
+        from thinwire.split._trainer import patch_trainer
+
+        patch_trainer()
     patch_peft()
     channel, name = own_channel(deadline, interface), os.fspath(name)
     catch_up()

@@ -5,21 +5,17 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 import math
 import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import substitute
 from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
-from thinwire.integrations.transformers._checkpoints import (
-    agreed_checkpoint,
-    remove_orphans,
-    tell_of_other_place,
-)
+from thinwire.integrations.transformers import _checkpoints as checkpoints
+from thinwire.integrations.transformers import _internals as internals
 from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
 from thinwire.integrations.transformers._steps import TrainerSteps
 from thinwire.loop.interface import (
@@ -39,8 +35,7 @@ from thinwire.units import format_size
 
 try:
     import accelerate  # noqa: F401
-    from transformers import Trainer, TrainerCallback, __version__
-    from transformers.trainer_utils import has_length
+    from transformers import TrainerCallback, __version__
 except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
 
@@ -118,21 +113,17 @@ class _RankEvents(TrainerCallback):
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Prepare the Trainer for what happens before and after the training."""
-        _prepare(_caller()["self"])
+        _prepare(internals.caller()["self"])
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start the method on the model that the Trainer has just wrapped, or resume it."""
-        caller = _caller()
-        trainer, checkpoint = caller["self"], caller.get("resume_from_checkpoint")
+        trainer, checkpoint, self._folder = internals.begin_training(self._callback)
         self._sharing.close()
         if self.hook is not None:  # the Trainer tells callbacks of no exception
             self.hook.leave(InputError("the Trainer has started again after an error"))
         wrapped = trainer.model_wrapped if ddp_in(trainer.model_wrapped) else trainer.model
         hook = self.hook = self._settings.begin(wrapped, [trainer.optimizer])
-        self._paced, self._folder = None, Path(trainer._get_output_dir(caller.get("trial")))
-        # Last, to see what the others have asked for.
-        handler, ours = trainer.callback_handler, self._callback
-        handler.callbacks = [*(each for each in handler.callbacks if each is not ours), ours]
+        self._paced = None
         steps = Control(hook.comm).share(state.global_step, "first step")
         if len(set(steps)) > 1:
             raise InputError(
@@ -187,7 +178,7 @@ class _RankEvents(TrainerCallback):
         if self.hook is not None and not args.save_only_model:
             write_part(self.hook, self._folder / f"checkpoint-{state.global_step}")
             if not args.should_save and args.local_process_index == 0:
-                remove_orphans(self._folder, args.save_total_limit)
+                checkpoints.remove_orphans(self._folder, args.save_total_limit)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Put the Trainer's evaluation loss into thinwire's record."""
@@ -217,7 +208,7 @@ class _RankEvents(TrainerCallback):
 
 def _shown_every(args: Any, state: Any, loader: Any) -> list[int]:
     """Steps between the Trainer's evaluations, and between its checkpoints, where it has them."""
-    epoch = -(-len(loader) // args.gradient_accumulation_steps) if has_length(loader) else 0
+    epoch = internals.steps_per_epoch(args, loader)
     kinds = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
     periods = (steps if how == "steps" else epoch * (how == "epoch") for how, steps in kinds)
     return [int(each) for each in periods if each]
@@ -228,7 +219,7 @@ def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> 
     if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
         parts = {}  # another run has left this checkpoint on this host
     hook.resume(parts, trainer.state.global_step)
-    tell_of_other_place(trainer, loader)
+    checkpoints.tell_of_other_place(trainer, loader)
 
 
 def _prepare(trainer: Any) -> None:
@@ -237,34 +228,17 @@ def _prepare(trainer: Any) -> None:
         return
     vars(trainer)[_PREPARED] = True
     _spare_broadcast(trainer)
-    for name, around in ("train", resuming), ("prediction_step", _predict), ("save_model", _save):
-        patch(
-            f"transformers.Trainer.{name}", functools.partial(_if_ours, trainer, around), on=trainer
-        )
+    internals.wrap_train(trainer, functools.partial(_if_ours, checkpoints.train_from_agreed))
+    for name, around in ("prediction_step", _predict), ("save_model", _save):
+        internals.wrap(trainer, name, functools.partial(_if_ours, around, trainer))
 
 
-def _if_ours(trainer: Any, around: Any, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _if_ours(around: Any, trainer: Any, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
     return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
 
 
 def _ours(trainer: Any) -> bool:
     return any(isinstance(each, ThinwireCallback) for each in trainer.callback_handler.callbacks)
-
-
-def resuming(trainer: Any, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a Trainer's `train` so that all ranks resume from one checkpoint that each host has."""
-    if trainer.args.world_size > 1 and not ddp_in(trainer.model_wrapped):
-        # After an `evaluate` or `predict`, Accelerate takes the model for prepared and would never
-        # wrap it in DDP.
-        vars(trainer.model).pop("_is_accelerate_prepared", None)
-        trainer.model_wrapped = trainer.model
-    asked = args[0] if args else kwargs.get("resume_from_checkpoint")
-    agreed = agreed_checkpoint(trainer.args.output_dir, asked)
-    if agreed is asked:
-        return train(*args, **kwargs)
-    if args:
-        return train(agreed, *args[1:], **kwargs)
-    return train(**kwargs | {"resume_from_checkpoint": agreed})
 
 
 def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -307,14 +281,3 @@ def _spare_broadcast(trainer: Any) -> None:
         return plain.to_kwargs() | ({"init_sync": False} if _ours(trainer) else {})
 
     substitute("accelerate.DistributedDataParallelKwargs.to_kwargs", to_kwargs, on=handler)
-
-
-def _caller() -> dict[str, Any]:
-    """The variables of the Trainer's method that is calling: callbacks aren't given the Trainer,
-    its wrapped model, or the checkpoint that it resumes from."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if isinstance(frame.f_locals.get("self"), Trainer):
-            return dict(frame.f_locals)
-        frame = frame.f_back
-    raise InputError("ThinwireCallback works in the callbacks of a Trainer only")

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
+from thinwire.integrations.transformers._internals import steps_per_epoch
 from thinwire.loop.interface import (
     complete_folder,
+    ddp_in,
     group_rank,
     is_complete,
     part_name,
@@ -19,7 +21,7 @@ from thinwire.loop.interface import (
     share,
 )
 
-_STATE = "trainer_state.json"
+STATE_FILE = "trainer_state.json"
 
 _WEIGHTS = {
     "model.safetensors", "model.safetensors.index.json", "adapter_model.safetensors",
@@ -41,9 +43,9 @@ def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
     Raises:
         InputError: checkpoints were completed, but no host can read the weights of any.
     """
-    found = {step: readable_files(path) for step, path in _checkpoints(Path(folder)).items()}
+    found = {step: readable_files(path) for step, path in checkpoints_in(Path(folder)).items()}
     own = part_name(group_rank())
-    told = share({s: (_STATE in x, _resumable(x), own in x) for s, x in found.items()})
+    told = share({s: (STATE_FILE in x, _resumable(x), own in x) for s, x in found.items()})
     whole = sorted({step for each in told for step, (_, able, _) in each.items() if able})
     if not whole:
         if saved := sorted({s for each in told for s, (ended, _, _) in each.items() if ended}):
@@ -59,7 +61,17 @@ def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
     return str(path)
 
 
-def agreed_checkpoint(output_dir: str, asked: Any) -> Any:
+def train_from_agreed(trainer: Any, train: Callable[..., Any], checkpoint: Any) -> Any:
+    """Call a Trainer's `train` so that all ranks resume from one checkpoint that each host has."""
+    if trainer.args.world_size > 1 and not ddp_in(trainer.model_wrapped):
+        # After an `evaluate` or `predict`, Accelerate takes the model for prepared and would never
+        # wrap it in DDP.
+        vars(trainer.model).pop("_is_accelerate_prepared", None)
+        trainer.model_wrapped = trainer.model
+    return train(_agreed_checkpoint(trainer.args.output_dir, checkpoint))
+
+
+def _agreed_checkpoint(output_dir: str, asked: Any) -> Any:
     """What `Trainer.train` is to resume from, after every host has got it. All ranks call. Blocks.
 
     Args:
@@ -68,7 +80,7 @@ def agreed_checkpoint(output_dir: str, asked: Any) -> Any:
             gives each host its newest folder, whatever is in it, or None.
     """
     path = Path(asked) if isinstance(asked, str | os.PathLike) else None
-    newest = path is None or [path] == list(_checkpoints(path.parent).values())[-1:]
+    newest = path is None or [path] == list(checkpoints_in(path.parent).values())[-1:]
     told = share((bool(asked), path and path.name, newest))
     if len(told) == 1 or not any(resumes for resumes, _, _ in told):
         return asked
@@ -83,19 +95,25 @@ def agreed_checkpoint(output_dir: str, asked: Any) -> Any:
     return found or asked
 
 
+def is_whole(checkpoint: Path) -> bool:
+    """Whether this host could resume from a checkpoint by itself."""
+    return _resumable(readable_files(checkpoint))
+
+
 def _resumable(files: Mapping[str, int]) -> bool:
-    return _STATE in files and any(PurePosixPath(name).name in _WEIGHTS for name in files)
+    """The Trainer writes its state last."""
+    return STATE_FILE in files and any(PurePosixPath(name).name in _WEIGHTS for name in files)
 
 
-def _checkpoints(folder: Path) -> dict[int, Path]:
+def checkpoints_in(folder: Path) -> dict[int, Path]:
     paths = {path.name.removeprefix("checkpoint-"): path for path in folder.glob("checkpoint-*")}
     return dict(sorted((int(step), path) for step, path in paths.items() if step.isdecimal()))
 
 
 def remove_orphans(folder: Path, keep: int | None) -> None:
     """On a host where the Trainer neither saves nor removes checkpoints, remove our old files."""
-    for old in list(_checkpoints(folder).values())[:-keep] if keep else ():
-        if not is_complete(old / _STATE):
+    for old in list(checkpoints_in(folder).values())[:-keep] if keep else ():
+        if not is_complete(old / STATE_FILE):
             for file in old.glob("thinwire_*.pt"):
                 file.unlink(missing_ok=True)
 
@@ -104,13 +122,11 @@ def tell_of_other_place(trainer: Any, loader: Any) -> None:
     """Say what a resumed Trainer skips or repeats. It takes the checkpoint's steps for steps of
     today's size, as under DDP, also where the number of ranks or the batch has changed."""
     args, state = trainer.args, trainer.state
-    try:
-        steps = -(-len(loader) // args.gradient_accumulation_steps)
-    except TypeError:  # a stream
+    if not (steps := steps_per_epoch(args, loader)):
         return
     # The last step of an epoch may have fewer batches than the others.
-    epochs, done = divmod(state.global_step, max(steps, 1))
-    place = epochs + done * args.gradient_accumulation_steps / max(len(loader), 1)
+    epochs, done = divmod(state.global_step, steps)
+    place = epochs + done * args.gradient_accumulation_steps / len(loader)
     if state.epoch is None or math.isclose(place, state.epoch, abs_tol=1e-6) or group_rank():
         return
     tell(

@@ -18,6 +18,7 @@ import torch
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, tree_map_only
 from thinwire.errors import InputError
+from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
 from thinwire.loop.interface import LoopHook, Pacer
 
 
@@ -86,16 +87,11 @@ class PacedTrainer:
         self._epoch: Any = None
         self._place = 0
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
-        self._samples, self._backward = trainer.get_batch_samples, trainer.training_step
+        self._samples = trainer.get_batch_samples
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
-        hook.undo.callback(
-            substitute(
-                "accelerate.data_loader.BatchSamplerShard.batch_sampler", self._all, on=shard
-            )
-        )
-        hook.undo.callback(
-            substitute("transformers.Trainer.get_batch_samples", self._fetch, on=trainer)
-        )
+        sampler = "accelerate.data_loader.BatchSamplerShard.batch_sampler"
+        hook.undo.callback(substitute(sampler, self._all, on=shard))
+        hook.undo.callback(wrap(trainer, "get_batch_samples", self._fetch))
         self.take_over()
 
     def take_over(self) -> None:
@@ -103,16 +99,10 @@ class PacedTrainer:
         if self._active or not self._loop.method.follows_speed:
             return
         trainer, self._active = self._trainer, True
-        for undo in (
-            substitute("transformers.Trainer.training_step", self._train, on=trainer),
-            substitute(
-                "accelerate.Accelerator.clip_grad_norm_",
-                lambda *_, **__: self._norm,
-                on=trainer.accelerator,
-            ),
-            substitute("torch.optim.Optimizer.step", _no_step, on=trainer.optimizer),
-        ):
-            self._undo.callback(undo)
+        clip, step = "accelerate.Accelerator.clip_grad_norm_", "torch.optim.Optimizer.step"
+        self._undo.callback(wrap_step(trainer, self._train))
+        self._undo.callback(substitute(clip, lambda *_, **__: self._norm, on=trainer.accelerator))
+        self._undo.callback(substitute(step, _no_step, on=trainer.optimizer))
 
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
@@ -120,11 +110,11 @@ class PacedTrainer:
             self._ranks = []
             self._pacer.leave_round()
 
-    def _fetch(self, epoch: Any, num_batches: int, device: torch.device) -> Any:
+    def _fetch(self, _: Any, epoch: Any, num_batches: int, device: torch.device) -> Any:
         if epoch is not self._epoch:
             args, resumes = self._trainer.args, self._epoch is None
             passes = args.gradient_accumulation_steps
-            done = self._trainer.state.global_step % -(-len(self._loader) // passes)
+            done = self._trainer.state.global_step % steps_per_epoch(args, self._loader)
             self._epoch = epoch
             self._place = done * passes if resumes and not args.ignore_data_skip else 0
         else:
@@ -132,7 +122,7 @@ class PacedTrainer:
         self._own, num_items = self._samples(epoch, num_batches, device)
         return self._own, num_items
 
-    def _train(self, model: Any, *_: Any, **__: Any) -> torch.Tensor:
+    def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
         """In the Trainer's last pass of a step, train on this rank's share of all batches."""
         trainer, comm = self._trainer, self._loop.comm
         if not trainer.accelerator.sync_gradients:
@@ -144,7 +134,7 @@ class PacedTrainer:
             batches = self._own if owner == comm.rank else self._batches_of(owner)
             for _try in self._pacer.tries(done):
                 with _without_collectives(trainer.accelerator):
-                    self._local_step(model, batches)
+                    self._local_step(backward, model, batches)
         self._loop.runner.steps = done
         if not self._ranks:
             self._pacer.end_round()
@@ -156,10 +146,10 @@ class PacedTrainer:
         places = [((self._place + i) * size + rank) % len(given) for i in range(len(self._own))]
         return [loader.collate_fn([loader.dataset[i] for i in given[place]]) for place in places]
 
-    def _local_step(self, model: Any, batches: list[Any]) -> None:
+    def _local_step(self, backward: Any, model: Any, batches: list[Any]) -> None:
         trainer = self._trainer
         _, num_items = self._samples(iter(batches), len(batches), trainer.args.device)
-        self._loss = torch.stack([self._backward(model, x, num_items) for x in batches]).sum()
+        self._loss = torch.stack([backward(model, x, num_items) for x in batches]).sum()
         self._norm = self._clip(model.parameters(), trainer.args.max_grad_norm or float("inf"))
         self._step()
         self._loop.optimizer.zero_grad()

@@ -7,14 +7,14 @@ also keeps the Trainer's metrics from making the ranks wait for each other betwe
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
-from thinwire._base.patching import substitute
+from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
+from thinwire.integrations.transformers._internals import wrap, wrap_step
 from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
@@ -39,14 +39,14 @@ class TrainerSteps:
     """Wraps a Trainer's `training_step` until the hook is closed."""
 
     def __init__(self, trainer: Any, hook: AbstractHook):
-        self._trainer, self._hook, self._plain = trainer, hook, trainer.training_step
+        self._trainer, self._hook = trainer, hook
         self._excess: int | None = None
         self._only_metrics: bool | None = None
         self._logging = hook.undo.enter_context(contextlib.ExitStack())
-        hook.undo.callback(substitute("transformers.Trainer.training_step", self._step, on=trainer))
+        hook.undo.callback(wrap_step(trainer, self._step, lambda loss: hook.log({"loss": loss})))
 
-    def _step(self, model: Any, inputs: Any, num_items_in_batch: Any = None, **more: Any) -> Any:
-        trainer, count = self._trainer, num_items_in_batch
+    def _step(self, plain: Any, model: Any, inputs: Any, count: Any = None, **more: Any) -> Any:
+        trainer, count = self._trainer, more.pop("num_items_in_batch", count)
         averaged = trainer.args.average_tokens_across_devices and self._hook.comm.size > 1
         if not (averaged and isinstance(count, torch.Tensor)):
             averaged = False
@@ -57,13 +57,12 @@ class TrainerSteps:
         elif self._excess is None:
             count, _Count.used = count.as_subclass(_Count), False
         with self._without_waits():
-            loss = self._plain(model, inputs, count, **more)
+            loss = plain(model, inputs, count, **more)
         if averaged:
             # The Trainer multiplies the loss by the number of ranks, to make up for dividing by all
             # ranks' labels. A classifier never divides by them.
             self._excess = self._excess or (1 if _Count.used else self._hook.comm.size)
             loss = loss / self._excess
-        self._hook.log({"loss": loss * trainer.current_gradient_accumulation_steps})
         return loss
 
     @contextlib.contextmanager
@@ -129,14 +128,9 @@ class TrainerSteps:
             return
         handlers = (type(each).on_log for each in trainer.callback_handler.callbacks)
         if all(each.__module__.startswith(_ONLY_LOGGING) for each in handlers):
-            module = sys.modules["transformers.trainer"]
-            self._logging.callback(
-                substitute("transformers.trainer.nested_gather", lambda x, *_: x, on=module)
-            )
+            self._logging.callback(patch("transformers.trainer.nested_gather", lambda _, x, *a: x))
             # Operations are counted on, and added up at the next log that gathers.
-            self._logging.callback(
-                substitute("transformers.Trainer.store_flos", lambda: None, on=trainer)
-            )
+            self._logging.callback(wrap(trainer, "store_flos", lambda _: None))
 
     def end_log(self) -> None:
         """The Trainer has logged."""

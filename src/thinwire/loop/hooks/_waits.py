@@ -30,9 +30,7 @@ _WATCHED = 20
 _RARE = 0.02
 """Waits in a smaller part of the steps aren't worth a word."""
 
-_REMEDIES = {
-    "_maybe_log_save_evaluate": "Set logging_steps to a multiple of {period}",
-    "_track_num_input_tokens": 'Set include_num_input_tokens_seen="no"',
+REMEDIES = {
     "accelerate.data_loader": (
         'Set dispatch_batches=False, in a Trainer by accelerator_config={{"dispatch_batches": '
         "False}}"
@@ -46,7 +44,8 @@ _REMEDIES = {
     "torchmetrics.metric": "Give the metric dist_sync_on_step=False, and compute it once an epoch",
     "trl.trainer.grpo_trainer": "GRPO compares the rewards of all ranks, and no setting stops that",
 }
-"""By a function or the end of a module's name among the callers; the innermost counts."""
+"""By a function or the end of a module's name among the callers; the innermost counts. The
+integrations add the private names of their frameworks."""
 
 _PASSING_ON = ("torch.", "accelerate.", "thinwire.", "lightning.fabric.", "lightning_fabric.")
 """Packages that make a collective only because their caller asks for one."""
@@ -158,7 +157,7 @@ def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
             return None
         if not place and not module.startswith(_PASSING_ON):
             place = f"{code.co_filename.rpartition('site-packages/')[2]}:{frame.f_lineno}"
-        known = (r for key, r in _REMEDIES.items() if key == code.co_name or module.endswith(key))
+        known = (r for key, r in REMEDIES.items() if key == code.co_name or module.endswith(key))
         remedy = remedy or next(known, "")
         frame = frame.f_back
     return name, place, remedy or "Make that call only every {period} steps, when a round has ended"

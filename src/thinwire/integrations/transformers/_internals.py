@@ -1,0 +1,117 @@
+"""How thinwire gets inside Transformers' Trainer. No other file has a private name of it."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from thinwire._base.patches import Row, register
+from thinwire._base.patching import Patch, patch
+from thinwire.errors import InputError
+from thinwire.loop.interface import REMEDIES
+
+SPLIT_METHODS = dict(
+    save_weights="_save", save_checkpoint="_save_checkpoint", load_weights="_load_from_checkpoint",
+    save_optimizer="_save_optimizer_and_scheduler", load_optimizer="_load_optimizer_and_scheduler",
+    load_best="_load_best_model", make_loader="_get_dataloader", end_training="_finalize_training",
+)  # fmt: skip
+"""The private methods that a split model wraps, by their roles."""
+
+_SPLIT = Row("transformers.Trainer", " ".join(SPLIT_METHODS.values()), "to save and resume a split")
+_SERVE = Row("transformers.Trainer", "_run_epoch", "to keep the server from training")
+register("In the ranks of a split model", _SPLIT)
+register("Under `thinwire serve` and `join`", _SERVE)
+REMEDIES["_maybe_log_save_evaluate"] = "Set logging_steps to a multiple of {period}"
+REMEDIES["_track_num_input_tokens"] = 'Set include_num_input_tokens_seen="no"'
+
+
+def wrap(trainer: Any, name: str, around: Callable[..., Any]) -> Patch:
+    """Patch the method with this public name or this role, in one Trainer or with None in all."""
+    return patch(f"transformers.Trainer.{SPLIT_METHODS.get(name, name)}", around, on=trainer)
+
+
+def wrap_train(trainer: Any, around: Callable[..., Any]) -> None:
+    """Make `train` call `around(trainer, train, checkpoint)`, whose `train` takes a checkpoint."""
+
+    def wrapper(plain: Any, *args: Any, **kwargs: Any) -> Any:
+        owner = trainer
+        if owner is None:  # the class is patched, so the call begins with `self`
+            owner, plain, args = args[0], functools.partial(plain, args[0]), args[1:]
+        if args:
+            return around(owner, lambda folder: plain(folder, *args[1:], **kwargs), args[0])
+        asked = kwargs.pop("resume_from_checkpoint", None)
+
+        def train(folder: Any) -> Any:  # a subclass may not know the keyword
+            return plain(**kwargs | ({"resume_from_checkpoint": folder} if folder or asked else {}))
+
+        return around(owner, train, asked)
+
+    wrap(trainer, "train", wrapper)
+
+
+def wrap_step(trainer: Any, around: Any = None, on_loss: Any = None) -> Patch:
+    """Patch `training_step`. `on_loss` gets each batch's loss, which callbacks get only seldom."""
+
+    def step(plain: Any, *args: Any, **kwargs: Any) -> Any:
+        share = around(plain, *args, **kwargs) if around else plain(*args, **kwargs)
+        if on_loss:
+            on_loss(share * trainer.current_gradient_accumulation_steps)
+        return share
+
+    return wrap(trainer, "training_step", step)
+
+
+def caller() -> dict[str, Any]:
+    """The variables of the Trainer's method that is calling: callbacks aren't given the Trainer,
+    its wrapped model, or the checkpoint that it resumes from."""
+    from transformers import Trainer
+
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(frame.f_locals.get("self"), Trainer):
+            return dict(frame.f_locals)
+        frame = frame.f_back
+    raise InputError("ThinwireCallback works in the callbacks of a Trainer only")
+
+
+def begin_training(callback: Any) -> tuple[Any, Any, Path]:
+    """In `on_train_begin`: return the Trainer, the checkpoint that it resumes, and its folder."""
+    variables = caller()
+    trainer, checkpoint = variables["self"], variables.get("resume_from_checkpoint")
+    handler = trainer.callback_handler  # ours goes last, to see what the others have asked for
+    handler.callbacks = [*(other for other in handler.callbacks if other is not callback), callback]
+    return trainer, checkpoint, Path(trainer._get_output_dir(variables.get("trial")))
+
+
+def steps_per_epoch(args: Any, loader: Any) -> int:
+    """Return 0 for a stream."""
+    try:
+        return -(-len(loader) // args.gradient_accumulation_steps)
+    except TypeError:
+        return 0
+
+
+def skip_epochs(trainer: Any) -> Patch:
+    """Keep a Trainer from taking any step."""
+    return wrap(trainer, "_run_epoch", lambda *_, **__: None)
+
+
+def set_mean_loss(trainer: Any, loss: float) -> None:
+    """The server's Trainer has taken no step; it divides this sum by the run's steps."""
+    trainer._total_loss_scalar = loss * trainer.state.max_steps
+
+
+def jump_to_step(trainer: Any, step: int) -> None:
+    """The Trainer divides its losses by differences of steps, which must stay this worker's."""
+    for name in vars(trainer).keys() & {"_globalstep_last_logged", "_initial_global_step"}:
+        vars(trainer)[name] += step - trainer.state.global_step
+    trainer.state.global_step = step
+
+
+def set_only_device(args: Any, device: Any) -> None:
+    """Give TrainingArguments one device, whatever others the machine has."""
+    args.distributed_state.device = device
+    vars(args).update(_setup_devices=device, _n_gpu=1)
