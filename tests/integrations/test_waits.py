@@ -87,19 +87,26 @@ def test_trl_trainers_wait_only_after_rounds():
             assert trainer.state.log_history[-2]["num_tokens"] == 10 * 2 * 2 * 2 * 9
 
 
-def test_sums_keep_their_scale():
+@pytest.mark.parametrize("pace", ["equal", "speed"])
+def test_sums_keep_their_scale(pace):
     from transformers import Trainer
+
+    from thinwire.integrations.transformers import ThinwireCallback
 
     class Gathering(Trainer):
         def compute_loss(self, model, inputs, *args, **more):
             rows = torch.ones(len(inputs["labels"]))
             assert self.accelerator.gather(rows).tolist() == [1.0] * 8
+            assert self.accelerator.gather_for_metrics(rows.sum()).tolist() == [4.0] * 2
             assert self.accelerator.reduce(rows.sum(), "sum") == 8
             assert self.accelerator.reduce(rows.sum(), reduction="mean") == 4
             return super().compute_loss(model, inputs, *args, **more)
 
-    with waits_of(trainer_for(kind=Gathering)) as found:
-        assert found == ([], [])
+    trainer = trainer_for(kind=Gathering)
+    trainer.remove_callback(ThinwireCallback)
+    trainer.add_callback(ThinwireCallback(method="localsgd", every=EVERY, pace=pace))
+    with waits_of(trainer) as (steps, costs):
+        assert (steps, costs) == ([], [])
 
 
 def test_a_contrastive_loss_gets_the_others_rows():

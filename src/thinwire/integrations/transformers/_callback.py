@@ -139,8 +139,8 @@ class _RankEvents(TrainerCallback):
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(_AVERAGE_TOKENS, False, on=args))
-        self._steps = TrainerSteps(trainer, hook)
         may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
+        self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
             self._paced = PacedTrainer(trainer, hook, loader)
         if args.eval_on_start:

@@ -8,7 +8,6 @@ several. Every sample is still trained on once an epoch.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from typing import Any
@@ -16,7 +15,7 @@ from typing import Any
 import torch
 
 from thinwire._base.patching import substitute
-from thinwire._base.torch_internals import STEP_SCHEDULED, tree_map_only
+from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
 from thinwire.loop.interface import LoopHook, Pacer
@@ -133,8 +132,7 @@ class PacedTrainer:
         for owner in (i for i, rank in enumerate(ranks[: comm.size]) if rank == comm.rank):
             batches = self._own if owner == comm.rank else self._batches_of(owner)
             for _try in self._pacer.tries(done):
-                with _without_collectives(trainer.accelerator):
-                    self._local_step(backward, model, batches)
+                self._local_step(backward, model, batches)
         self._loop.runner.steps = done
         if not self._ranks:
             self._pacer.end_round()
@@ -153,20 +151,3 @@ class PacedTrainer:
         self._norm = self._clip(model.parameters(), trainer.args.max_grad_norm or float("inf"))
         self._step()
         self._loop.optimizer.zero_grad()
-
-
-def _without_collectives(accelerator: Any) -> contextlib.AbstractContextManager[Any]:
-    """TRL's trainers gather metrics in every step; with unlike steps those stay each rank's own."""
-
-    def own(value: Any, *_: Any, **__: Any) -> Any:
-        return value
-
-    def gathered(value: Any, *_: Any, **__: Any) -> Any:
-        return tree_map_only(torch.Tensor, torch.atleast_1d, value)
-
-    stand_ins = {"gather": gathered, "gather_for_metrics": gathered}
-    stand_ins |= {"reduce": own, "pad_across_processes": own}
-    undo = contextlib.ExitStack()
-    for name, stand_in in stand_ins.items():
-        undo.callback(substitute(f"accelerate.Accelerator.{name}", stand_in, on=accelerator))
-    return undo

@@ -7,12 +7,13 @@ also keeps the Trainer's metrics from making the ranks wait for each other betwe
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.integrations.transformers._internals import wrap, wrap_step
 from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds
@@ -38,8 +39,8 @@ class _Count(torch.Tensor):
 class TrainerSteps:
     """Wraps a Trainer's `training_step` until the hook is closed."""
 
-    def __init__(self, trainer: Any, hook: AbstractHook):
-        self._trainer, self._hook = trainer, hook
+    def __init__(self, trainer: Any, hook: AbstractHook, may_deal: bool):
+        self._trainer, self._hook, self._may_deal = trainer, hook, may_deal
         self._excess: int | None = None
         self._only_metrics: bool | None = None
         self._logging = hook.undo.enter_context(contextlib.ExitStack())
@@ -72,47 +73,41 @@ class TrainerSteps:
         That is safe where a step gathers nothing but numbers and vectors through its accelerator.
         One that gathers more, such as embeddings for a contrastive loss, may need all of it to fit
         together, and waits anyway. So the first step gathers for real, and shows which kind it is.
+        Steps by speed don't meet at all, so there whatever TRL's trainers gather stays on its rank.
         """
         hook = self._hook
         if not isinstance(hook, LoopHook) or hook.sharing is None or hook.waits is None:
             yield
             return
-        if hook.method.follows_speed:  # `PacedTrainer` keeps everything on its rank
-            with hook.sharing.stepping():
-                yield
-            return
-        waits, accelerator = hook.waits, self._trainer.accelerator
+        waits, paced = hook.waits, self._may_deal and hook.method.follows_speed
+        accelerator = self._trainer.accelerator
         local = bool(self._only_metrics) and not hook.method.traits.lockstep
-        before, of_metrics = waits.entered, 0
+        before, of_metrics, size = waits.entered, 0, hook.comm.size
 
-        def standing_in(plain: Callable[..., Any], own: Callable[..., Any]) -> Callable[..., Any]:
-            def call(tensor: Any, *args: Any, **kwargs: Any) -> Any:
-                nonlocal of_metrics
-                small = all(torch.is_tensor(x) and x.dim() < 2 for x in tree_leaves(tensor))
-                if small and local and waits.entered == before:
-                    return tree_map_only(torch.Tensor, lambda x: own(x, *args, **kwargs), tensor)
-                entered, result = waits.entered, plain(tensor, *args, **kwargs)
-                of_metrics += small * (waits.entered - entered)
-                return result
-
-            return call
+        def standing_in(own: Any, plain: Any, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+            nonlocal of_metrics
+            small = all(torch.is_tensor(x) and x.dim() < 2 for x in tree_leaves(tensor))
+            if paced or (small and local and waits.entered == before):
+                return tree_map_only(torch.Tensor, lambda x: own(x, *args, **kwargs), tensor)
+            entered, result = waits.entered, plain(tensor, *args, **kwargs)
+            of_metrics += small * (waits.entered - entered)
+            return result
 
         # As if every rank had this rank's batch: shapes, means and sums keep their meaning.
-        size = hook.comm.size
-
-        def gathered(x: torch.Tensor) -> torch.Tensor:
-            return x.detach().repeat(size)
+        def gathered(x: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
+            return torch.cat([torch.atleast_1d(x.detach())] * size)
 
         def reduced(x: torch.Tensor, reduction: str = "sum", scale: float = 1.0) -> torch.Tensor:
             return x.clone() if reduction in ("mean", "max") else x * size
 
-        gather = standing_in(accelerator.gather, gathered)
-        reduce = standing_in(accelerator.reduce, reduced)
-        with (
-            substitute("accelerate.Accelerator.gather", gather, on=accelerator),
-            substitute("accelerate.Accelerator.reduce", reduce, on=accelerator),
-            hook.sharing.stepping(),
-        ):
+        stand_ins: dict[str, Any] = {"gather": gathered, "reduce": reduced}
+        if paced:
+            stand_ins.update(gather_for_metrics=gathered, pad_across_processes=lambda x, *_, **k: x)
+        with contextlib.ExitStack() as undo:
+            for name, own in stand_ins.items():
+                around = functools.partial(standing_in, own)
+                undo.callback(patch(f"accelerate.Accelerator.{name}", around, on=accelerator))
+            undo.enter_context(hook.sharing.stepping())
             yield
         if self._only_metrics is not False:
             self._only_metrics = waits.entered - before == of_metrics
