@@ -57,10 +57,10 @@ class ThinwireCallback(Callback):
         method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk".
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
-        settings: of the method.
+        settings: the method's own, such as `every=20`.
 
     Attributes:
-        hook: of the last training; None before the first.
+        hook: the hook of the last training; None before the first.
 
     Raises:
         InputError: an unknown method or setting, or steps by speed.

@@ -35,7 +35,7 @@ class ServedCallback(TrainerCallback):
 
     Args:
         callback: the Trainer's `ThinwireCallback`, which passes its events on to this one.
-        arguments: of that callback.
+        arguments: the keyword arguments with which the script made that callback.
         begin: serves the run or joins it; see `ServedRole.begin`.
     """
 
@@ -66,9 +66,8 @@ class ServedCallback(TrainerCallback):
             report_loss=lambda loss: internals.set_mean_loss(trainer, loss),
         )
         self._pacing = self.begin(trainer.model, optimizer, self._arguments, training)
-        self.undo.callback(
-            substitute("transformers.TrainingArguments.eval_on_start", False, on=args)
-        )
+        eval_on_start = "transformers.TrainingArguments.eval_on_start"
+        self.undo.callback(substitute(eval_on_start, False, on=args))
         if self._pacing is None:
             self.undo.callback(internals.skip_epochs(trainer))
             state.global_step, control.should_training_stop = state.max_steps, True
@@ -94,9 +93,9 @@ class ServedCallback(TrainerCallback):
         trainer.pop_callback(PrinterCallback)
         if trainer.args.eval_strategy == "no":
             return None
-        found = trainer.evaluate()
-        loss = next((value for key, value in found.items() if key.endswith("_loss")), math.nan)
-        return found.get("eval_accuracy", math.nan), found.get("eval_loss", loss)
+        metrics = trainer.evaluate()
+        loss = next((value for key, value in metrics.items() if key.endswith("_loss")), math.nan)
+        return metrics.get("eval_accuracy", math.nan), metrics.get("eval_loss", loss)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Take the run's step for the Trainer's."""

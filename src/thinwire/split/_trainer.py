@@ -132,9 +132,9 @@ class _SplitTrainer:
             )
         arguments = vars(trainer.args).items()
         self._channel.compare("Trainer.train", {k: v for k, v in arguments if _EQUAL.fullmatch(k)})
-        found = self._checkpoint(asked) if asked and self._channel.rank == 0 else None
-        found = self._channel.of_rank_0("the start of training", found)
-        with self._brought(found) if found else contextlib.nullcontext() as folder:
+        source = self._checkpoint(asked) if asked and self._channel.rank == 0 else None
+        source = self._channel.of_rank_0("the start of training", source)
+        with self._local_copy(source) if source else contextlib.nullcontext() as folder:
             if folder:
                 self._keep_bits(Path(folder) / FACTS)
             out = train(folder)
@@ -236,7 +236,7 @@ class _SplitTrainer:
         )
 
     @contextlib.contextmanager
-    def _brought(self, checkpoint: str) -> Iterator[str]:
+    def _local_copy(self, checkpoint: str) -> Iterator[str]:
         """A folder on this rank with rank 0's adapters and small files of a checkpoint."""
         if self._channel.rank:
             with tempfile.TemporaryDirectory(prefix="thinwire-") as folder:
@@ -297,7 +297,7 @@ class _SplitTrainer:
         return plain(*args, **kwargs)
 
     def load_best(self, _: Callable[..., None]) -> None:
-        with self._brought(self._trainer.state.best_model_checkpoint) as folder:
+        with self._local_copy(self._trainer.state.best_model_checkpoint) as folder:
             getattr(self._trainer, internals.SPLIT_METHODS["load_weights"])(folder)
 
 

@@ -39,8 +39,6 @@ try:
 except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
 
-__all__ = ["ThinwireCallback"]
-
 _AVERAGE_TOKENS = "transformers.TrainingArguments.average_tokens_across_devices"
 _PREPARED = "_thinwire_prepared"
 
@@ -59,7 +57,7 @@ class ThinwireCallback(TrainerCallback):
             "auto" under `thinwire serve`. A launcher's `--method` takes its place.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
-        settings: of the method.
+        settings: the method's own, such as `every=20`.
 
     Raises:
         InputError: an unknown method or setting.
@@ -86,7 +84,7 @@ class ThinwireCallback(TrainerCallback):
         return self._events.hook if isinstance(self._events, _RankEvents) else None
 
 
-def _passed_on(event: str) -> Callable[..., Any]:
+def _forwarding(event: str) -> Callable[..., Any]:
     def method(self: ThinwireCallback, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         return getattr(self._events, event)(args, state, control, **kwargs)
 
@@ -95,7 +93,7 @@ def _passed_on(event: str) -> Callable[..., Any]:
 
 for _event in vars(TrainerCallback):
     if _event.startswith("on_"):
-        setattr(ThinwireCallback, _event, _passed_on(_event))
+        setattr(ThinwireCallback, _event, _forwarding(_event))
 
 
 class _RankEvents(TrainerCallback):
@@ -135,7 +133,7 @@ class _RankEvents(TrainerCallback):
             _resume(trainer, hook, Path(checkpoint), loader)
         if hook.comm.size > 1 and not hook.comm.rank:
             _warn_of_broadcast(trainer)
-        hook.expect(state.max_steps, pacing_hint(loader), _shown_every(args, state, loader))
+        hook.expect(state.max_steps, pacing_hint(loader), _eval_save_periods(args, state, loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(_AVERAGE_TOKENS, False, on=args))
@@ -185,11 +183,11 @@ class _RankEvents(TrainerCallback):
         logs = kwargs.get("logs") or {}
         if self._steps is not None:
             self._steps.end_log()
-        tested = next((k for k in logs if k.startswith("eval_") and k.endswith("_loss")), None)
+        loss_key = next((k for k in logs if k.startswith("eval_") and k.endswith("_loss")), None)
         if "train_runtime" in logs:  # the last event before the best model is loaded
             self._close()
-        elif self.hook is not None and tested:
-            loss = logs.get("eval_loss", logs[tested])
+        elif self.hook is not None and loss_key:
+            loss = logs.get("eval_loss", logs[loss_key])
             self.hook.log({"loss": loss, "accuracy": math.nan})
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -206,12 +204,12 @@ class _RankEvents(TrainerCallback):
             self.hook.close(keep_state=keep_state)
 
 
-def _shown_every(args: Any, state: Any, loader: Any) -> list[int]:
+def _eval_save_periods(args: Any, state: Any, loader: Any) -> list[int]:
     """Steps between the Trainer's evaluations, and between its checkpoints, where it has them."""
     epoch = internals.steps_per_epoch(args, loader)
     kinds = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
     periods = (steps if how == "steps" else epoch * (how == "epoch") for how, steps in kinds)
-    return [int(each) for each in periods if each]
+    return [int(period) for period in periods if period]
 
 
 def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> None:
@@ -219,26 +217,26 @@ def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> 
     if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
         parts = {}  # another run has left this checkpoint on this host
     hook.resume(parts, trainer.state.global_step)
-    checkpoints.tell_of_other_place(trainer, loader)
+    checkpoints.report_shifted_epoch(trainer, loader)
 
 
 def _prepare(trainer: Any) -> None:
     """Change what a Trainer does outside its callbacks' reach, whenever it has our callback."""
-    if "callback_handler" not in vars(trainer) or vars(trainer).get(_PREPARED):
+    if "callback_handler" not in vars(trainer) or _PREPARED in vars(trainer):
         return
     vars(trainer)[_PREPARED] = True
-    _spare_broadcast(trainer)
-    internals.wrap_train(trainer, functools.partial(_if_ours, checkpoints.train_from_agreed))
+    _skip_initial_broadcast(trainer)
+    internals.wrap_train(trainer, functools.partial(_if_enabled, checkpoints.train_from_agreed))
     for name, around in ("prediction_step", _predict), ("save_model", _save):
-        internals.wrap(trainer, name, functools.partial(_if_ours, around, trainer))
+        internals.wrap(trainer, name, functools.partial(_if_enabled, around, trainer))
 
 
-def _if_ours(around: Any, trainer: Any, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
-    return around(trainer, plain, *args, **kwargs) if _ours(trainer) else plain(*args, **kwargs)
+def _if_enabled(around: Any, trainer: Any, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return around(trainer, plain, *args, **kwargs) if _enabled(trainer) else plain(*args, **kwargs)
 
 
-def _ours(trainer: Any) -> bool:
-    return any(isinstance(each, ThinwireCallback) for each in trainer.callback_handler.callbacks)
+def _enabled(trainer: Any) -> bool:
+    return any(isinstance(x, ThinwireCallback) for x in trainer.callback_handler.callbacks)
 
 
 def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -269,7 +267,7 @@ def _warn_of_broadcast(trainer: Any) -> None:
         )
 
 
-def _spare_broadcast(trainer: Any) -> None:
+def _skip_initial_broadcast(trainer: Any) -> None:
     """Have a Trainer build DDP with `init_sync=False` whenever it has our callback."""
     handler = getattr(vars(trainer).get("accelerator"), "ddp_handler", None)
     if handler is None:
@@ -278,6 +276,6 @@ def _spare_broadcast(trainer: Any) -> None:
     def to_kwargs() -> dict[str, Any]:
         plain = copy.copy(handler)
         del plain.to_kwargs  # Accelerate passes on all its attributes
-        return plain.to_kwargs() | ({"init_sync": False} if _ours(trainer) else {})
+        return plain.to_kwargs() | ({"init_sync": False} if _enabled(trainer) else {})
 
     substitute("accelerate.DistributedDataParallelKwargs.to_kwargs", to_kwargs, on=handler)

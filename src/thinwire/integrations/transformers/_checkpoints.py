@@ -43,19 +43,18 @@ def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
     Raises:
         InputError: checkpoints were completed, but no host can read the weights of any.
     """
-    found = {step: readable_files(path) for step, path in checkpoints_in(Path(folder)).items()}
-    own = part_name(group_rank())
-    told = share({s: (STATE_FILE in x, _resumable(x), own in x) for s, x in found.items()})
-    whole = sorted({step for each in told for step, (_, able, _) in each.items() if able})
+    files = {step: readable_files(path) for step, path in checkpoints_in(Path(folder)).items()}
+    whole = sorted(set().union(*share({s for s in files if _resumable(files[s])})))
     if not whole:
-        if saved := sorted({s for each in told for s, (ended, _, _) in each.items() if ended}):
+        if saved := sorted(set().union(*share({s for s in files if STATE_FILE in files[s]}))):
             raise InputError(
                 f"{folder}: no host can read the weights of the checkpoints at steps {saved}. "
                 "Restore one of them, or remove them to start over"
             )
         return None
     # A rank's own state is written last, and only with all of them does a run resume exactly.
-    exact = [s for s in whole[-2:] if all(s in each and each[s][2] for each in told)]
+    with_state = {step for step in whole[-2:] if part_name(group_rank()) in files.get(step, ())}
+    exact = set.intersection(*share(with_state))
     path = Path(folder, f"checkpoint-{max(exact or whole)}")
     complete_folder(path, _resumable)
     return str(path)
@@ -75,24 +74,24 @@ def _agreed_checkpoint(output_dir: str, asked: Any) -> Any:
     """What `Trainer.train` is to resume from, after every host has got it. All ranks call. Blocks.
 
     Args:
-        output_dir: the Trainer's.
+        output_dir: the folder in which the Trainer saves its checkpoints.
         asked: this rank's `resume_from_checkpoint`. Scripts find it by `get_last_checkpoint`, which
             gives each host its newest folder, whatever is in it, or None.
     """
     path = Path(asked) if isinstance(asked, str | os.PathLike) else None
-    newest = path is None or [path] == list(checkpoints_in(path.parent).values())[-1:]
-    told = share((bool(asked), path and path.name, newest))
-    if len(told) == 1 or not any(resumes for resumes, _, _ in told):
+    is_last = path is None or [path] == list(checkpoints_in(path.parent).values())[-1:]
+    resumes, by_rank, newest = zip(*share((bool(asked), path and path.name, is_last)), strict=True)
+    if len(resumes) == 1 or not any(resumes):
         return asked
-    folder, names = path.parent if path else Path(output_dir), {name for _, name, _ in told if name}
+    folder, names = path.parent if path else Path(output_dir), set(filter(None, by_rank))
     if len(names) == 1 and complete_folder(named := path or folder / min(names), _resumable):
         return str(named)
-    if not all(newest for _, _, newest in told):  # the ranks' steps are compared later
+    if not all(newest):  # the ranks' steps are compared later
         return asked
-    found = last_checkpoint(folder)
-    if found and names and not group_rank():
-        tell(f"{max(names)} is not whole on all hosts, so the run resumes from {found}")
-    return found or asked
+    whole = last_checkpoint(folder)
+    if whole and names and not group_rank():
+        tell(f"{max(names)} is not whole on all hosts, so the run resumes from {whole}")
+    return whole or asked
 
 
 def is_whole(checkpoint: Path) -> bool:
@@ -106,6 +105,7 @@ def _resumable(files: Mapping[str, int]) -> bool:
 
 
 def checkpoints_in(folder: Path) -> dict[int, Path]:
+    """By step, in ascending order."""
     paths = {path.name.removeprefix("checkpoint-"): path for path in folder.glob("checkpoint-*")}
     return dict(sorted((int(step), path) for step, path in paths.items() if step.isdecimal()))
 
@@ -118,7 +118,7 @@ def remove_orphans(folder: Path, keep: int | None) -> None:
                 file.unlink(missing_ok=True)
 
 
-def tell_of_other_place(trainer: Any, loader: Any) -> None:
+def report_shifted_epoch(trainer: Any, loader: Any) -> None:
     """Say what a resumed Trainer skips or repeats. It takes the checkpoint's steps for steps of
     today's size, as under DDP, also where the number of ranks or the batch has changed."""
     args, state = trainer.args, trainer.state

@@ -47,17 +47,17 @@ def _no_step(closure: Any = None) -> None:
 _no_step.__dict__[STEP_SCHEDULED] = True  # or the scheduler warns that the step was replaced
 
 
-class _AllBatches:
+class _RecordingSampler:
     """The batch sampler that Accelerate divides among the ranks, noting what it gives."""
 
     def __init__(self, batches: Any):
         self._batches = batches
-        self.given: list[list[int]] = []
+        self.indices: list[list[int]] = []
 
     def __iter__(self) -> Iterator[list[int]]:
-        self.given = []
+        self.indices = []
         for indices in self._batches:
-            self.given.append(indices)
+            self.indices.append(indices)
             yield indices
 
     def __len__(self) -> int:
@@ -80,16 +80,16 @@ class PacedTrainer:
         shard, self._undo, self._active = loader.batch_sampler, hook.undo, False
         self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]
         self._pacer = Pacer(hook.loops)
-        self._all = _AllBatches(shard.batch_sampler)
-        self._ranks: list[int] = []
-        self._own: list[Any] = []
+        self._sampler = _RecordingSampler(shard.batch_sampler)
+        self._assignment: list[int] = []
+        self._fetched: list[Any] = []
         self._epoch: Any = None
-        self._place = 0
+        self._position = 0
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
-        self._samples = trainer.get_batch_samples
+        self._get_batches = trainer.get_batch_samples
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
         sampler = "accelerate.data_loader.BatchSamplerShard.batch_sampler"
-        hook.undo.callback(substitute(sampler, self._all, on=shard))
+        hook.undo.callback(substitute(sampler, self._sampler, on=shard))
         hook.undo.callback(wrap(trainer, "get_batch_samples", self._fetch))
         self.take_over()
 
@@ -105,8 +105,8 @@ class PacedTrainer:
 
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
-        if self._ranks:
-            self._ranks = []
+        if self._assignment:
+            self._assignment = []
             self._pacer.leave_round()
 
     def _fetch(self, _: Any, epoch: Any, num_batches: int, device: torch.device) -> Any:
@@ -115,11 +115,11 @@ class PacedTrainer:
             passes = args.gradient_accumulation_steps
             done = self._trainer.state.global_step % steps_per_epoch(args, self._loader)
             self._epoch = epoch
-            self._place = done * passes if resumes and not args.ignore_data_skip else 0
+            self._position = done * passes if resumes and not args.ignore_data_skip else 0
         else:
-            self._place += len(self._own)
-        self._own, num_items = self._samples(epoch, num_batches, device)
-        return self._own, num_items
+            self._position += len(self._fetched)
+        self._fetched, num_items = self._get_batches(epoch, num_batches, device)
+        return self._fetched, num_items
 
     def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
         """In the Trainer's last pass of a step, train on this rank's share of all batches."""
@@ -127,26 +127,27 @@ class PacedTrainer:
         if not trainer.accelerator.sync_gradients:
             return torch.zeros_like(self._loss)
         done = trainer.state.global_step + 1
-        ranks = self._ranks or deal(self._pacer.begin_round()[1])
-        self._ranks = ranks[comm.size :]
+        ranks = self._assignment or deal(self._pacer.begin_round()[1])
+        self._assignment = ranks[comm.size :]
         for owner in (i for i, rank in enumerate(ranks[: comm.size]) if rank == comm.rank):
-            batches = self._own if owner == comm.rank else self._batches_of(owner)
+            batches = self._fetched if owner == comm.rank else self._batches_of(owner)
             for _try in self._pacer.tries(done):
                 self._local_step(backward, model, batches)
         self._loop.runner.steps = done
-        if not self._ranks:
+        if not self._assignment:
             self._pacer.end_round()
         return self._loss
 
     def _batches_of(self, rank: int) -> list[Any]:
-        given, size, loader = self._all.given, self._loop.comm.size, self._loader
+        batches, size, loader = self._sampler.indices, self._loop.comm.size, self._loader
         # Accelerate fills an epoch's last step up from its beginning, too.
-        places = [((self._place + i) * size + rank) % len(given) for i in range(len(self._own))]
-        return [loader.collate_fn([loader.dataset[i] for i in given[place]]) for place in places]
+        rows = range(self._position, self._position + len(self._fetched))
+        indices = [batches[(row * size + rank) % len(batches)] for row in rows]
+        return [loader.collate_fn([loader.dataset[i] for i in batch]) for batch in indices]
 
     def _local_step(self, backward: Any, model: Any, batches: list[Any]) -> None:
         trainer = self._trainer
-        _, num_items = self._samples(iter(batches), len(batches), trainer.args.device)
+        _, num_items = self._get_batches(iter(batches), len(batches), trainer.args.device)
         self._loss = torch.stack([backward(model, x, num_items) for x in batches]).sum()
         self._norm = self._clip(model.parameters(), trainer.args.max_grad_norm or float("inf"))
         self._step()

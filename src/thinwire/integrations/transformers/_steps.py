@@ -22,7 +22,7 @@ _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
 """Packages whose callbacks decide nothing by the training loss."""
 
 
-class _Count(torch.Tensor):
+class _TokenCount(torch.Tensor):
     """The Trainer's number of labels in a step, which notes whether anything computes with it."""
 
     used = False
@@ -41,7 +41,7 @@ class TrainerSteps:
 
     def __init__(self, trainer: Any, hook: AbstractHook, may_deal: bool):
         self._trainer, self._hook, self._may_deal = trainer, hook, may_deal
-        self._excess: int | None = None
+        self._loss_factor: int | None = None
         self._only_metrics: bool | None = None
         self._logging = hook.undo.enter_context(contextlib.ExitStack())
         hook.undo.callback(wrap_step(trainer, self._step, lambda loss: hook.log({"loss": loss})))
@@ -51,23 +51,25 @@ class TrainerSteps:
         averaged = trainer.args.average_tokens_across_devices and self._hook.comm.size > 1
         if not (averaged and isinstance(count, torch.Tensor)):
             averaged = False
-        elif self._excess is None and any(map(may_be_compiled, model.modules())):
-            # A compiler would trace `_Count`, so here the name must tell.
+        elif self._loss_factor is None and any(map(may_be_compiled, model.modules())):
+            # A compiler would trace `_TokenCount`, so here the name must tell.
             classifies = any("Classification" in type(m).__name__ for m in model.modules())
-            self._excess = self._hook.comm.size if classifies else 1
-        elif self._excess is None:
-            count, _Count.used = count.as_subclass(_Count), False
-        with self._without_waits():
+            self._loss_factor = self._hook.comm.size if classifies else 1
+        elif self._loss_factor is None:
+            count, _TokenCount.used = count.as_subclass(_TokenCount), False
+        with self._local_metrics():
             loss = plain(model, inputs, count, **more)
         if averaged:
             # The Trainer multiplies the loss by the number of ranks, to make up for dividing by all
             # ranks' labels. A classifier never divides by them.
-            self._excess = self._excess or (1 if _Count.used else self._hook.comm.size)
-            loss = loss / self._excess
+            self._loss_factor = self._loss_factor or (
+                1 if _TokenCount.used else self._hook.comm.size
+            )
+            loss = loss / self._loss_factor
         return loss
 
     @contextlib.contextmanager
-    def _without_waits(self) -> Iterator[None]:
+    def _local_metrics(self) -> Iterator[None]:
         """Within, with local steps, numbers that are gathered stay on their rank.
 
         That is safe where a step gathers nothing but numbers and vectors through its accelerator.
@@ -82,15 +84,15 @@ class TrainerSteps:
         waits, paced = hook.waits, self._may_deal and hook.method.follows_speed
         accelerator = self._trainer.accelerator
         local = bool(self._only_metrics) and not hook.method.traits.lockstep
-        before, of_metrics, size = waits.entered, 0, hook.comm.size
+        before, for_metrics, size = waits.entered, 0, hook.comm.size
 
         def standing_in(own: Any, plain: Any, tensor: Any, *args: Any, **kwargs: Any) -> Any:
-            nonlocal of_metrics
+            nonlocal for_metrics
             small = all(torch.is_tensor(x) and x.dim() < 2 for x in tree_leaves(tensor))
             if paced or (small and local and waits.entered == before):
                 return tree_map_only(torch.Tensor, lambda x: own(x, *args, **kwargs), tensor)
             entered, result = waits.entered, plain(tensor, *args, **kwargs)
-            of_metrics += small * (waits.entered - entered)
+            for_metrics += small * (waits.entered - entered)
             return result
 
         # As if every rank had this rank's batch: shapes, means and sums keep their meaning.
@@ -110,7 +112,7 @@ class TrainerSteps:
             undo.enter_context(hook.sharing.stepping())
             yield
         if self._only_metrics is not False:
-            self._only_metrics = waits.entered - before == of_metrics
+            self._only_metrics = waits.entered - before == for_metrics
 
     def log_own_loss(self) -> None:
         """Until `end_log`, have the Trainer log this rank's own loss if a round is under way.
@@ -121,8 +123,8 @@ class TrainerSteps:
         hook, trainer = self._hook, self._trainer
         if hook.closed or not between_rounds(hook.method, trainer.state.global_step):
             return
-        handlers = (type(each).on_log for each in trainer.callback_handler.callbacks)
-        if all(each.__module__.startswith(_ONLY_LOGGING) for each in handlers):
+        handlers = (type(callback).on_log for callback in trainer.callback_handler.callbacks)
+        if all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers):
             self._logging.callback(patch("transformers.trainer.nested_gather", lambda _, x, *a: x))
             # Operations are counted on, and added up at the next log that gathers.
             self._logging.callback(wrap(trainer, "store_flos", lambda _: None))
