@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -23,7 +22,7 @@ from thinwire.tasks.fingerprint import data_fingerprint
 
 def check_version() -> None:
     """Raise an InputError if a server could not keep this version's Trainer from training."""
-    if [int(x) for x in re.findall(r"\d+", transformers.__version__)[:2]] < [5, 3]:
+    if internals.release() < (5, 3):
         raise InputError(
             f"thinwire serve needs transformers 5.3 or newer for a Trainer, and this is "
             f"{transformers.__version__}: pip install -U 'transformers>=5.3'"

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+import re
+import sys
+import warnings
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +67,22 @@ def wrap_step(trainer: Any, around: Any = None, on_loss: Any = None) -> Patch:
     return wrap(trainer, "training_step", step)
 
 
+def release() -> tuple[int, ...]:
+    """The major and minor version of transformers."""
+    return tuple(map(int, re.findall(r"\d+", sys.modules["transformers"].__version__)[:2]))
+
+
+def _has(names: Container[str], name: str, loss: str) -> bool:
+    """Whether the Trainer has a private name. If not, warn of what goes wrong without it."""
+    if name not in names:
+        warnings.warn(
+            f"thinwire: the Trainer of transformers {sys.modules['transformers'].__version__} has "
+            f"no {name}, so {loss}. Update thinwire, or install the release that it pins",
+            stacklevel=3,
+        )
+    return name in names
+
+
 def caller() -> dict[str, Any]:
     """The variables of the Trainer's method that is calling: callbacks aren't given the Trainer,
     its wrapped model, or the checkpoint that it resumes from."""
@@ -83,7 +102,10 @@ def begin_training(callback: Any) -> tuple[Any, Any, Path]:
     trainer, checkpoint = variables["self"], variables.get("resume_from_checkpoint")
     handler = trainer.callback_handler  # ours goes last, to see what the others have asked for
     handler.callbacks = [*(other for other in handler.callbacks if other is not callback), callback]
-    return trainer, checkpoint, Path(trainer._get_output_dir(variables.get("trial")))
+    _has(variables, "resume_from_checkpoint", "a resumed run starts the method anew")
+    if _has(dir(trainer), "_get_output_dir", "the method's state is saved in output_dir itself"):
+        return trainer, checkpoint, Path(trainer._get_output_dir(variables.get("trial")))
+    return trainer, checkpoint, Path(trainer.args.output_dir)
 
 
 def steps_per_epoch(args: Any, loader: Any) -> int:
@@ -101,17 +123,24 @@ def skip_epochs(trainer: Any) -> Patch:
 
 def set_mean_loss(trainer: Any, loss: float) -> None:
     """The server's Trainer has taken no step; it divides this sum by the run's steps."""
-    trainer._total_loss_scalar = loss * trainer.state.max_steps
+    if _has(vars(trainer), "_total_loss_scalar", "the server reports a wrong train_loss"):
+        trainer._total_loss_scalar = loss * trainer.state.max_steps
 
 
 def jump_to_step(trainer: Any, step: int) -> None:
     """The Trainer divides its losses by differences of steps, which must stay this worker's."""
-    for name in vars(trainer).keys() & {"_globalstep_last_logged", "_initial_global_step"}:
-        vars(trainer)[name] += step - trainer.state.global_step
+    names = ["_globalstep_last_logged"]
+    if "_initial_global_step" in vars(trainer) or release() >= (5, 27):  # 5.15 does without it
+        names.append("_initial_global_step")
+    for name in names:
+        if _has(vars(trainer), name, "this worker logs wrong losses"):
+            vars(trainer)[name] += step - trainer.state.global_step
     trainer.state.global_step = step
 
 
 def set_only_device(args: Any, device: Any) -> None:
     """Give TrainingArguments one device, whatever others the machine has."""
     args.distributed_state.device = device
-    vars(args).update(_setup_devices=device, _n_gpu=1)
+    for name, value in ("_setup_devices", device), ("_n_gpu", 1):
+        if _has(dir(args), name, "a rank may use other cards than its own"):
+            vars(args)[name] = value
