@@ -260,9 +260,9 @@ def with_adam(folder, shown_every, resume):
     return trainer.callback_handler.callbacks[-1].hook.method, weights(trainer.model)
 
 
-def fix_times(monkeypatch, exchange):
-    """For `auto`, a step takes one second and an exchange so many."""
-    clock = itertools.count()
+def fix_times(monkeypatch, exchange, step=1):
+    """For `auto`, an exchange and a step take so many seconds."""
+    clock = itertools.count(step=step)
     monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, exchange))
     monkeypatch.setattr(_auto.Chooser, "_busy", lambda _: next(clock))
 
@@ -297,7 +297,7 @@ def test_auto_ends_its_rounds_at_a_trainers_evaluations(tmp_path, monkeypatch):
 
 def test_auto_goes_by_speed(tmp_path, monkeypatch):
     monkeypatch.setitem(globals(), "SAVED_AT", 9)
-    monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, 0.0))
+    fix_times(monkeypatch, 0.0, step=1 + 3 * tw.rank())
     trainer = trainer_for("auto", tmp_path, max_steps=2 * STEPS)
     trainer.model.delay = 0.1 * tw.rank()
     trainer.train()

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.advice import worded
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
@@ -76,7 +77,8 @@ class PacedTrainer:
 
     def __init__(self, trainer: Any, hook: LoopHook, loader: Any):
         if hint := pacing_hint(loader):
-            raise InputError(f'pace="speed" deals the batches out by index: {hint}')
+            change = worded(code=hint, flags=f"leave :pace=speed out of --method, or {hint}")
+            raise InputError(f"steps by speed deal the batches out by index: {change}")
         shard, self._undo, self._active = loader.batch_sampler, hook.undo, False
         self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]
         self._pacer = Pacer(hook.loops)
