@@ -17,7 +17,8 @@ that aren't aligned to 16 bytes, and fused optimizers on tensors of unequal stri
 random generator and can be torch's default device. It has no streams, cuDNN or pinned memory, and
 torch aborts if a hook of its backward pass raises.
 
-It is made for the process, for good: call it in one that was started for the test.
+It is made for the process, for good: call it in one that was started for the test. DDP and the
+frameworks need `simulated_card.py`, which builds on this.
 """
 
 from __future__ import annotations
@@ -40,9 +41,8 @@ from thinwire._base.torch_internals import (
     tree_map_only,
 )
 
-__all__ = ["SimulatedAccelerator", "simulate_accelerator"]
+__all__ = ["SimulatedAccelerator", "host_view", "simulate_accelerator"]
 
-_NAME = "simulated"
 SIMULATED_DEVICE = (
     "_C._acc.create_empty_tensor",
     "_C._construct_storage_from_data_pointer",
@@ -84,21 +84,21 @@ class SimulatedAccelerator:
         threads: operations by the name of the thread that called them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
         self._empty, self._storage_at, keys, key, register = (
             require(path, _FEATURE) for path in SIMULATED_DEVICE
         )
         self._host_kernels = keys(key)
-        register(_NAME)
+        register(name)
         self._generator = generator = torch.Generator()
-        vars(torch.get_device_module(_NAME)).update(
+        vars(torch.get_device_module(name)).update(
             get_rng_state=lambda *_: generator.get_state(),
             set_rng_state=lambda state, *_: generator.set_state(state),
             manual_seed=generator.manual_seed,
             manual_seed_all=generator.manual_seed,
         )
         self.limit: int | None = None
-        self.device = torch.device(_NAME, 0)
+        self.device = torch.device(name, 0)
         self.threads: Counter[str] = Counter()
         self.allocated = 0
         self.restart()
@@ -125,6 +125,18 @@ class SimulatedAccelerator:
         begun, self._under_way = self._under_way, []
         return begun
 
+    def adopt(self, memory: torch.UntypedStorage) -> torch.UntypedStorage:
+        """Memory of the host, which is given up, as memory of the device."""
+        return self._move(
+            torch.empty(0, dtype=torch.uint8, device="cpu").set_(memory)
+        ).untyped_storage()
+
+    def alias(self, x: torch.Tensor) -> torch.Tensor:
+        """As DLPack gives it: the same memory, in a storage that holds only this tensor."""
+        alias = self._move(torch.from_dlpack(host_view(x)), counted=False)
+        alias.untyped_storage().base = x.untyped_storage()  # pyright: ignore[reportAttributeAccessIssue]
+        return alias
+
     def _call(self, operation: Any, *args: Any, **kwargs: Any) -> Any:
         """Any operation with a tensor of the device, or that makes one."""
         self.threads[threading.current_thread().name] += 1
@@ -145,7 +157,7 @@ class SimulatedAccelerator:
             if not isinstance(value, torch.Tensor):
                 return value
             if value.device == self.device:
-                seen = _seen(value)
+                seen = host_view(value)
                 own[id(seen)] = seen, value
                 return seen
             if value.dim():
@@ -183,17 +195,19 @@ class SimulatedAccelerator:
             self._generator.set_state(torch.get_rng_state())
             torch.set_rng_state(host)
 
-    def _move(self, x: torch.Tensor, into: torch.Tensor | None = None) -> torch.Tensor:
+    def _move(
+        self, x: torch.Tensor, into: torch.Tensor | None = None, counted: bool = True
+    ) -> torch.Tensor:
         """A tensor of the device in the memory of one of the host, which is given up."""
         memory = x.untyped_storage()
         storage = self._storage_at(memory.data_ptr(), self.device, memory.nbytes())
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
         # For deepcopy: torch's own would crash, since this device has no allocator.
-        storage.clone = lambda: self._move(  # pyright: ignore[reportAttributeAccessIssue]
-            torch.empty(0, dtype=torch.uint8, device="cpu").set_(memory.clone())
-        ).untyped_storage()
-        self._allocate(memory.nbytes())
-        weakref.finalize(storage, self._allocate, -memory.nbytes())
+        storage.clone = lambda: self.adopt(memory.clone())  # pyright: ignore[reportAttributeAccessIssue]
+        storage.cpu = lambda: memory  # pyright: ignore[reportAttributeAccessIssue]  for torch.save
+        if counted:
+            self._allocate(memory.nbytes())
+            weakref.finalize(storage, self._allocate, -memory.nbytes())
         into = self._empty([0], x.dtype) if into is None else into
         return _SET.redispatch(
             self._host_kernels, into, storage, x.storage_offset(), x.shape, x.stride()
@@ -210,26 +224,26 @@ class SimulatedAccelerator:
     def _copy(self, src: torch.Tensor, dst: torch.Tensor, non_blocking: bool = False) -> Any:
         nbytes = src.numel() * dst.itemsize
         if src.device == dst.device:
-            _seen(dst).copy_(_seen(src))
+            host_view(dst).copy_(host_view(src))
         elif dst.device == self.device:
             self.to_device += nbytes
             self.waits += 1
-            _seen(dst).copy_(src)
+            host_view(dst).copy_(src)
         else:
             self.to_host += nbytes
             if non_blocking:
-                now = _seen(src).clone()
+                now = host_view(src).clone()
                 dst.fill_(torch.nan if dst.is_floating_point() else 85)
                 self._under_way.append(lambda: dst.copy_(now))
             else:
                 self.waits += 1
-                dst.copy_(_seen(src))
+                dst.copy_(host_view(src))
         return dst
 
 
 def _check(operation: Any, values: list[Any]) -> None:
     for x in values:
-        if isinstance(x, torch.device) and x.type == _NAME and x.index:
+        if isinstance(x, torch.device) and x.type != "cpu" and x.index:
             raise RuntimeError(f"invalid device ordinal: {x}, but there is one device")
         trained = isinstance(x, nn.Parameter) and torch.is_grad_enabled()
         if trained and not x.is_cpu and x.data_ptr() % 16:
@@ -265,7 +279,7 @@ class _Event:
         self._copies = []
 
 
-def _seen(x: torch.Tensor) -> torch.Tensor:
+def host_view(x: torch.Tensor) -> torch.Tensor:
     """A tensor of the device as the host's kernels see it: the same memory."""
     memory = x.untyped_storage().memory  # pyright: ignore[reportAttributeAccessIssue]
     return torch.empty(0, dtype=x.dtype, device="cpu").set_(
@@ -276,14 +290,14 @@ def _seen(x: torch.Tensor) -> torch.Tensor:
 _accelerators: list[SimulatedAccelerator] = []
 
 
-def simulate_accelerator() -> SimulatedAccelerator:
-    """This process's simulated accelerator, made at the first call.
+def simulate_accelerator(name: str = "simulated") -> SimulatedAccelerator:
+    """This process's simulated accelerator. The first call makes it, and names its device type.
 
     Raises:
         InputError: this release of torch can't have one; 2.14 can.
     """
     if not _accelerators:
-        accelerator = SimulatedAccelerator()
+        accelerator = SimulatedAccelerator(name)
         _accelerators.append(accelerator)
         torch.Event = _Event  # pyright: ignore[reportAttributeAccessIssue]  its own would not wait
     return _accelerators[0]
