@@ -478,14 +478,12 @@ def test_a_host_without_the_launchers_python_takes_the_torchrun_of_its_login(
 @pytest.mark.parametrize(
     ("words", "ends"),
     [
-        ("tool fit a.yaml", "29500 -m thinwire run --method ddp tool fit a.yaml"),
-        ("-m thinwire run --method auto tool", "29500 -m thinwire run --method auto tool"),
+        ("pytest a.yaml", "29500 -m thinwire run --method ddp pytest a.yaml"),
+        ("-m thinwire run --method auto pytest", "29500 -m thinwire run --method auto pytest"),
         ("train a.yaml", "29500 train a.yaml"),
     ],
 )
-def test_an_installed_command_is_run_through_thinwire(tmp_path, monkeypatch, words, ends):
-    (tmp_path / "tool").touch(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path))
+def test_an_installed_command_is_run_through_thinwire(words, ends):
     (line,) = launch_lines(Hosts(machines=(Machine(name="a", address="a"),)), words.split())
     assert line.endswith(ends)
 

@@ -14,7 +14,6 @@ import os
 import queue
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -33,6 +32,7 @@ from thinwire._base.posix import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
 from thinwire.run._relay import Printer, read_lines, shorten_tracebacks
+from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback, source_address
 from thinwire.wire.keys import (
     TOKEN,
@@ -167,23 +167,16 @@ def _torchrun(
             # torchrun would guess both from the host's name, which others often can't resolve.
             *("--rdzv-conf", f"is_host={int(node == 0)}", "--local-addr", machine.address),
         ]
-    if _is_tool(command[0]):  # thinwire keeps it from starting ranks of its own
+    if Program.of(command).tool:  # torchrun would take it for a file
         command = [*_WITH_METHOD, "ddp", *command]
     return [*runner, *nodes, "--nproc-per-node", str(machine.processes), *meeting, *command]
-
-
-def _is_tool(word: str) -> bool:
-    """Whether a word is an installed command, such as trl, which torchrun would take for a file."""
-    folders = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
-    bare = re.fullmatch(r"\w[\w-]*", word) and not Path(word).is_file()
-    return bool(bare and shutil.which(word, path=folders))
 
 
 def _script_of(command: Sequence[str]) -> str | None:
     """The file that a command runs; None for a module or a tool."""
     if tuple(command[:4]) == _WITH_METHOD:
         return next((word for word in command[5:6] if word.endswith(".py")), None)
-    return None if command[0].startswith("-") or _is_tool(command[0]) else command[0]
+    return None if command[0].startswith("-") or Program.of(command).tool else command[0]
 
 
 def _is_local(machine: Machine) -> bool:
