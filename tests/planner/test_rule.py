@@ -138,6 +138,18 @@ def test_an_evaluation_inside_a_round_costs_one_full_exchange():
     assert step_time(30, 90) - step_time() == pytest.approx(40 / 60)
 
 
+def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
+    def step_time(spec, *gathered_every):
+        at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, latency=0.0, steps=1000)
+        options = options_for(replace(at, gathered_every=gathered_every))
+        return next(option.step_time for option in options if option.spec.startswith(spec))
+
+    # Between two hosts, an exchange takes as long as one copy of the weights in one direction.
+    local = "localsgd:every=20"
+    assert step_time(local, 100, 200) - step_time(local) == pytest.approx(3 * 40 / 100)
+    assert step_time("ssgd", 100) == step_time("ssgd")
+
+
 def test_local_steps_of_adam_are_scaled_and_those_of_sgd_are_not():
     for at in (SCRATCH, LORA, replace(SCRATCH, fine_tune=True)):
         assert advise(at).best.settings["lr_scale"] == 1.4

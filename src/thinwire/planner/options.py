@@ -61,6 +61,7 @@ class Situation:
         inside: the part of `exchange` that sums and spreads inside the hosts.
         varying: whether the times of steps vary, as they do on real machines.
         shown_every: steps between the script's evaluations, and between its checkpoints.
+        gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
     """
 
     step_times: tuple[float, ...]
@@ -81,6 +82,7 @@ class Situation:
     inside: float = 0.0
     varying: bool = False
     shown_every: tuple[int, ...] = ()
+    gathered_every: tuple[int, ...] = ()
 
     @property
     def ranks_of_hosts(self) -> tuple[int, ...]:
@@ -292,6 +294,11 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
         hidden = min((latency + transfer) * (1 - shown), cover)
     if method != "ssgd":
         transfer += at.exchange * _averagings(at, 0 if method == "streaming" else every)
+        # A rank's state is its weights, the optimizer's moments, and any error feedback.
+        feedback = method in ("streaming", "sparseloco") or "up" in settings
+        copies = (size - ranks[0]) * (2 + ("adam" in at.optimizer) + feedback)
+        checkpoints = sum(1 / period for period in _distinct(at, at.gathered_every))
+        transfer += checkpoints * copies * dense * byte_time
     return Option(
         method=method,
         settings=settings,
@@ -308,9 +315,14 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
 def _averagings(at: Situation, every: int) -> float:
     """How often in a step the script evaluates or saves while the ranks' models differ, which
     takes a full exchange. They are equal after `every` steps, or never if that is 0."""
-    periods = {each for each in at.shown_every if each < (at.steps or math.inf)}
-    own = (each for each in periods if all(each % other for other in periods - {each}))
-    return sum(1 / each - (1 / math.lcm(each, every) if every else 0) for each in own)
+    periods = _distinct(at, at.shown_every)
+    return sum(1 / each - (1 / math.lcm(each, every) if every else 0) for each in periods)
+
+
+def _distinct(at: Situation, periods: Sequence[int]) -> list[int]:
+    """The periods that end during the training, without the multiples of others."""
+    due = {period for period in periods if period < (at.steps or math.inf)}
+    return [period for period in sorted(due) if all(period % other for other in due - {period})]
 
 
 def _exchange(
