@@ -76,6 +76,7 @@ RESERVED = {
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",
+        "loop/core/_catching_up.py",
         "loop/hooks/_group.py",
         "loop/hooks/_waits.py",
         "run/_guards.py",

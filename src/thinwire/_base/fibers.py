@@ -12,8 +12,11 @@ And suspending inside an autograd hook hangs the engine, so `pause` refuses ther
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Callable
 from functools import partial
+from types import FrameType
 from typing import Any
 
 import torch
@@ -42,6 +45,21 @@ def refuse_in_backward(what: str, in_hook: bool = False) -> None:
             f"{what} was called inside backward (in an autograd hook). Hooks may only post, start "
             "and spend; wait before gradient(), after it, or in a task begun with comm.start()."
         )
+
+
+def stack_reader() -> Callable[[], list[FrameType]]:
+    """Return a function by which any thread reads the caller's frames, innermost first. While a
+    fibre runs in the caller's thread, they are the frames that have resumed it."""
+    caller, thread = getcurrent(), threading.get_ident()
+
+    def read() -> list[FrameType]:
+        frames, frame = [], caller.gr_frame or sys._current_frames().get(thread)
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
+        return frames
+
+    return read
 
 
 def _device_types() -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
+from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._extras import Randomness, has_state, inner, restore, state_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loop
@@ -250,6 +251,8 @@ class _Training:
     def save(
         self, folder: str | os.PathLike[str], every: int, keep: int, values: Mapping[str, Any]
     ) -> bool:
+        if not every:
+            catch_up()
         steps = self._steps
         if every and steps == self._seen:  # accumulation: no step has come since
             return False

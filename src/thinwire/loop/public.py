@@ -18,6 +18,7 @@ from torch import nn
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop.core._auto import Chooser
+from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
@@ -271,6 +272,7 @@ def _begin(
     try:
         loop.begin()
         watch_gradients(loop)
+        allow_skipping(loop)
         _start_journal(loop, wanted, name, seed, method, settings)
     except BaseException as error:
         loop.close(error)

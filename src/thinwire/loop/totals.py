@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.errors import InputError
+from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._running import running
@@ -140,7 +141,8 @@ def _checked(name: str, value: Any) -> Any:
 
 
 def _control() -> Control | None:
-    """The way to the other ranks; None where there are none, or no loop."""
+    """The way to the other ranks; None where there are none, or no loop. All ranks call. Blocks."""
+    catch_up()
     return running[0].control if running and running[0].comm.size > 1 else None
 
 
@@ -206,7 +208,7 @@ def _seeded(batches: Iterable[Any], first: int, step: int) -> Iterator[Any]:
 def _one_model(model: nn.Module) -> Iterator[None]:
     """Within, all ranks hold the same model, where they are connected."""
     with contextlib.ExitStack() as undo:
-        if _control() is not None:
+        if running and running[0].comm.size > 1:
             for hook in open_hooks:
                 undo.enter_context(hook.shared())
             undo.enter_context(shared_model(model, running))

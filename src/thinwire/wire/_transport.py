@@ -26,6 +26,7 @@ from thinwire.errors import (
 )
 from thinwire.units import format_size
 from thinwire.wire._channel import ABORT, ACK, ALIVE, FINISHED, LEAVE, Channel, encode
+from thinwire.wire._deadlock import HEADLINE, Position, Report, ScriptWatch, find_deadlock
 from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
 from thinwire.wire._outbox import Outbox, Soon
@@ -358,6 +359,8 @@ class Transport:
         if self.loss is not None:
             raise PeerDiedError(self.loss.rank, f"{self.loss.text}; {where}")
         error = self.broken
+        if isinstance(error, DeadlockError) and HEADLINE in str(error):
+            raise DeadlockError(str(error))
         raise WorkerFailedError(
             endpoint.rank, f"a task of this process failed: {type(error).__name__}: {error}"
         ) from error
@@ -482,12 +485,14 @@ class _State(msgspec.Struct, array_like=True):
         step: of its program.
         idle: seconds for which its program has waited and nothing has moved; 0 while it is busy.
         waits: the endpoints that it waits for, each with a tag.
+        position: where its script has stood still for long, if that is watched.
     """
 
     every: float = _EVERY
     step: int = 0
     idle: float = 0.0
     waits: list[tuple[int, bytes]] = []
+    position: Position | None = None
 
 
 class Heartbeat:
@@ -511,6 +516,7 @@ class Heartbeat:
 
     Attributes:
         every: seconds between two signs.
+        script: looks for deadlocks that involve a user's script; None where no script trains.
     """
 
     def __init__(
@@ -523,6 +529,7 @@ class Heartbeat:
     ):
         self.every = min(_EVERY, deadline / 8)
         self._patience = min(_DROPPED, deadline / 2) if drops else math.inf
+        self.script: ScriptWatch | None = None
         self._transport = transport
         self._last = self._moved = time.monotonic()
         self._queued = 0
@@ -562,11 +569,30 @@ class Heartbeat:
         for channel in channels:
             if channel.peer and channel.open and now - channel.last_heard > self._patience:
                 transport.lose(channel, "fell silent")
-        state = msgspec.msgpack.encode(self._state(now))
+        own = self._state(now)
+        if self.script is not None:
+            self._watch_script(self.script, own, now)
+        state = msgspec.msgpack.encode(own)
         self._turns = transport.loop.turns
         for channel in channels:
             channel.interject(encode(ALIVE, transport.rank, 0, state)[0])
         transport.loop.after(self.every, self._beat)
+
+    def _watch_script(self, script: ScriptWatch, own: _State, now: float) -> None:
+        """Add the script's position to its state, and fail the waits if no rank can go on."""
+        transport = self._transport
+        failure = transport.loss.text if transport.loss else str(transport.broken or "")
+        states = {process: self._said(process) for process in transport.channels}
+        # `_said` makes up a state for a process that isn't heard.
+        hears_all = all(x is self._states.get(p, (0, None))[1] for p, x in states.items())
+        own.position = script.position(now, own.step, hears_all or bool(failure))
+        states[transport.rank] = own
+        if HEADLINE in failure:
+            script.end_process(now, failure)
+        elif text := find_deadlock(
+            {p: Report(x.step, x.idle, x.position) for p, x in states.items()}
+        ):
+            transport.fail(DeadlockError(text))
 
     def _state(self, now: float) -> _State:
         step = self._transport.endpoints[self._transport.rank].step

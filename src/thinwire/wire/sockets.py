@@ -26,6 +26,7 @@ from thinwire._base.observing import one_line
 from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of
+from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
@@ -146,10 +147,12 @@ class SocketComm(Comm):
     Attributes:
         store: torch's key-value store of the run, None when alone.
         entrance: for processes that come late, where the run has a `capacity`.
+        warns: whether a long wait says who is missing.
     """
 
     simulated = False
     entrance: Entrance | None = None
+    warns = True
 
     def __init__(self, run: Run, endpoint: Endpoint, key: str | None = None):
         transport = run.transport
@@ -286,6 +289,11 @@ class SocketComm(Comm):
             if phases is not None:
                 phases.enter(before)
 
+    def watch_script(self) -> None:
+        """End the run early if its ranks wait for each other in different collectives, thinwire's
+        or torch's. All ranks call, from the thread that trains."""
+        self._transport.heartbeat.script = ScriptWatch()
+
     def depend_on(self, ranks: Sequence[int]) -> None:
         """See `Comm`."""
         self._endpoint.needs = ranks
@@ -330,7 +338,7 @@ class SocketComm(Comm):
     ) -> Arrival:
         limit = self._run.deadline if deadline is None else deadline
         waiter.listens = limit == math.inf and waiter.src == ANY  # it isn't kept from anything
-        warn_at = math.inf if waiter.listens else began + self._run.warn_after
+        warn_at = began + self._run.warn_after if self.warns and not waiter.listens else math.inf
         end_at = began + limit
         run, program = self._run, waiter.fiber is None
         while True:

@@ -219,7 +219,7 @@ class Chooser:
 
     def _busy(self) -> float:
         """A clock that stands still while this rank waits for others."""
-        self._first.flat.params_P.data[:1].cpu()  # an accelerator finishes its queue
+        self._first.wait_for_device()
         meters = {id(loop.comm.meter): loop.comm.meter for loop in self._loops}
         return self._comm.now() - sum(meter.waited for meter in meters.values())
 

@@ -56,6 +56,8 @@ class LoopBody:
         served: what the servers beside this rank train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
+        sums_non_finite: whether an early exchange takes a gradient that isn't finite, as DDP does.
+        non_finite: the error that was put off for such a gradient in the step under way.
     """
 
     def __init__(
@@ -81,6 +83,8 @@ class LoopBody:
         self._gradient_ready = False
         self.timed = comm.size > 1
         self.after_exchange: list[Callable[[], None]] = []
+        self.sums_non_finite = False
+        self.non_finite: NonFiniteError | None = None
         self.journal: Journal | None = None
         self.optimizer = optimizer.optimizer
         self._step = optimizer.plain_step
@@ -168,11 +172,14 @@ class LoopBody:
         else:
             self._pause(State.COMPUTING)
         bad = None if self.comm.size == 1 else self.flat.non_finite_layer()
+        self.non_finite = None
         if bad is not None:
-            raise NonFiniteError(
+            self.non_finite = NonFiniteError(
                 f"rank {self.comm.rank}, step {self.comm.step}: the gradient of {bad!r} is not "
                 "finite. Lower the learning rate, or clip the gradient before optimizer.step()"
             )
+            if not (self.sums_non_finite and self._request is Request.EXCHANGE):
+                raise self.non_finite
         if on_layer is not None:
             for index in reversed(range(len(self.layers))):
                 on_layer(index, self.flat.layer_grad(index))
@@ -197,6 +204,8 @@ class LoopBody:
         self.flat.offer_grad()
         if self._request is Request.EXCHANGE and self._pause(State.EXCHANGED) is Request.SKIP:
             return
+        if self.non_finite is not None and self.flat.non_finite_layer():
+            raise self.non_finite
         if self.overlap is not None and not self.overlap.may_apply():
             return
         phases = self._phases

@@ -64,6 +64,7 @@ from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
 from thinwire.runtime.frozen import note_origin
 from thinwire.wire.meter import Meter
+from thinwire.wire.sockets import SocketComm
 from thinwire.wire.virtual.remote import RemoteComm, RemoteTask
 from thinwire.worker import Optimizer, Plan, Worker
 
@@ -119,12 +120,14 @@ class Loop:
         body: what the program sees of the model and the optimizer.
         control: carries the ranks' control messages, beside the method's own exchange.
         decisions: what the ranks settle together before a step, such as skipping it.
+        ends: tells a rank whose loop has ended of the others' steps; None where none waits.
         chooser: switches the method under `method="auto"`; otherwise None.
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
         servers: the byte meters of the parameter servers that run in this process.
         stride: global steps that the next local step counts for. With steps by speed,
             `tw.rounds()` sets it, and it is None between two rounds.
+        passes: training forward passes so far, where they are watched.
         length: steps of the whole training; 0 if unknown.
         samples: the size of this rank's data set, if the script has given it.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
@@ -155,7 +158,7 @@ class Loop:
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
         self.stride = None if method.paced else 1
-        self.length = 0
+        self.length = self.passes = 0
         self.samples: int | None = None
         self.inside_ddp = False
 
@@ -186,7 +189,7 @@ class Loop:
         self.body = LoopBody(model, flat, self._plan, comm, self._takeover, self._overlap)
         self.runner = Runner(method, self.body)
         self._first_batches = FirstBatches(comm, method.traits.lockstep)
-        self._ends: AbstractEnds | None = None
+        self.ends: AbstractEnds | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
         self.decisions = Decisions(self.control, flat, optimizer, rules, method)
         self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
@@ -213,6 +216,8 @@ class Loop:
         """Give all ranks rank 0's model, start the servers, and run the program to its first
         batch. Blocks."""
         if self.comm.size > 1:
+            if isinstance(self.comm, SocketComm):
+                self.comm.watch_script()
             missing = compare_models(self.control, self.model)
             with self._counts.first_transfer():
                 send_missing(self.control, missing)
@@ -228,7 +233,7 @@ class Loop:
                 if not isinstance(served, RemoteTask):
                     self.servers.append(served.comm.meter)
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
-            self._ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
+            self.ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
         if self.method.weighs_by_data:
             self.decisions.before_first_step.append(self._share_data_sizes)
         self.runner.advance()
@@ -326,6 +331,7 @@ class Loop:
             return
         if not self.inside_ddp:
             refuse_wrapped(self.comm.size)
+        self.passes += 1
         self._skip_exchanged()
         if self.chooser is not None:
             self.chooser.on_forward()
@@ -436,8 +442,8 @@ class Loop:
         if self._loss is not None:
             self.body.see({"loss": self._loss})
             self._loss = None
-        if self._ends is not None and not self.method.paced:
-            self._ends.begin(self.steps + 1)
+        if self.ends is not None and not self.method.paced:
+            self.ends.begin(self.steps + 1)
         self._advance_step(request)
 
     def _advance_step(self, request: Request) -> None:
@@ -457,6 +463,25 @@ class Loop:
         if self.chooser is not None:
             self.chooser.after_step(self)
 
+    def take_empty_step(self) -> None:
+        """Take a step without a gradient, in place of one that the script has skipped. A step of
+        the script may be under way, and keeps its gradients. Blocks."""
+        flat, decisions = self.flat, self.decisions
+        grads, values = [param.grad for param in flat.params], flat.grad_P.to("cpu", copy=True)
+        flags = decisions.skipping, decisions.own_overflow, self._state
+        decisions.stepped()
+        self._state = None
+        flat.clear_grad()
+        self._check()
+        if self._prepare():
+            self._run_step(Request.FLUSH)
+            self._count_step()
+        decisions.skipping, decisions.own_overflow, self._state = flags
+        if len(grads) == len(flat.params):  # or layers were unfrozen
+            flat.grad_P.copy_(values)
+            for param, grad in zip(flat.params, grads, strict=True):
+                param.grad = grad
+
     # Between backward and step.
 
     def exchange(self) -> None:
@@ -471,6 +496,8 @@ class Loop:
         grads = [param.grad for param in self.flat.params]
         if not self._prepare():
             return
+        # A script written for DDP sees the same infinite norm on all ranks, and may skip the step.
+        self.body.sums_non_finite = self.inside_ddp and self.method.exact
         self._run_step(Request.EXCHANGE)
         if self.state is State.EXCHANGED:
             self.flat.return_grad(grads)
@@ -507,6 +534,10 @@ class Loop:
                 "the gradients of a step after its backward pass"
             )
         self.decisions.weigh(amount)
+
+    def wait_for_device(self) -> None:
+        """Block until an accelerator has finished the work in its queue, before a clock is read."""
+        self.flat.params_P.data[:1].cpu()
 
     def stats(self) -> Stats:
         """See `thinwire.loop.stats`."""
@@ -588,10 +619,10 @@ class Loop:
             self.chooser.leave()
         self.decisions.leave()
         self._first_batches.end()
-        if self._ends is not None:
-            self._take_empty_steps(self._ends)
+        if self.ends is not None:
+            self._take_empty_steps(self.ends)
         self._end_program()
-        if self._ends is not None and self.method.traits.agree:
+        if self.ends is not None and self.method.traits.agree:
             self.decisions.bring_together(own_steps)
 
     def _end_program(self) -> None:

@@ -118,6 +118,11 @@ class Decisions:
                 self._control.gather("facts of a step") if self._together else OwnGather()
             )
 
+    @property
+    def steps_for_sure(self) -> bool:
+        """Whether a step that begins now will count, whatever its gradients are."""
+        return self._local or not (self._skip or self.skipping)
+
     def compare(self) -> None:
         """Once, before the first step: hold the ranks to equal settings. Blocks.
 

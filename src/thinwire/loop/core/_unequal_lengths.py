@@ -10,6 +10,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -18,10 +19,14 @@ from thinwire.loop.core._settings import Settings
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
+from thinwire.wire.sockets import SocketComm
 from thinwire.wire.virtual.remote import RemoteComm
 
 _START = 60.0
 """Seconds that a task may take to begin."""
+
+ANSWER = "before a collective"
+"""The tag of the answers to `WireEnds.notify`. A rank whose loop has ended sends an empty one."""
 
 
 def watch_ends(comm: Comm, settings: Callable[[], Settings]) -> AbstractEnds:
@@ -73,9 +78,15 @@ class WireEnds(AbstractEnds):
     Args:
         comm: this rank's endpoint; size 2 or more.
         settings: this rank's optimizer settings now.
+
+    Attributes:
+        notices: the last value that each rank has sent by `notify`.
+        on_notice: called by the listening task after each.
     """
 
     def __init__(self, comm: Comm, settings: Callable[[], Settings]):
+        self.notices: dict[int, Any] = {}
+        self.on_notice: Callable[[], None] = lambda: None
         self._comm = comm
         self._settings = settings
         self._step = 0
@@ -87,14 +98,30 @@ class WireEnds(AbstractEnds):
         comm.start(self._listen, "loop ends")
 
     def _listen(self, comm: Comm) -> None:
-        self._inner = comm
+        assert isinstance(comm, SocketComm)
+        self._inner, comm.warns = comm, False  # a script may keep a rank busy for long
         self._listening.set()
-        for _ in range(comm.size - 1):
-            src = comm.wait(ANY, "ended", math.inf).src
+        while len(self._ended_ranks) < comm.size - 1:
+            src, _, packet, _ = comm.wait(ANY, "ended", math.inf)
+            if packet is not None and packet.buffers:
+                self.notices[src] = unpacked(packet)
+                self.on_notice()
+                continue
             # In this order, and the other way round in `begin`: no step goes unreported.
             self._ended_ranks.append(src)
             if self._step:
                 self._post([src], self._progress())
+
+    def task_comm(self) -> Comm:
+        """Return the listening task's communicator, whose tags are the same on all ranks."""
+        if not self._listening.wait(_START):
+            raise DeadlineError(f"rank {self._comm.rank}: the communication thread does not answer")
+        assert self._inner is not None
+        return self._inner
+
+    def notify(self, rank: int, packet: Packet) -> None:
+        """Send a packed value to another rank's `notices`, also while that rank is blocked."""
+        self.task_comm().post(rank, packet, "ended")
 
     def _post(self, ranks: list[int], progress: _Progress) -> None:
         assert self._inner is not None
@@ -113,24 +140,22 @@ class WireEnds(AbstractEnds):
 
     def leave(self, step: int, begun: int) -> None:
         """See `AbstractEnds`."""
-        if not self._listening.wait(_START):
-            raise DeadlineError(f"rank {self._comm.rank}: the communication thread does not answer")
-        comm = self._inner
-        assert comm is not None
+        comm = self.task_comm()
         others = [r for r in range(comm.size) if r != comm.rank]
         own = self._known[comm.rank] = _Progress(True, step, begun, self._settings())
         self._post(others, own)
         for rank in others:
-            comm.post(rank, Packet((), kind="control"), "ended")
+            for tag in ("ended", ANSWER):
+                comm.post(rank, Packet((), kind="control"), tag)
 
     def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
         """See `AbstractEnds`."""
-        comm, known = self._inner, self._known
-        assert comm is not None
+        comm, known = self.task_comm(), self._known
         while all(w.step <= step for w in known.values()):
             if len(known) == comm.size and all(w.ended for w in known.values()):
                 break
-            arrival = comm.wait(ANY, "word")
+            with self._comm.phase("wait"):
+                arrival = comm.wait(ANY, "word")
             progress = msgspec.convert(unpacked(arrival.packet), type=_Progress)
             if not progress.ended:
                 self._settings_at[progress.step] = progress.settings

@@ -40,6 +40,7 @@ from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.wire.base import Comm, Task
+from thinwire.wire.sockets import SocketComm
 from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.wire.virtual.remote import RemoteComm
 
@@ -92,6 +93,8 @@ def bucket_hook(
     if ddp is None:
         _start_journal(hook)
         return hook
+    if isinstance(comm, SocketComm):
+        comm.watch_script()
     with contextlib.ExitStack() as failed:
         failed.push(hook)
         if compare:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from thinwire._base.observing import tell
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
+from thinwire.loop.core._catching_up import spans_all_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Method
@@ -95,25 +96,33 @@ class Waits:
         return self._told or self._sharing.showing
 
     def _around(self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        groups = [x for x in (*args, *kwargs.values()) if isinstance(x, dist.ProcessGroup)]
-        if any(group.size() != self._loop.comm.size for group in groups):
+        arguments = (*args, *kwargs.values())
+        if not spans_all_ranks(arguments, self._loop.comm.size):
             return plain(*args, **kwargs)
         if name == "destroy_process_group":
-            if all(group is dist.group.WORLD for group in groups):
+            if all(group in (None, dist.group.WORLD) for group in arguments):
                 error = sys.exception()  # scripts call it in `finally`
                 self._close(None if isinstance(error, SystemExit) and not error.code else error)
             return plain(*args, **kwargs)
         self.entered += 1
         self._sharing.before_collective()
-        began = time.monotonic()
-        result = plain(*args, **kwargs)
-        seconds = time.monotonic() - began
-        if between_rounds(self._loop.method, self._loop.steps) and not self._quiet:
-            site = _site(name, sys._getframe(1))
-            self._this_step += [(site, seconds)] if site else []
+        counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
+        if site := counts and _site(name, sys._getframe(1)):
+            # NCCL only queues its work. A script that asks for no result isn't made to wait.
+            clock = time.monotonic if kwargs.get("async_op") else self._after_device
+            began = clock()
+            result = plain(*args, **kwargs)
+            self._this_step.append((site, clock() - began))
+        else:
+            result = plain(*args, **kwargs)
         if name.endswith("barrier") and result is None:
             self._sharing.after_barrier()
         return result
+
+    def _after_device(self) -> float:
+        """Return the time at which the model's device has finished its queue."""
+        self._loop.wait_for_device()
+        return time.monotonic()
 
     def _after_step(self) -> None:
         """Count what came since the step before. What follows the last step costs nothing."""

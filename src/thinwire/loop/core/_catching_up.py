@@ -1,0 +1,214 @@
+"""Lets a rank that has skipped steps catch up before it waits in a collective of the script.
+
+Under DDP all ranks see one gradient, so they skip a step together. Here one rank may skip alone,
+and is then a step behind. That harms nothing while it trains on: it joins each exchange one batch
+later. But it would enter the script's next collective while the others wait for it in an exchange.
+
+Skipping can't be told from accumulating, so nothing is guessed. Before each collective the ranks
+tell each other their numbers of steps, and a rank that is behind takes empty steps:
+
+    rank 1 ── "collective 3, after 39 steps" ──►  rank 0, which waits in the exchange of step 40
+    rank 1 ◄────────────── "step 40 has begun" ──  rank 0's listener
+    rank 1 takes an empty step, and the exchange ends
+    rank 1 ◄── "collective 3, after 40 steps" ──  rank 0
+
+A script without collectives sends nothing. On the real wire only.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from thinwire._base.fibers import inside_backward
+from thinwire._base.observing import tell
+from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patching import patch_everywhere
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._optimizer import state_tensors
+from thinwire.loop.core._states import State
+from thinwire.loop.core._unequal_lengths import ANSWER, WireEnds
+from thinwire.runtime.control import packed, unpacked
+
+_SPARE_STEPS, _PATIENCE = 16, 15.0
+"""Beyond the steps that a rank's forward passes show as skipped, it takes so many empty steps, or
+takes them for so many seconds. If the others still go on, they won't come to this collective. The
+rank then only waits, and the run ends as a deadlock."""
+
+
+class _Notice(msgspec.Struct, array_like=True):
+    """How far a rank is, on its way to a collective.
+
+    Attributes:
+        collective: the collective's number, from 1.
+        arrived: whether the rank has reached it.
+        steps: the steps that each loop has completed, or is sure to complete.
+        current: the index of the loop that has begun a step last. The rank may wait there.
+    """
+
+    collective: int
+    arrived: bool
+    steps: list[int]
+    current: int = 0
+
+
+class _Member:
+    """A loop that can take empty steps. The first member's connections carry all notices."""
+
+    def __init__(self, loop: Loop, ends: WireEnds):
+        self.loop, self.ends = loop, ends
+        self.begun = self.collectives = 0
+        self.caught_up = False
+        self.others = [rank for rank in range(loop.comm.size) if rank != loop.comm.rank]
+        self._passes, self._passes_per_step, self._steps = 0, math.inf, 0
+
+    def before_step(self) -> None:
+        if self.loop.state is not State.STEP_TAKEN and self.loop.decisions.steps_for_sure:
+            self.begun = self.loop.steps + 1
+            if _members[0].ends.notices:
+                _answer_waiting()
+
+    def after_step(self) -> None:
+        self.begun, self._steps = 0, self._steps + 1
+        passes, self._passes = self.loop.passes - self._passes, self.loop.passes
+        if 0 < passes < self._passes_per_step:
+            self._passes_per_step = passes
+
+    @property
+    def may_step(self) -> bool:
+        """Whether an empty step can be taken now."""
+        return self.loop.state is not State.EXCHANGED and not self.loop.method.paced
+
+    @property
+    def skipped(self) -> float:
+        """An estimate of the steps that the script has skipped and this rank has yet to take."""
+        return max(self.loop.passes // self._passes_per_step - self._steps, 0)
+
+
+_members: list[_Member] = []
+_undo_patch: list[Callable[[], None]] = []
+
+
+def allow_skipping(loop: Loop) -> None:
+    """Let a loop that has just begun catch up at the script's collectives, until it closes."""
+    if not isinstance(loop.ends, WireEnds) or loop.method.traits.kind != "at-step":
+        return
+    member = _Member(loop, loop.ends)
+    _members.append(member)
+    loop.before_step.insert(0, member.before_step)
+    loop.after_step.append(member.after_step)
+    loop.ends.on_notice = _answer_waiting
+    if not _undo_patch and dist.is_available() and dist.is_initialized():
+        _undo_patch.append(patch_everywhere("torch.distributed", COLLECTIVES.split(), _around))
+
+    def stop() -> None:
+        _members.remove(member)
+        if _undo_patch and not _members:
+            _undo_patch.pop()()
+
+    loop.stops.append(stop)
+
+
+def spans_all_ranks(arguments: Iterable[Any], size: int) -> bool:
+    """Whether the arguments of a function of torch.distributed name no smaller group."""
+    return not any(
+        x.size() != size
+        if isinstance(x, dist.ProcessGroup)
+        else isinstance(x, int) and x == dist.GroupMember.NON_GROUP_MEMBER
+        for x in arguments
+    )
+
+
+def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    # On an accelerator backward has a thread of its own, so not all ranks would be seen there.
+    blocks = not (kwargs.get("async_op") or inside_backward())
+    if blocks and spans_all_ranks((*args, *kwargs.values()), _members[0].loop.comm.size):
+        catch_up()
+    return plain(*args, **kwargs)
+
+
+def catch_up() -> None:
+    """Bring all ranks to the same number of steps. All ranks call. Blocks."""
+    if not _members:
+        return
+    first = _members[0]
+    first.collectives += 1
+    comm = first.ends.task_comm()
+    steps = [m.loop.steps + (m.loop.state is State.EXCHANGED) for m in _members]
+    others = list(first.others)
+    packet, arrivals = packed(_Notice(first.collectives, True, steps)), {comm.rank: steps}
+    for rank in others:
+        first.ends.notify(rank, packet)
+        comm.post(rank, packet, ANSWER)
+    limits, until = [m.loop.steps + m.skipped + _SPARE_STEPS for m in _members], math.inf
+    for rank in others:
+        while rank not in arrivals:
+            with first.loop.comm.phase("wait"):
+                answer = comm.wait(rank, ANSWER).packet
+            if answer is None or not answer.buffers:  # its loop has ended
+                first.others.remove(rank)
+                break
+            notice = _Notice(*unpacked(answer))
+            if notice.collective != first.collectives:
+                continue  # a late answer
+            if notice.arrived:
+                arrivals[rank] = notice.steps
+            elif any(step > limit for step, limit in zip(notice.steps, limits, strict=False)):
+                until = min(until, time.monotonic() + _PATIENCE)
+            if notice.arrived or time.monotonic() < until:
+                _take_empty_steps(notice)
+    for index, member in enumerate(_members if len(arrivals) == comm.size else ()):
+        counts = [arrivals[rank][index] for rank in range(comm.size)]
+        if member.loop.method.traits.lockstep and len(set(counts)) > 1:
+            _adopt_replica(member.loop, counts.index(max(counts)))
+
+
+def _answer_waiting() -> None:
+    """Tell the ranks that wait at the next collective if this one has gone further. Called by the
+    script's thread and by the listener."""
+    if not (members := list(_members)):
+        return
+    first, begun = members[0], [member.begun for member in members]
+    steps = [max(step, member.loop.steps) for step, member in zip(begun, members, strict=True)]
+    for rank, value in list(first.ends.notices.items()):
+        theirs = _Notice(*value)
+        behind = any(own > other for own, other in zip(steps, theirs.steps, strict=False))
+        if behind and theirs.collective > first.collectives:
+            notice = _Notice(theirs.collective, False, steps, begun.index(max(begun)))
+            first.ends.task_comm().post(rank, packed(notice), ANSWER)
+
+
+def _take_empty_steps(notice: _Notice) -> None:
+    for index in sorted(range(len(_members)), key=lambda index: index == notice.current):
+        member = _members[index]
+        loop = member.loop
+        while loop.steps < notice.steps[index] and member.may_step:
+            if not member.caught_up:
+                member.caught_up = True
+                tell(
+                    f"rank {loop.comm.rank} has taken {loop.steps} optimizer steps, and another "
+                    "rank more. It takes empty steps at the script's collectives, so that the "
+                    "ranks' exchanges still meet"
+                )
+            with torch.inference_mode(False):
+                loop.take_empty_step()
+
+
+def _adopt_replica(loop: Loop, root: int) -> None:
+    """Give all ranks the root's weights and optimizer state. An empty step lacks what the script
+    does to an exchanged gradient, such as clipping. All ranks call. Blocks."""
+    state = state_tensors(loop.optimizer)
+    names = loop.control.share(list(state), "state of the optimizer")
+    common = [state[name] for name in names[root] if all(name in own for own in names)]
+    loop.flat.pull()
+    for index, tensor in enumerate([loop.flat.params_P.data, *common]):
+        dense = tensor.contiguous()
+        loop.control.broadcast(dense.view(-1), index, root)
+        tensor.copy_(dense)
+    loop.flat.push()
