@@ -1,7 +1,8 @@
 """Words advice so that its reader can follow it.
 
-Whoever starts a script with `--method` sets the method on the command line, and may not be able to
-edit the script. Advice to that user names flags. Advice to all others names code.
+Whoever gives `--method`, or runs a script that has no line of thinwire, sets the method on the
+command line and may not be able to edit the script. Advice to that user names flags. Advice to all
+others names code.
 """
 
 from __future__ import annotations

@@ -98,6 +98,7 @@ register(
 )
 register(
     "While a method trains inside DDP",
+    Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(
         "torch.distributed",
         f"{COLLECTIVES} destroy_process_group",

@@ -137,6 +137,11 @@ def in_ddp_forward() -> bool:
         return _no_active_ddp()
 
 
+def inside_join(ddp: nn.Module) -> bool:
+    """Whether a script has given this wrapper to `Join`, or called its `join()`."""
+    return getattr(vars(ddp).get("_join_config"), "enable", False)
+
+
 def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
     """A module's own table of parameters, which shows later assignments."""
     found = getattr(module, "_parameters", None)

@@ -7,30 +7,34 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import optimized
-from thinwire.loop.core._refuse import refuse_sharded
+from thinwire.loop.core._refuse import Unsuited, refuse_sharded
 from thinwire.loop.data._checks import divided_data, warn_of_unequal
-from thinwire.loop.hooks._base import AbstractHook, close_hooks, open_hooks
+from thinwire.loop.hooks._base import AbstractHook, close_hooks, hook_of
 from thinwire.loop.hooks._buckets import (
     DDPHook,
     bucket_hook,
     by_buckets,
     open_hook,
-    refuse_other_hook,
 )
-from thinwire.loop.hooks._checkpoints import KEY, ScriptCheckpoints
+from thinwire.loop.hooks._fallback import check_optimizers, check_world, check_wrapper, fall_back
 from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._script import (
+    ScriptOptimizers,
+    call_before_training,
+    carry_state,
+    companion_hook,
+    holds_all,
+)
 from thinwire.loop.hooks._wrappers import (
     ddp_in,
+    group_of,
     optimizers_of,
     ranks_of,
     release_frozen,
@@ -74,6 +78,9 @@ def ddp_hook(
     applies to each bucket. All other methods run as under `distribute`, and take its further
     arguments. The method's state is saved and loaded with the optimizer's.
 
+    If one optimizer trains several wrapped models, call it with each; they then share one hook.
+    Where no method suits the script, "auto" keeps DDP's exact gradients and says why.
+
     Args:
         model: a DistributedDataParallel model that spans all ranks and has no other communication
             hook, or a module that wraps one.
@@ -97,45 +104,42 @@ def ddp_hook(
         RendezvousError: the ranks cannot find or accept each other.
     """
     asked = HookSettings.of(method, deadline=deadline, interface=interface, **settings)
-    hook = asked.attach(model)
-    if isinstance(hook, DDPHook) and hook.comm.size > 1:  # a loop compares at its first step
-        told = Control(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
-        if not hook.comm.rank:
-            warn_of_unequal(told)
-    given = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []
-
-    def find() -> list[Optimizer]:
-        return [unwrapped(each) for each in given] or optimizers_of(hook.model)
-
-    def begin(optimizers: Sequence[Optimizer]) -> None:
-        _begin(hook, optimizers)
-        if optimizers and hook.stateful:
-            hook.before_training = ScriptCheckpoints(hook, model, optimizers).before_training
-        else:  # another method's state is dropped
-            hook.before_training = lambda: _drop_state(optimizers)
-
-    def begin_late() -> None:
-        begin(find())
-        hook.before_training()
-
-    def on_forward(*_: Any) -> None:
-        if torch.is_grad_enabled():
-            hook.before_training()
-
-    found = find()
-    held = {id(param) for each in found for param in optimized(each)}
-    if given or all(id(p) in held for p in hook.model.parameters() if p.requires_grad):
-        begin(found)
-    else:  # the script makes its optimizer later
-        hook.before_training = begin_late
-    hook.undo.callback(add_forward_pre_hook(ddp_in(model) or model, on_forward, prepend=True))
+    if not isinstance(model, nn.Module):
+        raise InputError(
+            f"model is a {type(model).__name__}; allowed: a torch.nn.Module. For several models, "
+            "call ddp_hook() with each"
+        )
+    if (hook := companion_hook(ddp_in(model), asked.method)) is not None:
+        return hook
+    optimizers = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []
+    given = list(map(unwrapped, optimizers))
+    hook, compare = asked.attach(model)
+    if isinstance(hook, LoopHook):
+        ScriptOptimizers(hook, model, given, compare)
+        hook = hook.successor or hook
+    else:
+        _watch_buckets(hook, model, given)
     current_launch().on_start(model)
     return hook
 
 
-def _drop_state(optimizers: Sequence[Optimizer]) -> None:
-    for each in optimizers:
-        each.param_groups[0].pop(KEY, None)
+def _watch_buckets(hook: AbstractHook, wrapped: nn.Module, given: Sequence[Optimizer]) -> None:
+    """Compare the ranks' data, as a loop does at its first step, and carry the method's state."""
+    if hook.comm.size > 1:
+        data = Control(hook.comm).share(divided_data(hook.comm.size, unused=True), "data")
+        if not hook.comm.rank:
+            warn_of_unequal(data)
+
+    def begin_late() -> None:
+        carry_state(hook, wrapped, optimizers_of(hook.model))
+        hook.before_training()
+
+    optimizers = given or optimizers_of(hook.model)
+    if given or holds_all(hook.model, optimizers):
+        carry_state(hook, wrapped, optimizers)
+    else:  # the script makes its optimizer later
+        hook.before_training = begin_late
+    call_before_training(ddp_in(wrapped) or wrapped, lambda: hook.before_training(), hook.undo)
 
 
 def hook_method(method: str | Method, settings: Mapping[str, Any]) -> Method:
@@ -184,73 +188,64 @@ class HookSettings:
 
     def begin(self, wrapped: nn.Module, optimizers: Sequence[Any]) -> AbstractHook:
         """Start the method for a trainer, whose DDP may have left out its first broadcast."""
-        hook = self.attach(wrapped, compare=True)
-        _begin(hook, [unwrapped(each) for each in optimizers])
+        hook, _ = self.attach(wrapped, compare=True)
+        if isinstance(hook, LoopHook):
+            plain = list(map(unwrapped, optimizers))
+            try:
+                for ddp in hook.wrappers:
+                    check_wrapper(ddp)
+                check_optimizers(hook.model, plain)
+            except Unsuited as problem:
+                hook.close()
+                models = {hook.model: next(iter(hook.wrappers), None)}
+                (hook,) = fall_back(problem, self.method, models, True, self.options)
+            else:
+                hook.begin(plain)
         current_launch().on_start(wrapped)
         return hook
 
-    def attach(self, wrapped: nn.Module, compare: bool = False) -> AbstractHook:
-        """Put a hook in the place of DDP's all-reduce. All ranks call. May block."""
+    def attach(self, wrapped: nn.Module, compare: bool = False) -> tuple[AbstractHook, bool]:
+        """Put a hook in the place of DDP's all-reduce; a `LoopHook` has yet to begin. All ranks
+        call. May block.
+
+        Returns:
+            The hook, and whether DDP may have left the ranks with different weights.
+        """
         refuse_sharded(wrapped)
         ddp = ddp_in(wrapped)
         model = wrapped if ddp is None else ddp.module
-        _check_ranks(wrapped, ddp)
-        if ddp is not None and any(hook.model is model for hook in open_hooks):
-            raise InputError("the DDP model has a hook already: close() that one first")
-        group: Any = ddp and ddp.process_group
-        if ddp is not None and group.size() == 1:
-            ddp = None
-        kept = release_frozen(model)
-        if ddp is not None:
-            refuse_other_hook(ddp)
-        if ddp is not None and not (compare or kept):
-            note_origin(model, {})  # after DDP's broadcast, random weights are equal too
-            if not group.rank():
-                _point_out_frozen(model)
-        if self.by_default and ddp is not None and not group.rank():
-            _point_out_default(self.method)
-        if by_buckets(self.method):
-            if any(model.get_parameter(name).requires_grad for name in kept):
-                raise InputError("a parameter was unfrozen after tw.keep_frozen(). Unfreeze first")
-            return bucket_hook(self.method, model, ddp, compare or bool(kept), self.options)
-        if ddp is not None and ddp.static_graph:
-            raise InputError(
-                f"{type(self.method).__name__} doesn't support DDP's static_graph=True. Remove it"
-            )
-        hook = LoopHook(self.method, model, ddp, self.options)
-        hook.mute_ddp()
-        hook.open()
-        return hook
-
-
-def _begin(hook: AbstractHook, optimizers: Sequence[Optimizer]) -> None:
-    if not isinstance(hook, LoopHook):
-        return
-    try:
-        held = [param for each in optimizers for param in {id(p) for p in optimized(each)}]
-        if not held:
-            raise InputError("no optimizer trains this model. Pass it: tw.ddp_hook(optimizer=...)")
-        if len(set(held)) < len(held):
-            raise InputError(
-                f"{len(optimizers)} optimizers hold the same parameters of the model. Pass the "
-                "one that trains it: tw.ddp_hook(model, optimizer=optimizer, ...)"
-            )
-        hook.begin(optimizers)
-    except BaseException as error:
-        hook.leave(error)
-        raise
-
-
-def _check_ranks(wrapped: nn.Module, ddp: DistributedDataParallel | None) -> None:
-    with ranks_of(ddp):
-        group: Any = ddp and ddp.process_group
         if ddp is None and size() > 1:
             raise InputError(
                 f"the model is a {type(wrapped).__name__} without DistributedDataParallel, but "
                 f"this is rank {rank()} of {size()}: {why_unwrapped()}"
             )
-        if ddp is not None and group.size() != size():
-            raise InputError(f"the DDP model has {group.size()} ranks, this run has {size()}")
+        if ddp is not None and hook_of(model) is not None:
+            raise InputError("the DDP model has a hook already: close() that one first")
+        if ddp is not None and by_buckets(self.method):
+            check_world(ddp)
+        with ranks_of(ddp):
+            ddp = ddp if size() > 1 else None
+        kept = release_frozen(model)
+        if ddp is not None and not (compare or kept):
+            note_origin(model, {})  # after DDP's broadcast, random weights are equal too
+            if not group_of(ddp).rank():
+                _point_out_frozen(model)
+        if self.by_default and ddp is not None and not group_of(ddp).rank():
+            _point_out_default(self.method)
+        compare |= bool(kept)
+        if by_buckets(self.method):
+            if any(model.get_parameter(name).requires_grad for name in kept):
+                raise InputError(
+                    worded(
+                        code="a parameter was unfrozen after tw.keep_frozen(). Unfreeze first",
+                        flags="a parameter was unfrozen between wrapping the model in DDP and its "
+                        f"first forward pass. Take {method_words('auto')}",
+                    )
+                )
+            return bucket_hook(self.method, model, ddp, compare, self.options), compare
+        hook = LoopHook(self.method, model, ddp, self.options)
+        hook.open()
+        return hook, compare
 
 
 def _point_out_default(method: Method) -> None:
@@ -267,5 +262,9 @@ def _point_out_frozen(model: nn.Module) -> None:
     if frozen > _MANY_FROZEN:
         tell(
             f"by default DDP broadcasts this model's {format_size(frozen)} of frozen weights at "
-            "every start. To avoid that, call tw.keep_frozen(model) before it is wrapped"
+            "every start. "
+            + worded(
+                code="To avoid that, call tw.keep_frozen(model) before it is wrapped",
+                flags="Every --method but ddp avoids that",
+            )
         )

@@ -8,10 +8,11 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import Takeover, optimized
+from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.data._loaders import order_generators, tell_epoch
 from thinwire.loop.ddp import HookSettings, open_hook
-from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, open_hooks
+from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
     complete_folder,
@@ -20,6 +21,7 @@ from thinwire.loop.hooks._checkpoint_files import (
     readable_files,
 )
 from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
+from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world
 from thinwire.loop.hooks._group import end_with_one_model, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
@@ -41,6 +43,7 @@ from thinwire.loop.sharding import ShardedLoader
 
 __all__ = [
     "KEY",
+    "NO_OPTIMIZER",
     "REMEDIES",
     "AbstractHook",
     "Control",
@@ -54,7 +57,9 @@ __all__ = [
     "ShardedLoader",
     "Takeover",
     "Training",
+    "Unsuited",
     "VirtualSink",
+    "accept_fallback",
     "add_forward_pre_hook",
     "alive",
     "asked",
@@ -62,6 +67,7 @@ __all__ = [
     "begin_loops",
     "between_rounds",
     "charging_backward",
+    "check_world",
     "choose_method",
     "close_hooks",
     "complete_file",
@@ -71,6 +77,7 @@ __all__ = [
     "end_with_one_model",
     "gather_parts",
     "group_rank",
+    "hook_of",
     "is_complete",
     "keep_frozen",
     "method_name",

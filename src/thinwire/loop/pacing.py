@@ -13,7 +13,7 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._running import running_loops
+from thinwire.loop.core._running import running, running_loops
 from thinwire.loop.core._settings import settings_of
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.hooks._wrappers import alive, unwrapped
@@ -55,8 +55,11 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     if (role := current_launch().role) is not None:
         yield from role.rounds(steps)
         return
-    for hook in open_hooks:
+    for hook in list(open_hooks):
         hook.before_training()
+    if open_hooks and not running and open_hooks[0].method.exact:  # as where `auto` falls back
+        yield from (iter([step]) for step in range(steps))
+        return
     loops = running_loops("rounds()")
     loop, done = loops[0], loops[0].steps
     loop.expect(steps, pacing_hint="")

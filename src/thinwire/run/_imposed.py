@@ -18,14 +18,25 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from thinwire._base.advice import advise_flags
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.loop import ddp_hook, keep_frozen, log
-from thinwire.loop.interface import open_hooks, optimizers_of, watch_loads, watch_losses
-from thinwire.loop.launch import Launch, set_launch
-from thinwire.methods import load_method
+from thinwire.loop import ddp_hook, keep_frozen, log, rank
+from thinwire.loop.interface import (
+    NO_OPTIMIZER,
+    Unsuited,
+    accept_fallback,
+    check_world,
+    hook_of,
+    open_hooks,
+    optimizers_of,
+    watch_loads,
+    watch_losses,
+)
+from thinwire.loop.launch import Launch, current_launch, set_launch
+from thinwire.methods import Auto, load_method
 from thinwire.run._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
@@ -37,8 +48,8 @@ def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
         spec: the method.
         on_start: called with the model whenever the method has begun to train one.
     """
-    load_method(spec.name)  # while the working folder is on the path
-    hooking = _Hooking()
+    # Loaded now, while the working folder is on the path.
+    hooking = _Hooking(load_method(spec.name) is Auto)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())
@@ -84,6 +95,7 @@ def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kw
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
     found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]
     if not found:
+        advise_flags(True)
         callbacks.append(added := integration.ThinwireCallback())
         _added.add(added)
     elif len(found) > 1 and found[0] in _added:  # the script has added its own since
@@ -98,11 +110,15 @@ class _Hooking:
     """Hooks each DDP model at its first training pass. By then the script has hooked it, if it
     ever will.
 
+    Args:
+        auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
+
     Attributes:
         hooked: the modules that a method trains or has trained, with their wrappers.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, auto: bool):
+        self._auto, self._left_to_ddp = auto, False
         self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._logs_loss = False
@@ -119,15 +135,32 @@ class _Hooking:
         watch_losses(self._log_loss)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
-        if not torch.is_grad_enabled() or ddp in self.hooked or ddp in self._without_optimizer:
+        if not torch.is_grad_enabled() or ddp in self.hooked:
+            return
+        if ddp in self._without_optimizer:
+            if self._auto and not (self.hooked or self._left_to_ddp):  # it updates by hand
+                self._leave_to_ddp(ddp, Unsuited(NO_OPTIMIZER))
+                self.hooked.clear()  # an optimizer may still come
             return
         if not optimizers_of(ddp.module):  # a trial pass, or a teacher that is never trained
             if not self._without_optimizer:
                 register_optimizer_step_pre_hook(self._on_step)
             self._without_optimizer.add(ddp)
             return
+        advise_flags(True)  # also without --method, the script has no line of thinwire to change
+        try:
+            if self._auto:
+                check_world(ddp)  # the other ranks may never come to connect
+        except Unsuited as problem:
+            self._leave_to_ddp(ddp, problem)
+            return
         ddp_hook(ddp)
         self._logs_loss = True
+
+    def _leave_to_ddp(self, ddp: DistributedDataParallel, problem: Unsuited) -> None:
+        accept_fallback(problem, Auto(), speaks=rank() == 0 and not self._left_to_ddp)
+        self._left_to_ddp = True
+        current_launch().on_start(ddp)
 
     def _on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A model that has got its optimizer takes this step by DDP, and is hooked for the next."""
@@ -162,7 +195,7 @@ def _gathered(own: torch.Tensor) -> torch.Tensor:
 
 def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
     """Build DDP, which begins by broadcasting rank 0's whole model."""
-    for earlier in [each for each in open_hooks if each.model is module]:
+    if (earlier := hook_of(module)) is not None:
         earlier.close()  # a second stage must begin with the model that all ranks share
     whole_world = not (kwargs.get("process_group") or kwargs.get("device_mesh"))
     if spares and whole_world and kwargs.get("init_sync", True) and dist.is_initialized():

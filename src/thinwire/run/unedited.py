@@ -174,17 +174,19 @@ class _Watch:
         """See `Launch`."""
         leads_host = int(os.environ.get("LOCAL_RANK", rank())) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
-            tell(f"{self._program.name} trains with {self._label()} on {size()} ranks")
+            tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
         self._counting.remove()
         self._handover.started.touch()
         self._handover.withdraw()
 
-    def _label(self) -> str:
+    def _label(self, model: nn.Module) -> str:
         if self._request.method is not None:
             return self._spec.label
         trainings = [*running, *open_hooks]
-        return method_name(trainings[0].method) if trainings else "a split model"
+        if trainings:
+            return method_name(trainings[0].method)
+        return "DDP" if isinstance(model, nn.parallel.DistributedDataParallel) else "a split model"
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""

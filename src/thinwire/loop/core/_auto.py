@@ -17,6 +17,7 @@ from dataclasses import replace
 import torch
 
 from thinwire import collectives
+from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
@@ -60,7 +61,10 @@ class Chooser:
         self._loops, self._first, self._comm = loops, loops[0], loops[0].comm
         self._auto, self._rules = auto, (1, clipping, non_finite)
         self.pending = self._comm.size > 1
-        self.pacing_hint = "write the loop with tw.rounds()"
+        self.pacing_hint = worded(
+            code="write the loop with tw.rounds()",
+            flags="an unedited script gets them if it trains with Transformers' Trainer",
+        )
         self.speeds: Sequence[float] = ()
         self.shown_every: Sequence[int] = ()
         self._gather = self._first.control.gather("auto")
@@ -139,7 +143,8 @@ class Chooser:
         if (gain := advice.best.step_time / paced.step_time) > 1.15:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
         if situation.steps is None and (advice.best.every > 1 or advice.faster):
-            text += " The training's length is unknown: pass steps=N for a better choice."
+            setting = worded(code="steps=N", flags="--method auto:steps=N")
+            text += f" The training's length is unknown: pass {setting} for a better choice."
         self._switch(build_method(advice.best.method, advice.best.settings))
         self._say(text)
         self._first.cautions.begin(self._first.model)

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.advice import worded
 from thinwire._base.fibers import pause
 from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
@@ -87,7 +88,7 @@ class LoopBody:
         self.non_finite: NonFiniteError | None = None
         self.journal: Journal | None = None
         self.optimizer = optimizer.optimizer
-        self._step = optimizer.plain_step
+        self._takeover = optimizer
         nothing = torch.empty(0, device="cpu")
         self._work = step_work(flat.grad_P)
         self._batch = Batch(
@@ -176,7 +177,11 @@ class LoopBody:
         if bad is not None:
             self.non_finite = NonFiniteError(
                 f"rank {self.comm.rank}, step {self.comm.step}: the gradient of {bad!r} is not "
-                "finite. Lower the learning rate, or clip the gradient before optimizer.step()"
+                "finite. Lower the learning rate, or "
+                + worded(
+                    code="clip the gradient before optimizer.step()",
+                    flags="turn on the script's gradient clipping",
+                )
             )
             if not (self.sums_non_finite and self._request is Request.EXCHANGE):
                 raise self.non_finite
@@ -212,7 +217,7 @@ class LoopBody:
         before = "" if phases is None else phases.enter("apply")
         self.flat.push()  # the program may have written them
         with rates_times(self.optimizer, lr_scale):
-            self._step()
+            self._takeover.plain_step(**self._takeover.keywords)
         self.flat.pull()
         if phases is not None:
             phases.enter(before)

@@ -83,7 +83,9 @@ class _Member:
     @property
     def may_step(self) -> bool:
         """Whether an empty step can be taken now."""
-        return self.loop.state is not State.EXCHANGED and not self.loop.method.paced
+        return (
+            self.loop.state not in (State.EXCHANGED, State.IN_METHOD) and not self.loop.method.paced
+        )
 
     @property
     def skipped(self) -> float:

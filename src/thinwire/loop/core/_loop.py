@@ -380,7 +380,7 @@ class Loop:
             What the closure returned, or None.
         """
         if self.closed:
-            return self._takeover.plain_step(closure)
+            return self._takeover.plain_step(closure, **self._takeover.keywords)
         refuse_in_backward("optimizer.step()")
         loss = None
         if closure is not None:

@@ -9,15 +9,40 @@ from __future__ import annotations
 
 import types
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from thinwire._base.torch_internals import HOOK_TABLES, NOT_COMPILED
 
 _REDUCE = "__reduce_ex__"
+
+
+class ModelGroup(nn.ModuleList):
+    """Models that one optimizer trains. The script calls each of them and never the group, so the
+    hooks of this file go to the members."""
+
+    @property
+    def training(self) -> bool:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Whether any member is in training mode."""
+        return any(member.training for member in self)
+
+    @training.setter
+    def training(self, mode: bool) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The members keep their own modes."""
+
+
+def as_one_model(models: Sequence[nn.Module]) -> nn.Module:
+    """Return the only model, or a group of several."""
+    return models[0] if len(models) == 1 else ModelGroup(models)
+
+
+def members(model: nn.Module) -> list[nn.Module]:
+    """Return the models of a group, or else the model itself."""
+    return list(model) if isinstance(model, ModelGroup) else [model]
 
 
 class _Hook:
@@ -37,30 +62,31 @@ def add_forward_pre_hook(
     model: nn.Module, hook: Callable[..., Any], *, with_kwargs: bool = False, prepend: bool = False
 ) -> Callable[[], None]:
     """`register_forward_pre_hook`; returns how to remove it."""
-    hook = torch.compiler.disable(hook)
-    handle = model.register_forward_pre_hook(_Hook(hook), with_kwargs=with_kwargs, prepend=prepend)
-    return _added(model, handle.remove)
+    ours, options = _Hook(torch.compiler.disable(hook)), {"with_kwargs": with_kwargs}
+    return _add(model, lambda x: x.register_forward_pre_hook(ours, prepend=prepend, **options))
 
 
 def add_forward_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_forward_hook`, called always and with keywords; returns how to remove it."""
-    hook = torch.compiler.disable(hook)
-    handle = model.register_forward_hook(_Hook(hook), with_kwargs=True, always_call=True)
-    return _added(model, handle.remove)
+    ours = _Hook(torch.compiler.disable(hook))
+    return _add(model, lambda x: x.register_forward_hook(ours, with_kwargs=True, always_call=True))
 
 
 def add_state_dict_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_state_dict_pre_hook`; returns how to remove it."""
-    return _added(model, model.register_state_dict_pre_hook(_Hook(hook)).remove)
+    return _add(model, lambda x: x.register_state_dict_pre_hook(_Hook(hook)))
 
 
-def _added(model: nn.Module, remove: Callable[[], None]) -> Callable[[], None]:
-    model.__dict__[_REDUCE] = types.MethodType(_reduce, model)
+def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> Callable[[], None]:
+    handles = [(member, register(member)) for member in members(model)]
+    for member, _ in handles:
+        member.__dict__[_REDUCE] = types.MethodType(_reduce, member)
 
     def remove_and_forget() -> None:
-        remove()
-        if not any(isinstance(hook, _Hook) for d in _hooks_of(model) for hook in d.values()):
-            model.__dict__.pop(_REDUCE, None)
+        for member, handle in handles:
+            handle.remove()
+            if not any(isinstance(hook, _Hook) for d in _hooks_of(member) for hook in d.values()):
+                member.__dict__.pop(_REDUCE, None)
 
     return remove_and_forget
 

@@ -23,12 +23,14 @@ class Takeover:
         optimizer: whose.
         plain_step: the optimizer's own.
         plain_zero_grad: the optimizer's own.
+        keywords: what the script's last `step` was given beside a closure, such as Sophia's `bs`.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer):
         self.optimizer = optimizer
         self.plain_step: Callable[..., Any] = optimizer.step
         self.plain_zero_grad: Callable[..., Any] = optimizer.zero_grad
+        self.keywords: dict[str, Any] = {}
         self._plain_scaled = optimizer.__dict__.get(STEP_UNSCALES)
 
     def begin(
@@ -44,7 +46,8 @@ class Takeover:
         """
         untraced = torch.compiler.disable(on_step)  # a compiled step must not trace the method
 
-        def step(optimizer: torch.optim.Optimizer, closure: Any = None) -> Any:
+        def step(optimizer: torch.optim.Optimizer, closure: Any = None, **keywords: Any) -> Any:
+            self.keywords = keywords
             return (untraced if torch.compiler.is_compiling() else on_step)(closure)
 
         def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:

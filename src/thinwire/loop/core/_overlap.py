@@ -18,6 +18,7 @@ from typing import TypeAlias
 import torch
 from torch import nn
 
+from thinwire._base.advice import worded
 from thinwire._base.flat import FiniteLayers, Flat
 from thinwire._base.operations import Inputs, layer_shares
 from thinwire._base.torch_internals import version
@@ -124,7 +125,10 @@ class Overlap:
                 f"{self._where()}: a backward pass has added to the gradient of "
                 f"{self._name(layer)!r} after it was sent: {self._passes[layer]} passes ran before "
                 f"optimizer.step(), but accumulate = {self._accumulate}. A method that sends "
-                "during backward must be told how many there are: distribute(..., accumulate=N)"
+                "during backward must be told how many there are: "
+                + worded(
+                    code="distribute(..., accumulate=N)", flags="add :accumulate=N to --method"
+                )
             )
         if self._passes[layer] == self._accumulate:
             self._give(layer)
@@ -235,7 +239,7 @@ class Overlap:
         Raises:
             InputError: the other ranks have got something of it.
         """
-        self.refuse_given("tw.finish() was called")
+        self.refuse_given(worded(code="tw.finish() was called", flags="the training ended"))
         self._given, self._work, self._ended = {}, _NO_WORK, True
 
     def _name(self, layer: int) -> str:

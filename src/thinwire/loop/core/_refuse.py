@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn
@@ -9,6 +10,7 @@ from typing import NoReturn
 import torch
 from torch import nn
 
+from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
@@ -26,6 +28,18 @@ _LORA_ROUND = 20
 been measured."""
 
 
+class Unsuited(InputError):
+    """A script does something that DDP can train and a method can't.
+
+    Attributes:
+        reason: the message without its advice.
+    """
+
+    def __init__(self, reason: str, remedy: str = ""):
+        super().__init__(f"{reason}. {remedy}" if remedy else reason)
+        self.reason = reason
+
+
 def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Reject what is no plain model with a plain optimizer.
 
@@ -39,19 +53,21 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             f"optimizer is a {type(optimizer).__name__}; allowed: a torch.optim.Optimizer. Call "
             "distribute() before another library wraps it"
         )
-    if isinstance(optimizer, torch.optim.LBFGS):
-        raise InputError(
-            "optimizer is LBFGS, which takes many gradients in one step; allowed: optimizers that "
-            "take one, such as SGD and AdamW"
+    closure = inspect.signature(type(optimizer).step).parameters.get("closure")
+    if closure is not None and closure.default is closure.empty:  # as LBFGS and line searches do
+        raise Unsuited(
+            f"optimizer is {type(optimizer).__name__}, which takes many gradients in one step",
+            "Allowed: optimizers that take one, such as SGD and AdamW",
         )
     refuse_sharded(model)
     for name, module in model.named_modules():
         kinds = [kind.__name__ for kind in type(module).__mro__]
         for wrapper in _WRAPPERS:
             if wrapper in kinds:
-                raise InputError(
+                raise Unsuited(
                     f"{name or 'the model'} is wrapped in {wrapper}, which exchanges gradients "
-                    "itself; give distribute() the model inside (model.module)"
+                    "itself",
+                    worded(code="Give distribute() the model inside (model.module)", flags=""),
                 )
     for name, param in model.named_parameters():
         if isinstance(param, nn.parameter.UninitializedParameter):
@@ -65,11 +81,15 @@ def _check_groups(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     own = {id(p) for p in model.parameters()}
     for index, group in enumerate(optimizer.param_groups):
         for param in group["params"]:
-            if id(param) not in own:
-                raise InputError(
+            if id(param) not in own and param.requires_grad:
+                raise Unsuited(
                     f"parameter group {index} of the optimizer holds a tensor of shape "
-                    f"{tuple(param.shape)} that is not a parameter of the model. Make it one: "
-                    "assign it, or the module that owns it, to an attribute of the model"
+                    f"{tuple(param.shape)} that is not a parameter of the model",
+                    worded(
+                        code="Make it one: assign it, or the module that owns it, to an attribute "
+                        "of the model",
+                        flags="",
+                    ),
                 )
 
 
@@ -136,9 +156,9 @@ def why_not_in_loops(method: Method, size: int) -> str:
             "Use adsp, ashl or ssp, or train with thinwire serve"
         )
     if not (method.num_servers or method.equal_steps or method.paced):
-        return (
-            f"{method}: this method can't take steps by speed in a script's loop. "
-            "Use equal steps, or diloco or localsgd with tw.rounds()"
+        return f"{method}: this method can't take steps by speed in a script's loop. " + worded(
+            code="Use equal steps, or diloco or localsgd with tw.rounds()",
+            flags="Leave pace=speed out of --method",
         )
     return ""
 
@@ -146,8 +166,12 @@ def why_not_in_loops(method: Method, size: int) -> str:
 def refuse_outside_rounds(method: Method) -> NoReturn:
     """Raise the InputError for a step that can't go by speed."""
     raise InputError(
-        f"{method}: steps by speed need a loop that lets thinwire count them:\n"
-        "    for steps in tw.rounds(3000):\n        for step in steps:\n            ..."
+        f"{method}: steps by speed need a loop that lets thinwire count them"
+        + worded(
+            code=":\n    for steps in tw.rounds(3000):"
+            "\n        for step in steps:\n            ...",
+            flags=", as that of Transformers' Trainer does. Leave pace=speed out of --method",
+        )
     )
 
 
@@ -159,7 +183,12 @@ def warn_of_lora(method: Method, model: nn.Module) -> None:
         warnings.warn(
             f"{type(method).__name__} averages the two factors of each LoRA adapter separately, "
             "which is not the average of their products; the error grows with the steps between "
-            "exchanges. Freeze the first factor (lora_A) before training to make it exact",
+            "exchanges. "
+            + worded(
+                code="Freeze the first factor (lora_A) before training to make it exact",
+                flags=f"Rounds as short as in {method_words('localsgd', every=_LORA_ROUND)} have "
+                "reached DDP's loss",
+            ),
             stacklevel=5,
         )
 
@@ -202,6 +231,7 @@ class Changes:
         self._group_sizes = self._sizes()
         self._frozen = [p for p in optimized(optimizer) if not p.requires_grad]
         self._existing = {id(p): p for p in model.parameters()}
+        self._foreign = [p for p in self._frozen if id(p) not in self._existing]
         stepped = {id(p) for p in optimized(optimizer)}
         self._owned = [
             (own_parameters(module), key, param, f"{name}.{key}" if name else key)
@@ -222,7 +252,7 @@ class Changes:
         Raises:
             InputError: naming what has changed.
         """
-        if self._sizes() != self._group_sizes:
+        if self._sizes() != self._group_sizes or any(p.requires_grad for p in self._foreign):
             _check_groups(self._model, self._optimizer)
         for own, key, param, name in self._owned:
             now = own.get(key)
@@ -281,7 +311,9 @@ class Unexchanged:
             self._sums = None
             instead = "Give thinwire all optimizers: tw.distribute(model, [optimizer, other], ...)"
             if self._inside_ddp():
-                instead = "Create all optimizers before the first step, or use add_param_group()"
+                instead = (
+                    f"Let an optimizer of torch.optim step them, or take {method_words('ddp')}"
+                )
             warnings.warn(
                 f"{len(moved)} parameters ({', '.join(moved[:3])}) are trained but not exchanged, "
                 f"so each rank ends with its own. {instead}",

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import torch
 
+from thinwire._base.advice import worded
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError, nearest
 from thinwire.loop.core._control import AbstractGather, Control, OwnGather
@@ -241,7 +242,7 @@ class Decisions:
             warnings.warn(
                 f"rank {self._comm.rank}, step {self._comm.step}: a gradient is not finite"
                 f"{' on some rank; all ranks skip' if everywhere else '; the rank skips'} such "
-                "steps (further ones are counted in tw.stats())",
+                + worded(code="steps (further ones are counted in tw.stats())", flags="steps"),
                 stacklevel=6,
             )
 

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat
 from thinwire.errors import InputError
 from thinwire.loop.core._optimizer import optimized
@@ -26,7 +27,10 @@ def refuse_unfreezing(method: Method, begin_again: str) -> NoReturn:
     """Raise the InputError for a method that can't take in further parameters here."""
     if method.paced:
         why = "inside a round of steps by speed"
-        instead = 'Unfreeze between two rounds, use pace="equal"'
+        instead = worded(
+            code='Unfreeze between two rounds, use pace="equal"',
+            flags=f"Take {method_words('localsgd')}, whose ranks take equal steps",
+        )
     else:
         why = f"which {type(method).__name__} doesn't support"
         instead = "Use a method without a server, such as auto, ssgd or localsgd"

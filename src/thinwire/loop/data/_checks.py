@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from thinwire._base.advice import worded
 from thinwire._base.patching import SharedPatch
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop.core._control import AbstractGather, Control, LoopComm
@@ -237,7 +238,11 @@ def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
     else:
         return
     warnings.warn(
-        f"{seen}. Divide the data: loader = tw.shard(loader), or by tw.rank() and tw.size()",
+        f"{seen}. "
+        + worded(
+            code="Divide the data: loader = tw.shard(loader), or by tw.rank() and tw.size()",
+            flags="Turn on the script's option for a distributed sampler, if it has one",
+        ),
         SameData,
         stacklevel=2,
     )

@@ -16,6 +16,7 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import members
 from thinwire.loop.core._running import at_exit
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Values
@@ -36,6 +37,11 @@ def close_hooks(error: BaseException | None = None) -> None:
     """Close every hook that is still open, the first first."""
     for hook in list(open_hooks):
         hook.leave(error)
+
+
+def hook_of(module: nn.Module) -> AbstractHook | None:
+    """Return the open hook that trains the module inside a wrapper, alone or with others."""
+    return next((hook for hook in open_hooks if module in members(hook.model)), None)
 
 
 class AbstractHook(ABC):

@@ -63,10 +63,9 @@ def by_buckets(method: Method) -> bool:
     return isinstance(method, SSGD | TopK | GTopK) and getattr(method, "accumulate", 1) == 1
 
 
-def refuse_other_hook(ddp: DistributedDataParallel) -> None:
-    """Raise an InputError if the model has a communication hook that isn't ours."""
-    if any(hook is not _send for hook, _ in vars(ddp).get(DDP_HOOKS, ())):
-        raise InputError(_ONE_HOOK)
+def has_other_hook(ddp: DistributedDataParallel) -> bool:
+    """Whether the model has a communication hook that isn't ours."""
+    return any(hook is not _send for hook, _ in vars(ddp).get(DDP_HOOKS, ()))
 
 
 def bucket_hook(
@@ -75,6 +74,7 @@ def bucket_hook(
     ddp: DistributedDataParallel | None,
     compare: bool,
     options: Mapping[str, Any],
+    sends: bool = True,
 ) -> DDPHook:
     """Connect the ranks and register a hook. All ranks call. Blocks.
 
@@ -84,7 +84,10 @@ def bucket_hook(
         ddp: its wrapper; None in a world of one.
         compare: whether DDP may have left the ranks with different weights.
         options: `deadline` and `interface` of `ddp_hook`.
+        sends: if False, DDP goes on sending its buckets in its own way.
     """
+    if sends and ddp is not None and has_other_hook(ddp):
+        raise InputError(_ONE_HOOK)
     num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
     with ranks_of(ddp):
         comm = connect_ranks(method, num_params, {"method inside DDP": repr(method)}, options)
@@ -100,13 +103,14 @@ def bucket_hook(
         if compare:
             control = Control(comm)
             send_missing(control, compare_models(control, model))
-        if ddp not in _hook_of:
+        if sends and ddp not in _hook_of:
             try:
                 ddp.register_comm_hook(weakref.ref(ddp), _send)
             except RuntimeError as error:  # one of torch's built-in ones
                 raise InputError(_ONE_HOOK) from error
-        _hook_of[ddp] = hook
-        _start_journal(hook)
+        if sends:  # or the hook sees neither steps nor bytes
+            _hook_of[ddp] = hook
+            _start_journal(hook)
         failed.pop_all()
     return hook
 

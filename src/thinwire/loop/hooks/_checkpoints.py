@@ -24,6 +24,7 @@ from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.loop.core._control import Control
+from thinwire.loop.core._model_hooks import members
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import share
@@ -143,9 +144,9 @@ class ScriptCheckpoints:
             self._optimizer.register_state_dict_post_hook(self._embed),
             self._optimizer.register_load_state_dict_post_hook(self._on_load),
         ]
-        for accelerator in alive("accelerate.accelerator", "Accelerator", hook.model):
+        for accelerator in alive("accelerate.accelerator", "Accelerator", self._optimizer):
             models = vars(accelerator).get("_models", ())
-            if any(part is hook.model for model in models for part in model.modules()):
+            if any(part in members(hook.model) for model in models for part in model.modules()):
                 watch_loads(accelerator)
                 handles.append(accelerator.register_save_state_pre_hook(self._write))
                 handles.append(accelerator.register_load_state_pre_hook(self._read))

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import as_one_model
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
@@ -35,6 +36,9 @@ class LoopHook(AbstractHook):
     Attributes:
         sharing: shows the model that all ranks share; None alone, and outside the training.
         waits: counts the script's own collectives; None when `sharing` is.
+        wrappers: the DDP modules of all models that the optimizers train; none in a world of one.
+        successor: the hook that trains the model since this one has handed it over.
+        lasting: takes what is undone when the hook closes; `undo` also ends with each stage.
     """
 
     def __init__(
@@ -48,13 +52,37 @@ class LoopHook(AbstractHook):
         self._options.setdefault("progress", False)
         self.sharing: Sharing | None = None
         self.waits: Waits | None = None
+        self.wrappers = [] if ddp is None else [ddp]
+        self.successor: AbstractHook | None = None
+        self.lasting = contextlib.ExitStack()
+        self._muted: list[DistributedDataParallel] = []
         if ddp is None:
             self._options.pop("accumulate", None)
 
-    def begin(self, optimizers: Sequence[Optimizer]) -> None:
-        """Connect the ranks and start the method. All ranks call. Blocks."""
-        with ranks_of(self._ddp):
-            self.loops = begin_loops(self.model, optimizers, method=self.method, **self._options)
+    @property
+    def asked(self) -> Method:
+        """The method that was asked for, which stays `auto` when that has chosen another."""
+        return self._method
+
+    @property
+    def options(self) -> Mapping[str, Any]:
+        """The further arguments of `distribute`."""
+        return self._options
+
+    def begin(
+        self, optimizers: Sequence[Optimizer], wrappers: Sequence[DistributedDataParallel] = ()
+    ) -> None:
+        """Connect the ranks and start the method. `wrappers` are those of all models that the
+        optimizers train, if there are several. All ranks call. Blocks."""
+        if wrappers:
+            self.wrappers, self.model = list(wrappers), as_one_model([x.module for x in wrappers])
+        self.mute_ddp()
+        try:
+            with ranks_of(self._ddp):
+                self.loops = begin_loops(self.model, optimizers, method=self.asked, **self._options)
+        except BaseException as error:
+            self.leave(error)
+            raise
         self.comm = self.loops[0].comm
         for loop in self.loops:
             loop.inside_ddp = True
@@ -67,8 +95,22 @@ class LoopHook(AbstractHook):
 
     def mute_ddp(self) -> None:
         """Keep DDP from exchanging until the hook is closed."""
-        if self._ddp is not None:
-            self.undo.enter_context(mute(self._ddp, self._on_forward))
+        for ddp in (ddp for ddp in self.wrappers if ddp not in self._muted):
+            self._muted.append(ddp)
+            self.lasting.enter_context(mute(ddp, self._on_forward))
+
+    def end_stage(self) -> None:
+        """End the method with one model on all ranks, so that `begin` can follow. Blocks."""
+        with self.undo:
+            self._end(None)
+        self.loops = []
+
+    def leave(self, error: BaseException | None) -> None:
+        """See `AbstractHook`."""
+        with self.lasting:
+            super().leave(error)
+        if self.successor is not None:
+            self.successor.leave(error)
 
     def _on_forward(self, accumulates: bool) -> None:
         if "accumulate" not in self._options:
@@ -84,6 +126,8 @@ class LoopHook(AbstractHook):
 
     def shared(self) -> contextlib.AbstractContextManager[None]:
         """See `AbstractHook`."""
+        if self.successor is not None:
+            return self.successor.shared()
         return contextlib.nullcontext() if self.sharing is None else self.sharing.together()
 
     def before_saving(self) -> None:

@@ -21,6 +21,7 @@ from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
 from thinwire.loop.core._catching_up import spans_all_ranks
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._states import State
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Method
 from thinwire.units import format_time
@@ -70,6 +71,7 @@ class Waits:
 
     Attributes:
         entered: collectives of all ranks so far, whenever they came.
+        inside_optimizer: whether one came from the optimizer's own step.
     """
 
     def __init__(
@@ -79,7 +81,7 @@ class Waits:
         close: Callable[[BaseException | None], None],
         undo: contextlib.ExitStack,
     ):
-        self.entered = 0
+        self.entered, self.inside_optimizer = 0, False
         self._loop, self._sharing, self._close = loop, sharing, close
         self._sites: Counter[tuple[str, str, str]] = Counter()
         self._seconds, self._steps, self._steps_with = 0.0, 0, 0
@@ -105,6 +107,7 @@ class Waits:
                 self._close(None if isinstance(error, SystemExit) and not error.code else error)
             return plain(*args, **kwargs)
         self.entered += 1
+        self.inside_optimizer |= self._loop.state is State.IN_METHOD
         self._sharing.before_collective()
         counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
         if site := counts and _site(name, sys._getframe(1)):

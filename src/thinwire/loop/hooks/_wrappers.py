@@ -19,6 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from thinwire._base.advice import worded
 from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop.core._optimizer import optimized
@@ -152,8 +153,11 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
     """Within, DDP exchanges neither gradients nor buffers. Frameworks switch `no_sync` themselves,
     so it is set anew for each forward pass; `on_forward` gets whether they had wanted it."""
     wanted: list[bool] = []
+    ended: list[bool] = []
 
     def before(*_: Any) -> None:
+        if ended:  # by an earlier hook of this very forward pass
+            return
         wanted.append(ddp.require_backward_grad_sync)
         ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
         on_forward(not wanted[-1])
@@ -163,6 +167,7 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
             ddp.require_backward_grad_sync = wanted.pop()
 
     with contextlib.ExitStack() as undo:
+        undo.callback(ended.append, True)
         undo.callback(add_forward_pre_hook(ddp, before))
         undo.callback(add_forward_hook(ddp, after))
         yield
@@ -181,6 +186,11 @@ def ranks_of(ddp: DistributedDataParallel | None) -> Iterator[None]:
     finally:
         for name in missing:
             del os.environ[name]
+
+
+def group_of(ddp: DistributedDataParallel) -> Any:
+    """Return the wrapper's process group."""
+    return ddp.process_group
 
 
 def asked_by_thinwire() -> bool:
@@ -222,7 +232,10 @@ def how_to_begin_again(model: nn.Module, optimizer: Optimizer, inside_ddp: bool)
         return "call trainer.fit() once for each stage, each with its own configure_optimizers()"
     if remedy() == _LINES["transformers"]:
         return "train each stage with a Trainer of its own"
-    return "call tw.finish(), wrap or prepare the model anew, and call tw.ddp_hook() again"
+    return worded(
+        code="call tw.finish(), wrap or prepare the model anew, and call tw.ddp_hook() again",
+        flags="wrap or prepare the model anew",
+    )
 
 
 def why_unwrapped() -> str:
@@ -237,9 +250,8 @@ def why_unwrapped() -> str:
             "give Lightning strategy='ddp' and, as devices and num_nodes, what torchrun was given: "
             "otherwise it trains each rank by itself, or in a way that thinwire can't carry"
         )
-    return (
-        "wrap it first (other wrappers, such as FullyShardedDataParallel, can't be hooked), or "
-        "take tw.distribute, which needs no wrapper"
+    return "wrap it first (other wrappers, such as FullyShardedDataParallel, can't be hooked)" + (
+        worded(code=", or take tw.distribute, which needs no wrapper", flags="")
     )
 
 

@@ -1,0 +1,140 @@
+"""What a script under DDP may do that no method can follow, and what happens then.
+
+Every such check raises `Unsuited`. `fall_back` is the one place that handles it: `auto` keeps
+DDP's exact gradients and says why, and a method that the user has named is refused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from thinwire._base.advice import method_words, worded
+from thinwire._base.observing import tell
+from thinwire._base.torch_internals import DDP_IGNORED, inside_join
+from thinwire.errors import InputError
+from thinwire.loop.core._control import Control
+from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.core._refuse import Unsuited, check
+from thinwire.loop.hooks._base import AbstractHook, hook_of
+from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
+from thinwire.loop.hooks._wrappers import group_of, ranks_of
+from thinwire.loop.public import rank, size
+from thinwire.loop.shared._equalize import equalize, named_weights
+from thinwire.methods import SSGD, Auto, Method
+
+COMMUNICATES = "the optimizer exchanges its updates by torch.distributed itself"
+NO_OPTIMIZER = "no optimizer of torch.optim holds the model's parameters"
+
+
+def spans_run(ddp: DistributedDataParallel) -> bool:
+    """Whether all of the run's ranks train this model."""
+    with ranks_of(ddp):
+        return group_of(ddp).size() == size()
+
+
+def check_world(ddp: DistributedDataParallel) -> None:
+    """Raise `Unsuited` for a model that only some of the run's ranks train."""
+    if not spans_run(ddp):
+        raise Unsuited(f"the DDP model has {group_of(ddp).size()} ranks, this run has {size()}")
+
+
+def check_wrapper(ddp: DistributedDataParallel) -> None:
+    """Raise `Unsuited` for a wrapper that can't be muted, or whose model differs by rank."""
+    check_world(ddp)
+    if has_other_hook(ddp):
+        raise Unsuited(
+            "DDP allows one communication hook, and this model has another",
+            "Remove the existing one, or the framework option that sets it",
+        )
+    if ddp.static_graph:
+        raise Unsuited("the model is wrapped with DDP's static_graph=True", "Remove it")
+    if inside_join(ddp):
+        raise Unsuited(
+            "the script trains inside DDP's join()",
+            "Remove it: thinwire's methods allow loops of unequal lengths without it",
+        )
+    ignored = getattr(ddp.module, DDP_IGNORED, ())
+    for name, param in ddp.module.named_parameters():
+        if param.requires_grad and name in ignored:
+            raise Unsuited(f"DDP is told to ignore the trained parameter {name!r}")
+        if param.requires_grad and param.is_complex():
+            raise Unsuited(f"parameter {name!r} is complex")
+
+
+def check_optimizers(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Raise `Unsuited` unless each of the model's updates is one step of one plain optimizer."""
+    holders = Counter(key for x in optimizers for key in {id(param) for param in optimized(x)})
+    if not holders:
+        raise Unsuited(
+            NO_OPTIMIZER,
+            worded(code="Pass it: tw.ddp_hook(optimizer=...)", flags=""),
+        )
+    if any(type(optimizer).__module__.startswith("torch.distributed.") for optimizer in optimizers):
+        raise Unsuited(COMMUNICATES)
+    if max(holders.values()) > 1:
+        raise Unsuited(
+            f"{len(optimizers)} optimizers hold the same parameters of the model",
+            worded(
+                code="Pass the one that trains it: tw.ddp_hook(model, optimizer=optimizer, ...)",
+                flags="",
+            ),
+        )
+    for optimizer in optimizers:
+        check(model, optimizer)
+
+
+def accept_fallback(problem: Unsuited, method: Method, speaks: bool) -> None:
+    """Say why `auto` keeps DDP's gradients; for any other method, raise an InputError."""
+    if not isinstance(method, Auto):
+        raise InputError(
+            f"{type(method).__name__} can't train this script: {problem}. With "
+            f"{method_words('auto')} the script trains with DDP's exact gradients"
+        ) from None
+    if speaks:
+        tell(
+            f"auto keeps DDP's exact gradients, because {problem.reason}. Every step exchanges all "
+            "gradients"
+        )
+
+
+def fall_back(
+    problem: Unsuited,
+    method: Method,
+    models: Mapping[nn.Module, DistributedDataParallel | None],
+    compare: bool,
+    options: Mapping[str, Any],
+) -> list[AbstractHook]:
+    """Return a hook for each model with which it trains as under DDP. All ranks call. Blocks.
+
+    Args:
+        problem: why no method suits.
+        method: the method that was asked for.
+        models: each module with its wrapper, which is None in a world of one.
+        compare: whether DDP may have left the ranks with different weights.
+        options: the arguments of `ddp_hook`.
+
+    Raises:
+        InputError: the method isn't `auto`.
+    """
+    first = next(iter(models.values()))
+    if first is not None:  # a single process trains as without thinwire, whatever the method
+        with ranks_of(first):
+            accept_fallback(problem, method, speaks=rank() == 0)
+    network = {key: options[key] for key in ("deadline", "interface") if key in options}
+    hooks = []
+    for model, ddp in models.items():
+        whole_world = ddp is not None and spans_run(ddp)
+        # The script's own hook, and a smaller group, go on by torch.distributed.
+        sends = ddp is not None and whole_world and not has_other_hook(ddp)
+        hooks.append(hook_of(model) or bucket_hook(SSGD(), model, ddp, False, network, sends))
+        if compare and whole_world:
+            ignored = getattr(model, DDP_IGNORED, ())
+            weights = {name: x for name, x in named_weights(model) if name not in ignored}
+            equalize(Control(hooks[-1].comm), weights)
+    return hooks
