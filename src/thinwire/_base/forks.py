@@ -7,10 +7,8 @@ A pool of fresh interpreters pays that once a process; forked ones share it, in 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import multiprocessing
 import os
-import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -19,20 +17,20 @@ from multiprocessing.connection import wait
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from thinwire._base.posix import refuse_windows
+from thinwire._base.system.signals import without_interrupts
 
 if TYPE_CHECKING:  # Windows has none
-    from multiprocessing.context import ForkServerContext
+    from multiprocessing.context import ForkServerContext, SpawnContext
 
 __all__ = [
-    "die_with_starter",
     "end_with_parent",
     "fork_context",
     "load_compiler",
     "start_server",
-    "without_interrupts",
     "without_main",
 ]
+
+_FORKS = "forkserver" in multiprocessing.get_all_start_methods()
 
 
 def start_server() -> None:
@@ -40,27 +38,20 @@ def start_server() -> None:
 
     The server ends with this process. It is told here what to import, once; a process has one.
     """
+    if not _FORKS:
+        return
     forkserver.set_forkserver_preload(["thinwire.run._forked"])
     with without_interrupts():
         forkserver.ensure_running()
 
 
-def fork_context() -> ForkServerContext:
-    """The context whose processes are forked from the server, which is started where needed."""
+def fork_context() -> ForkServerContext | SpawnContext:
+    """The context whose processes are forked from the server, which is started where needed.
+
+    Windows can't fork, so each of its processes imports torch.
+    """
     start_server()
-    return multiprocessing.get_context("forkserver")
-
-
-@contextlib.contextmanager
-def without_interrupts() -> Iterator[None]:
-    """Ctrl-C reaches all processes of a terminal. Those started within are never to see it: until
-    they can say so themselves, importing torch, each would print its own traceback."""
-    refuse_windows()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    return multiprocessing.get_context("forkserver" if _FORKS else "spawn")
 
 
 @contextlib.contextmanager
@@ -72,13 +63,6 @@ def without_main() -> Iterator[None]:
         yield
     finally:
         sys.modules["__main__"] = main
-
-
-def die_with_starter(how: signal.Signals) -> None:
-    """On Linux, have the kernel send this process a signal when the one that started it is gone,
-    in the middle of an import or of somebody's own code, too."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(1, how)  # PR_SET_PDEATHSIG
 
 
 def load_compiler() -> None:
@@ -100,7 +84,7 @@ def end_with_parent() -> None:
 
     def watch() -> None:
         wait([parent.sentinel])
-        os.kill(os.getpid(), signal.SIGKILL)
+        os._exit(1)
 
     threading.Thread(target=watch, name="thinwire-parent", daemon=True).start()
 

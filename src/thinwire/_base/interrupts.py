@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
 
+from thinwire._base.system.signals import TERMINATE
+
 
 def interrupted_once() -> contextlib.AbstractContextManager[None]:
     """Within, the first SIGINT or SIGTERM raises KeyboardInterrupt, and the next ones do nothing.
@@ -16,7 +18,7 @@ def interrupted_once() -> contextlib.AbstractContextManager[None]:
     At Ctrl-C the terminal and the launcher may each send one: the second is not to cut short what
     the first has set off, so that must end by itself. Outside the main thread nothing changes.
     """
-    numbers = (signal.SIGINT, signal.SIGTERM)
+    numbers = (signal.SIGINT, TERMINATE)
 
     def stop(_number: int, _frame: FrameType | None) -> None:
         for number in numbers:

@@ -10,7 +10,6 @@ training goes on.
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
@@ -104,8 +103,11 @@ def _write(stream: Any, text: str) -> None:
         return
     # Past the buffer: what is left there when a write fails makes Python end with exit code 120.
     data = memoryview(text.encode(stream.encoding, "backslashreplace"))
+    raw = getattr(stream.buffer, "raw", stream.buffer)  # `os.write` garbles Windows' console
     while data:
-        data = data[os.write(stream.fileno(), data) :]
+        if (written := raw.write(data)) is None:
+            raise BlockingIOError
+        data = data[written:]
 
 
 def one_line(error: BaseException) -> str:

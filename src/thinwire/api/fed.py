@@ -13,8 +13,8 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base import posix
 from thinwire._base.interrupts import handling
+from thinwire._base.system.files import lock
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
 from thinwire.extras import needs
@@ -258,10 +258,7 @@ def _own_folder(folder: Path) -> Iterator[None]:
     with ExitStack() as stack:
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            posix.fcntl.flock(
-                stack.enter_context((folder / ".lock").open("w")),
-                posix.fcntl.LOCK_EX | posix.fcntl.LOCK_NB,
-            )
+            lock(stack.enter_context((folder / ".lock").open("ab")).fileno())
         except BlockingIOError:
             raise InputError(f"{folder} is in use by another process: give another --out") from None
         except OSError as error:

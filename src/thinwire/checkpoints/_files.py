@@ -23,7 +23,7 @@ from typing import IO, Any, cast
 
 import torch
 
-from thinwire._base.posix import fcntl
+from thinwire._base.system.files import bypass_cache, open_descriptor, replace
 from thinwire.errors import InputError, ThinwireError
 
 FORMAT = 2
@@ -65,7 +65,7 @@ def write_file(path: Path, value: Mapping[str, Any]) -> None:
             with contextlib.suppress(OSError):
                 file.clear()
             raise
-    unfinished.replace(path)
+    replace(unfinished, path)
     sync_folder(path.parent)
 
 
@@ -142,8 +142,8 @@ class DirectFile:
     """
 
     def __init__(self, path: str | os.PathLike[str]):
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o666)
-        self._direct(True)
+        self._file = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        bypass_cache(self._file, True)
         self._piece = memoryview(mmap.mmap(-1, _PIECE))  # begins with a page, as the disk demands
         self._filled = 0
         self._error: OSError | None = None
@@ -170,7 +170,7 @@ class DirectFile:
         """Have all that was written be on the disk. Nothing can be added after it."""
         if self._error is not None:
             raise self._error
-        self._direct(False)  # the last piece is no whole number of blocks
+        bypass_cache(self._file, False)  # the last piece is no whole number of blocks
         self._write_piece()
         os.fsync(self._file)
 
@@ -188,16 +188,5 @@ class DirectFile:
             try:
                 rest = rest[os.write(self._file, rest) :]
             except OSError as error:
-                if error.errno != errno.EINVAL or not self._direct(False):
+                if error.errno != errno.EINVAL or not bypass_cache(self._file, False):
                     raise
-
-    def _direct(self, wanted: bool) -> bool:
-        """Write past the cache, or not; whether that is a change. Some file systems can't."""
-        flags = fcntl.fcntl(self._file, fcntl.F_GETFL)
-        past = getattr(os, "O_DIRECT", 0)
-        if bool(flags & past) == wanted:
-            return False
-        with contextlib.suppress(OSError):
-            fcntl.fcntl(self._file, fcntl.F_SETFL, flags ^ past)
-            return True
-        return False

@@ -19,11 +19,11 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from thinwire._base.interrupts import handling
-from thinwire._base.posix import fcntl
+from thinwire._base.system.files import lock
+from thinwire._base.system.signals import ENDINGS, unignored_endings
 from thinwire.energy.control import Control, ControlError, controls_of_uuid
 from thinwire.errors import InputError
 
-_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -64,24 +64,22 @@ def restored(controls: Sequence[Control], file: Path) -> Iterator[None]:
         watchdog = _start_watchdog(file)
         stack.callback(watchdog.wait)
         stack.callback(handle.close)  # lets the watchdog go
-        # What is ignored stays so: nohup ignores the end of the terminal.
-        heard = [each for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
-        stack.enter_context(handling(dict.fromkeys(heard, _exit_at_signal)))
+        stack.enter_context(handling(dict.fromkeys(unignored_endings(), _exit_at_signal)))
         try:
             yield
         finally:
             # Nothing interrupts this; what comes meanwhile is forgotten, for the end is near.
-            with handling(dict.fromkeys((signal.SIGINT, *_SIGNALS), signal.SIG_IGN)):
+            with handling(dict.fromkeys((signal.SIGINT, *ENDINGS), signal.SIG_IGN)):
                 _put_back(handle)
 
 
 def watch(file: Path) -> None:
     """What the watchdog does: wait for the end of the process that holds the lock."""
-    for each in (signal.SIGINT, *_SIGNALS):
+    for each in (signal.SIGINT, *ENDINGS):
         signal.signal(each, signal.SIG_IGN)
     with open(file, "r+") as handle:
         print("ready", flush=True)
-        fcntl.flock(handle, fcntl.LOCK_EX)
+        lock(handle.fileno(), wait=True)
         try:
             _put_back(handle)
         except ControlError as error:
@@ -117,7 +115,7 @@ def _locked(file: Path) -> Iterator[Any]:
         raise InputError(f"{file}: cannot be written: {error.strerror}") from None
     with handle:
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock(handle.fileno())
         except BlockingIOError:
             raise ControlError(
                 f"another process sets clocks or power limits now (it holds {file}): wait for it"

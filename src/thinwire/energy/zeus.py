@@ -7,13 +7,12 @@ starts processes, and gives 0 J for a window that is too short.
 from __future__ import annotations
 
 import functools
-import platform
-import sys
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.system.kind import is_apple_silicon
 from thinwire.energy.tracks import Kind, Source
 
 APPLE_CPU, APPLE_GPU = "Apple CPU", "Apple GPU"
@@ -34,7 +33,7 @@ def has_amd() -> bool:
 
 def is_apple() -> bool:
     """Whether this is a Mac with Apple silicon."""
-    return sys.platform == "darwin" and platform.machine() == "arm64"
+    return is_apple_silicon()
 
 
 def amd_sources() -> tuple[list[Source], list[str]]:

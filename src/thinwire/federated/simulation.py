@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 import tempfile
 import zlib
 from collections import deque
@@ -21,6 +20,7 @@ import torch
 from torch import nn
 
 from thinwire._base.operations import FlopCount
+from thinwire._base.system.memory import installed_memory
 from thinwire.cluster import Cluster
 from thinwire.errors import DeadlineError, InputError, ThinwireError, WorkerFailedError
 from thinwire.federated import summed
@@ -205,7 +205,7 @@ def _check_memory(model: nn.Module, settings: Settings, num_clients: int) -> Non
     """A round's uploads are all in memory at once, and with ASTW every client's last one."""
     count = num_clients if settings.astw else settings.per_round or num_clients
     needed = count * sum(p.nbytes for p in model.parameters() if p.requires_grad)
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    memory = installed_memory()
     if (settings.up == "none" or settings.astw) and needed > memory:
         advice = "leave out astw" if settings.astw else "lower per_round, compress them with up"
         raise InputError(

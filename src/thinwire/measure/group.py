@@ -19,9 +19,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from thinwire._base.cores import threads_per_process
-from thinwire._base.forks import without_interrupts
 from thinwire._base.interrupts import interrupted_once
-from thinwire._base.posix import refuse_windows
+from thinwire._base.system.signals import without_interrupts
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import free_port
 from thinwire.wire._generation import Card, Generation, Notes, own_card
@@ -264,7 +263,6 @@ def start_processes(count: int, arguments: Sequence[str], farewell: float = 0.0)
     At SIGINT or SIGTERM rank 0 gets `farewell` seconds to save its results. Then all ranks are
     killed and KeyboardInterrupt is raised.
     """
-    refuse_windows()
     environment = {
         **os.environ,
         **token_environment(),

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import os
 import platform
+import shutil
 import socket
 import sys
 import threading
@@ -19,7 +20,10 @@ import torch
 
 from thinwire._base.cgroups import ROOT, numbers_in
 from thinwire._base.cores import has_own_cores, num_cores, num_processors
+from thinwire._base.system.kind import NVML_LIBRARY
 from thinwire._base.system.memory import memory_facts
+from thinwire._base.system.processes import load_average
+from thinwire._base.system.sockets import reuse_address
 from thinwire._version import __version__
 from thinwire.energy.nvml import nvml_sources
 from thinwire.errors import RendezvousError
@@ -108,7 +112,7 @@ def gather_facts(
         own_cores=has_own_cores(),
         processors=num_processors(),
         threads=torch.get_num_threads(),
-        load=os.getloadavg()[0],
+        load=load_average(),
         ports=_port_range(),
         port_problem="" if place else _port_problem(TORCHRUN_PORT),
         memory_total=total,
@@ -140,7 +144,7 @@ def _look_up(name: str) -> Lookup:
 
 def _port_problem(port: int) -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reuse_address(probe)
         try:
             probe.bind(("", port))
         except OSError as error:
@@ -199,8 +203,7 @@ def _kind(name: str, address: str, files: Path) -> str:
 
 def _shared_memory() -> int:
     with contextlib.suppress(OSError):
-        found = os.statvfs("/dev/shm")
-        return found.f_frsize * found.f_blocks
+        return shutil.disk_usage("/dev/shm").total
     return 0
 
 
@@ -244,10 +247,10 @@ def _rapl(folder: Path) -> MeterState:
 def _nvml() -> MeterState:
     name = "GPU energy (NVML)"
     try:
-        ctypes.CDLL("libnvidia-ml.so.1")  # without a driver, advice on packages would mislead
+        ctypes.CDLL(NVML_LIBRARY)  # without a driver, advice on packages would mislead
         sources, reasons = with_timeout(nvml_sources, _TIMEOUT)
     except OSError as error:
-        sources, reasons = [], ["no NVIDIA driver" if "libnvidia-ml" in str(error) else str(error)]
+        sources, reasons = [], ["no NVIDIA driver" if NVML_LIBRARY in str(error) else str(error)]
     devices = f"{len(sources)} device{'s' if len(sources) != 1 else ''}"
     return MeterState(name=name, readable=not reasons, detail="; ".join(reasons) or devices)
 

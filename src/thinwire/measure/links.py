@@ -23,6 +23,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
+from thinwire._base.system.sockets import reset_at_close
 from thinwire.errors import ThinwireError
 from thinwire.measure.results import AllToAll, Flow, Spread, Wire, spread_of
 from thinwire.wire._address import HOW_TO_CHOOSE, dial, listen
@@ -455,5 +456,5 @@ def _read_flow(control: socket.socket, until: float) -> Flow:
 def _reset(sock: socket.socket) -> None:
     """Close with a TCP reset, which drops queued data."""
     with contextlib.suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset_at_close(sock)
     sock.close()

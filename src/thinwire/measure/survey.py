@@ -13,7 +13,6 @@ from typing import Any, Literal, cast
 import msgspec
 from msgspec.structs import replace
 
-from thinwire._base.posix import refuse_windows
 from thinwire.errors import InputError, RendezvousError
 from thinwire.measure.compute import ComputeMeter
 from thinwire.measure.group import Group, Interrupted, Watchdog
@@ -48,7 +47,6 @@ def survey(request: Request, watcher: Watcher) -> Survey | None:
         InputError: no rank can load the model, or `request.refusal` is set.
         RendezvousError: the ranks can't meet, or rank 0 was lost.
     """
-    refuse_windows()
     place = place_from_environment()
     if place is None or place.size == 1:
         return _survey_alone(request, place, watcher)

@@ -9,26 +9,19 @@ handed over, locked or repaired.
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
-import functools
 import os
 from collections.abc import Iterable
 from pathlib import Path
 from types import TracebackType
-from typing import Any
 
 import msgspec
 
-from thinwire._base import posix
 from thinwire._base.observing import tell
+from thinwire._base.system.files import lock, open_descriptor, reserve
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
 
 _TAIL = 1
-
-_KEEP_SIZE = 1
-"""FALLOC_FL_KEEP_SIZE of linux/falloc.h."""
 
 _ROOM = 16384
 """Bytes kept free for the end of a training's record: the `End` of some fifty workers."""
@@ -92,7 +85,7 @@ class Recorder:
             ThinwireError: there is none.
         """
         try:
-            _allocate(self._file, os.fstat(self._file).st_size, _ROOM)
+            reserve(self._file, os.fstat(self._file).st_size, _ROOM)
         except OSError as error:
             raise self._unwritable(error) from None
 
@@ -182,24 +175,23 @@ class TrainingRecorder:
 
 
 def _open_appending(path: Path) -> int:
-    posix.refuse_windows()
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        file = open_descriptor(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
     except OSError as error:
         raise InputError(
             f"run folder = {str(path.parent)!r} cannot be written ({error.strerror}); "
             "give a folder that you may write to"
         ) from error
     try:
-        posix.fcntl.flock(file, posix.fcntl.LOCK_EX | posix.fcntl.LOCK_NB)
+        lock(file)
     except OSError as error:
         os.close(file)
         raise InputError(
             f"{path} is being written by another run; give this run a folder of its own"
         ) from error
-    size = os.fstat(file).st_size
-    if size and os.pread(file, _TAIL, size - _TAIL) != b"\n":
+    os.lseek(file, max(0, os.fstat(file).st_size - _TAIL), os.SEEK_SET)
+    if os.read(file, _TAIL) not in (b"", b"\n"):
         _write_all(file, b"\n")
     return file
 
@@ -214,26 +206,3 @@ def _write_all(file: int, data: bytes) -> None:
         with contextlib.suppress(OSError):
             os.ftruncate(file, size)
         raise
-
-
-def _allocate(file: int, offset: int, size: int) -> None:
-    """Room on the disk beyond a file's end, which stays where it is.
-
-    Raises:
-        OSError: no space left; whatever else goes wrong, such as a file system that can't, doesn't
-            matter.
-    """
-    allocate = _fallocate()
-    if allocate is not None and allocate(file, _KEEP_SIZE, offset, size):
-        number = ctypes.get_errno()
-        if number in (errno.ENOSPC, errno.EDQUOT):
-            raise OSError(number, os.strerror(number))
-
-
-@functools.cache
-def _fallocate() -> Any:
-    """The C library's, which Python has only in the form that makes the file longer."""
-    found = getattr(ctypes.CDLL(None, use_errno=True), "fallocate64", None)
-    if found is not None:
-        found.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
-    return found

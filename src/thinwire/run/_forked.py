@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 import sys
 
-from thinwire._base.forks import die_with_starter, load_compiler
+from thinwire._base.forks import load_compiler
+from thinwire._base.system.processes import die_with_starter
 
 IN_SERVER = any("multiprocessing.forkserver" in argument for argument in sys.orig_argv)
 

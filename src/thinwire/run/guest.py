@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
-from thinwire._base.forks import die_with_starter
+from thinwire._base.system.processes import die_with_starter
 from thinwire.run._compared import join_comparison
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._guards import install

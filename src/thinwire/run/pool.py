@@ -22,7 +22,8 @@ from pathlib import Path
 import torch
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire._base.forks import end_with_parent, fork_context, without_interrupts, without_main
+from thinwire._base.forks import end_with_parent, fork_context, without_main
+from thinwire._base.system.signals import without_interrupts
 from thinwire.errors import ThinwireError
 from thinwire.report import End, Line, Recorder
 from thinwire.run.experiment import Job, run_virtual

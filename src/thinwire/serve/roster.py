@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.system.files import open_descriptor, write_at
 from thinwire.serve.protocol import MAX_NAME, Commit, Join, ProtocolError, printable
 
 MAX_MEMBERS = 65536
@@ -108,7 +109,7 @@ class Roster:
 
     def __init__(self, journal: Path, saved: Sequence[Mapping[str, Any]] | None):
         flags = os.O_RDWR | os.O_CREAT | (os.O_TRUNC if saved is None else 0)
-        self._journal = os.open(journal, flags, 0o600)
+        self._journal = open_descriptor(journal, flags, 0o600)
         self.members: dict[str, Member] = {}
         for values in saved or ():
             member = self.members[values["session"]] = Member(**values)
@@ -140,7 +141,7 @@ class Roster:
         session = bytes.fromhex(member.session)
         slot = _SLOT.pack(member.reached, member.present, session, member.name.encode())
         with contextlib.suppress(OSError):  # the next save reports a full disk
-            os.pwrite(self._journal, slot, member.number * _SLOT.size)
+            write_at(self._journal, slot, member.number * _SLOT.size)
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Plain values, to be saved with the model."""

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 
 from thinwire._base.flat import is_finite
+from thinwire._base.system.files import replace
 from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.run.experiment import MAX_STEP_LINES
@@ -206,7 +207,7 @@ class ElasticServer:
             self.shard.fail(NonFiniteError("the model has diverged"))  # nothing more is saved
             if not (good := self._folder / "good.pt").exists():
                 return self._saved or 0
-            return read_file(good.replace(self._folder / "state.pt"))["commits"]
+            return read_file(replace(good, self._folder / "state.pt"))["commits"]
 
     def status(self) -> Status:
         """A copy of the counters."""
@@ -354,4 +355,4 @@ def _duplicate(file: Path, name: Path) -> None:
     try:
         name.hardlink_to(file)
     except OSError:
-        Path(shutil.copyfile(file, name.with_suffix(".partial"))).replace(name)
+        replace(shutil.copyfile(file, name.with_suffix(".partial")), name)

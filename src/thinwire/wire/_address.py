@@ -11,13 +11,10 @@ import ipaddress
 import os
 import re
 import socket
-import struct
-import sys
-import uuid
-from pathlib import Path
 from typing import Any
 
-from thinwire._base import posix
+from thinwire._base.system import interfaces
+from thinwire._base.system.sockets import reuse_address
 from thinwire.errors import RendezvousError, nearest
 
 HOW_TO_CHOOSE = (
@@ -30,21 +27,11 @@ PORTS = "THINWIRE_PORTS"
 ANY_PORT = range(1)
 """Leaves the choice of a port to the system, as gloo and NCCL do."""
 
-_SIOCGIFADDR = 0xC0206921 if sys.platform == "darwin" else 0x8915
-_IF_INET6 = Path("/proc/net/if_inet6")
-_UNUSABLE = 0x08 | 0x40  # a duplicate, or not yet known to be none
-_PASSING = 0x01 | 0x20  # given up after a while, or soon
-
 
 def host_id() -> str:
     """The same for all processes that share loopback, different for any others; THINWIRE_HOST_ID
     overrules what the system says."""
-    if given := os.environ.get("THINWIRE_HOST_ID"):
-        return given
-    with contextlib.suppress(OSError), open("/proc/sys/kernel/random/boot_id") as file:
-        # Containers and namespaces of one machine share the boot but not the loopback.
-        return f"{file.read().strip()}/{os.stat('/proc/self/ns/net').st_ino}"
-    return f"{uuid.getnode():x}"
+    return os.environ.get("THINWIRE_HOST_ID") or interfaces.loopback_id()
 
 
 def is_loopback(address: str) -> bool:
@@ -131,7 +118,7 @@ def source_address(target: str) -> str:
 def _text(name: Any) -> str:
     """The address in a socket's name."""
     if len(name) == 4 and name[3] and "%" not in name[0]:
-        return f"{name[0]}%{socket.if_indextoname(name[3])}"
+        return f"{name[0]}%{interfaces.zone_name(name[3])}"
     return name[0]
 
 
@@ -163,9 +150,8 @@ def _address_of_interface(name: str, master: str) -> str:
     """Its address of the kind by which `master` is reached; any, where it has none of that kind."""
     known = _addresses()
     found = known.get(name, [])
-    if not found and name in [name for _, name in socket.if_nameindex()]:
-        hint = "" if _IF_INET6.exists() else ". Only Linux finds IPv6 by name: give the address"
-        raise RendezvousError(f"interface = {name!r} has no address; here are {_listed()}{hint}")
+    if not found and name in interfaces.interface_names():
+        raise RendezvousError(f"interface = {name!r} has no address; here are {_listed()}")
     if not found:
         raise RendezvousError(
             f"interface = {name!r}: this machine has no such interface; {nearest(name, known)}"
@@ -192,34 +178,11 @@ def interface_of(address: str) -> str | None:
 
 
 def _addresses() -> dict[str, list[str]]:
-    """By interface: IPv4, then IPv6, the ones that last before those that don't, and those that are
-    known on one link only at the end."""
-    found: dict[str, list[str]] = {}
-    for _, name in socket.if_nameindex():
-        with contextlib.suppress(OSError):
-            found[name] = [_ipv4_of(name)]
-    six: list[tuple[bool, int, str, str]] = []
-    with contextlib.suppress(OSError):
-        for line in _IF_INET6.read_text().splitlines():
-            digits, _, _, _, flags, name = line.split()
-            address = str(ipaddress.IPv6Address(int(digits, 16)))
-            on_link = ipaddress.ip_address(address).is_link_local
-            if not int(flags, 16) & _UNUSABLE:
-                address += f"%{name}" if on_link else ""
-                six.append((on_link, int(flags, 16) & _PASSING, name, address))
-    for _, _, name, address in sorted(six):
-        found.setdefault(name, []).append(address)
-    return found
+    return interfaces.addresses_by_interface()
 
 
 def _listed() -> str:
     return ", ".join(f"{name} ({', '.join(found)})" for name, found in _addresses().items())
-
-
-def _ipv4_of(interface: str) -> str:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        packed = struct.pack("256s", interface.encode()[:15])
-        return socket.inet_ntoa(posix.fcntl.ioctl(probe, _SIOCGIFADDR, packed)[20:24])
 
 
 # Listening and dialling.
@@ -304,8 +267,8 @@ def why_no_connection(address: str, port: int, source: str, timeout: float) -> s
 def _bound(address: str, port: int) -> socket.socket:
     sock = socket.socket(_family(address), socket.SOCK_STREAM)
     try:
-        if port:  # a run that has just ended still holds it otherwise
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if port:
+            reuse_address(sock)
         sock.bind(_name(address, port))
     except BaseException:
         sock.close()

@@ -9,12 +9,9 @@ written from, and read into, their final memory: nothing is copied in between.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import select
 import socket
 import struct
-import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -23,7 +20,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from thinwire._base.posix import fcntl
+from thinwire._base.system import sockets
+from thinwire._base.system.memory import installed_memory
+from thinwire._base.system.polling import WRITE
 from thinwire.errors import InputError
 from thinwire.units import format_size
 from thinwire.wire._loop import Loop
@@ -42,13 +41,12 @@ _UNSENT = 128 * 1024
 _WAKE = 64 * 1024
 """Bytes of a large buffer that are to have come before the reader is woken for them: on a slow line
 every frame would wake it, and take a core from the training beside it."""
-_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 4}
-_UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
+SILENCE = "THINWIRE_SILENCE"
+"""The variable that gives the seconds for which another host may be silent."""
 _SILENCE = 15.0
 _CLOSED = "died: its connection closed"
 _SILENT = "no longer answers: its host or the link to it was lost"
-_SIOCOUTQ, _SO_NWRITE = 0x5411, 0x1024  # unsent bytes, on Linux and on macOS
-_LARGEST = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+_LARGEST = installed_memory()
 """Bytes of a message, at most: this machine's memory."""
 
 
@@ -86,12 +84,21 @@ def tune(sock: socket.socket) -> None:
     """
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    options = {**_KEEPALIVE, "TCP_NOTSENT_LOWAT": _UNSENT}
-    for name, value in options.items():
-        option = getattr(socket, name, None)
-        if option is not None:
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+    sockets.keep_alive(sock, allowed_silence())
+    sockets.limit_unsent(sock, _UNSENT)
+
+
+def allowed_silence() -> float:
+    """Seconds after which a host that answers nothing is given up.
+
+    Raises:
+        InputError: THINWIRE_SILENCE is set to something else.
+    """
+    text = os.environ.get(SILENCE, "").strip() or _SILENCE
+    with contextlib.suppress(ValueError):
+        if 1 <= float(text) <= 86400:
+            return float(text)
+    raise InputError(f"{SILENCE} = {text!r}: must be a number of seconds from 1 to 86400")
 
 
 class Channel:
@@ -136,6 +143,7 @@ class Channel:
         self._told = told
         self._lost = lost
         self._loop = loop
+        self._silence = allowed_silence()
         self._blocked = False
         self.outbox = Outbox(self._emit, loop, soon)
         self._stage = bytearray(_STAGE)
@@ -199,8 +207,7 @@ class Channel:
         taken = True
         while pieces and self.open:
             try:
-                single = len(pieces) == 1
-                sent = self.sock.send(pieces[0]) if single else self.sock.sendmsg(pieces)
+                sent = sockets.send_some(self.sock, pieces)
             except BlockingIOError:
                 taken = False
                 break
@@ -220,22 +227,15 @@ class Channel:
     @property
     def drained(self) -> bool:
         """Whether the other side's kernel has everything that was sent."""
-        if not self.outbox.empty:
-            return False
-        try:
-            if sys.platform == "darwin":
-                return not self.sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-            return not any(fcntl.ioctl(self.sock, _SIOCOUTQ, b"\0\0\0\0"))
-        except OSError:
-            return True
+        return self.outbox.empty and not sockets.has_unsent(self.sock)
 
     # In.
 
     def handle(self, mask: int) -> None:
         """Read and write what can be, as the poll says."""
-        if mask & select.POLLOUT:
+        if mask & WRITE:
             self.outbox.flush()
-        if mask & ~select.POLLOUT and self.open:  # to be read, or an error to be learned of
+        if mask & ~WRITE and self.open:  # to be read, or an error to be learned of
             self._receive()
 
     def look(self, head: bytes) -> Packet | None:
@@ -265,14 +265,14 @@ class Channel:
             try:
                 if self._todo:
                     room = sum(map(len, self._todo)) + _STAGE
-                    came = self.sock.recvmsg_into([*self._todo, self._view])[0]
+                    came = sockets.receive_some(self.sock, [*self._todo, self._view])
                 else:
                     room = _STAGE - self._end
                     came = self.sock.recv_into(self._view[self._end :] if self._end else self._view)
             except BlockingIOError:
                 return
             except OSError as error:
-                self._lost(self, _SILENT if error.errno in _UNREACHABLE else _CLOSED)
+                self._lost(self, _SILENT if error.errno in sockets.UNREACHABLE else _CLOSED)
                 return
             if came == 0:
                 self._lost(self, _CLOSED)
@@ -304,7 +304,7 @@ class Channel:
         wake = min(due, _WAKE)
         if wake != self._wake:
             self._wake = wake
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wake)
+            sockets.wake_at(self.sock, wake)
 
     def _fill(self, came: int) -> int:
         """Count what has come into the awaited buffers; how much of it lies on the stage."""
@@ -396,23 +396,8 @@ class Channel:
         answering."""
         if self.open and self._todo:  # a slow line's bytes wake nobody before there are many
             self._receive()
-        if self.open and self._silent():
+        if self.open and sockets.is_silent(self.sock, self._silence):
             self._lost(self, _SILENT)
-
-    def _silent(self) -> bool:
-        """Whether it has, while something is on its way to it.
-
-        An idle connection is watched by the kernel (keepalive). With data in flight the kernel
-        would try for a quarter of an hour, and TCP_USER_TIMEOUT would also kill a peer that is
-        merely stopped: it answers probes without taking data.
-        """
-        option = getattr(socket, "TCP_INFO", None)
-        if option is None:
-            return False
-        info = self.sock.getsockopt(socket.IPPROTO_TCP, option, 104)
-        retransmits, probes = info[2], info[3]
-        last_ack = struct.unpack_from("<I", info, 56)[0] / 1e3
-        return max(retransmits, probes) >= 2 and last_ack >= _SILENCE
 
     def close(self) -> None:
         """Forget what has not gone; whoever waited for it to leave goes on."""

@@ -13,11 +13,11 @@ import hmac
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from thinwire._base.system.processes import birth_of
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import host_id
 from thinwire.wire._place import Place
@@ -166,20 +166,11 @@ def own_card(place: Place) -> dict[str, Any]:
         "rank": place.rank,
         "host": host_id(),
         "pid": os.getpid(),
-        "born": _born(os.getpid()),
+        "born": birth_of(os.getpid()),
         "launcher": os.getppid(),
         "attempt": place.attempt,
         "token": os.urandom(16),
     }
-
-
-def _born(pid: int) -> str:
-    """When a process of this host began; empty if it runs no more."""
-    try:
-        state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return ""
-    return "" if state in "ZX" else fields[18]
 
 
 class Generation:
@@ -294,5 +285,5 @@ class Generation:
 
 def _is_over(other: Card, own: Card) -> bool:
     """Whether a process of this host has ended, or is about to: its launcher has started others."""
-    ended = bool(other.born) and _born(other.pid) != other.born
+    ended = bool(other.born) and birth_of(other.pid) != other.born
     return ended or (other.launcher == own.launcher and other.attempt < own.attempt)

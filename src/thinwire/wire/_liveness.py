@@ -12,28 +12,9 @@ import contextlib
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping
 
-_PROGRAM = """# thinwire: tells the other ranks that this one runs
-import os, select, sys
-parent, every, *lines = sys.argv[1:]
-while os.getppid() == int(parent):
-    try:
-        with open(f"/proc/{parent}/stat") as file:
-            state = file.read().rpartition(")")[2]
-    except OSError:  # macOS
-        with os.popen(f"ps -o state= -p {parent}") as file:
-            state = file.read()
-    stopped = state.split()[0][0] in "Tt"
-    for line in () if stopped else lines:
-        try:
-            os.write(int(line), b".")
-        except OSError:
-            pass  # full, or nobody is there any more
-    if select.select([0], [], [], float(every))[0]:
-        break
-"""
+from thinwire._base.system.liveness import start_signs
 
 
 class Liveness:
@@ -50,17 +31,8 @@ class Liveness:
         self._helper: subprocess.Popen[bytes] | None = None
         if not lines:
             return
-        numbers = [line.fileno() for line in lines.values()]
-        words = [str(os.getpid()), str(every), *map(str, numbers)]
         with contextlib.suppress(OSError):  # without it, a held interpreter is taken for silence
-            self._helper = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", _PROGRAM, *words],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                pass_fds=numbers,
-                start_new_session=True,  # a Ctrl-C is for the program
-            )
+            self._helper = start_signs(list(lines.values()), every)
 
     def heard(self) -> list[int]:
         """The processes that have given a sign since the last call."""

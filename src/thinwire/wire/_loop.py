@@ -13,8 +13,6 @@ from __future__ import annotations
 import contextlib
 import heapq
 import math
-import os
-import select
 import threading
 import time
 from collections import deque
@@ -22,17 +20,14 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from thinwire._base.fibers import Fiber, pause
-from thinwire.wire._poller import Poller, Waker
+from thinwire._base.system.polling import CAN_SPIN, READ, WRITE, Poller, Waker, give_way
 from thinwire.wire.base import Arrival, Tag
 
 Found = TypeVar("Found")
 
-SPIN = 200e-6
+SPIN = 200e-6 if CAN_SPIN else 0.0
 """Seconds that a program polls before it sleeps, if its last wait was a short one. Sleeping and
 being woken costs as much as a small message takes; where waits are long nothing is polled."""
-
-_give_way = getattr(os, "sched_yield", lambda: None)
-"""With more processes than cores, the one that is waited for may need this very core."""
 
 REST_MS = 1
 """How often a resting communication thread looks whether the program has let go of the wheel."""
@@ -107,8 +102,7 @@ class Loop:
         self._comm_waker, self._program_waker = Waker(), Waker()
         self._program_poll = Poller(self._program_waker)
         self._comm_poll = Poller(self._comm_waker)
-        self._rest_poll = select.poll()
-        self._rest_poll.register(self._comm_waker.fileno(), select.POLLIN)
+        self._rest_poll = Poller(self._comm_waker)
         self._timers: list[tuple[float, int, Timer]] = []
         self._serial = 0
         self._ready: deque[Fiber] = deque()
@@ -139,7 +133,7 @@ class Loop:
         """Give the descriptors back, after `stop` and the connections' end."""
         if self._thread.is_alive():
             return  # a fibre that computes: it ends with the process
-        for poller in (self._comm_poll, self._program_poll):
+        for poller in (self._comm_poll, self._program_poll, self._rest_poll):
             poller.close()
         for waker in (self._comm_waker, self._program_waker):
             waker.close()
@@ -150,12 +144,12 @@ class Loop:
         """Call `handler(mask)` under the lock when `fd` can be read or, if asked, written."""
         self._handlers[fd] = handler
         for poller in (self._comm_poll, self._program_poll):
-            poller.register(fd, select.POLLIN)
+            poller.register(fd, READ)
 
     def want_write(self, fd: int, wanted: bool) -> None:
         """Ask for, or end, calls when `fd` can be written."""
         for poller in (self._comm_poll, self._program_poll):
-            poller.modify(fd, select.POLLIN | (select.POLLOUT if wanted else 0))
+            poller.modify(fd, READ | (WRITE if wanted else 0))
 
     def unregister(self, fd: int) -> None:
         """Forget `fd`."""
@@ -316,7 +310,7 @@ class Loop:
                 if time.monotonic() >= until:
                     self._short_waits = False
                     return None
-                _give_way()
+                give_way()
         finally:
             self._end_turn()
 
@@ -332,7 +326,7 @@ class Loop:
             now = time.monotonic()
             if waiter.ready or now >= until:
                 return now
-            _give_way()
+            give_way()
 
     def _begin_turn(self) -> None:
         self._episode += 1
@@ -407,9 +401,9 @@ class Loop:
         """Sleep while the program is at the wheel: shortly at first, since most waits are short
         and being woken after each would cost more than it is worth; then until it lets go."""
         episode = self._episode
-        if not self._rest_poll.poll(REST_MS) and self._driving and self._episode == episode:
+        if not self._rest_poll.poll_for(REST_MS) and self._driving and self._episode == episode:
             self._resting = True
             if self._driving and not self._ready:
-                self._rest_poll.poll()
+                self._rest_poll.poll(math.inf)
             self._resting = False
         self._comm_waker.clear()

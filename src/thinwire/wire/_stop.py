@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
+from thinwire._base.system.signals import TERMINATE
+
 GRACE = 2.0
 _WRITING = 10.0
 """Seconds after a failure in which its traceback may not have been written."""
@@ -56,17 +58,17 @@ class StopHandler:
         """Begin."""
         if threading.current_thread() is not threading.main_thread():
             return
-        held = signal.getsignal(signal.SIGTERM)
+        held = signal.getsignal(TERMINATE)
         last = getattr(held, "__self__", None)
         if held is signal.SIG_DFL or (isinstance(last, StopHandler) and last._ended):
-            signal.signal(signal.SIGTERM, self._handle)
+            signal.signal(TERMINATE, self._handle)
             self._installed = True
 
     def remove(self) -> None:
         """End: the signal ends the process again, which then says what it failed of, if it did."""
         self._ended = True
         if self._installed and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, self._leave if self._last_words else signal.SIG_DFL)
+            signal.signal(TERMINATE, self._leave if self._last_words else signal.SIG_DFL)
             self._installed = False
 
     def ignore(self, last_words: str = "") -> None:
@@ -96,17 +98,17 @@ class StopHandler:
         raise self._error()
 
     def _leave(self, _signum: int, _frame: FrameType | None) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(TERMINATE, signal.SIG_DFL)
         if time.monotonic() < self._failed_at + _WRITING:
             # Not through sys.stderr, which this may have interrupted.
             words = f"thinwire: received SIGTERM while shutting down after {self._last_words}\n"
             os.write(2, words.encode())
-        os.kill(os.getpid(), signal.SIGTERM)
+        signal.raise_signal(TERMINATE)
 
 
 def defer_sigterm(action: Callable[[], None] | None) -> None:
     """Until the run ends, SIGTERM only calls `action`; None undoes that. A script's own handler is
     left alone."""
-    owner = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    owner = getattr(signal.getsignal(TERMINATE), "__self__", None)
     if isinstance(owner, StopHandler):
         owner.deferred = action

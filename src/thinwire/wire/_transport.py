@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import socket
 import threading
 import time
@@ -15,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base.system.processes import in_forked_children
 from thinwire.cluster.spec import number_hosts
 from thinwire.errors import (
     DeadlockError,
@@ -474,7 +474,7 @@ def _after_fork() -> None:
         transport.forget_in_child()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+in_forked_children(_after_fork)
 
 
 class _State(msgspec.Struct, array_like=True):

@@ -11,6 +11,9 @@ WINDOWS = sys.platform == "win32"
 MACOS = sys.platform == "darwin"
 LINUX = sys.platform == "linux"
 
+NVML_LIBRARY = "nvml.dll" if WINDOWS else "libnvidia-ml.so.1"
+"""The library that comes with NVIDIA's driver."""
+
 
 def system_name() -> str:
     """One of Linux, Windows and macOS. WSL2 is Linux."""

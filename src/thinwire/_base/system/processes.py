@@ -9,7 +9,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Self
 
 import psutil
@@ -92,6 +93,44 @@ def is_running(pid: int) -> bool:
         return True
     except psutil.Error:
         return False
+
+
+def birth_of(pid: int) -> str:
+    """What tells a process of this host from a later one with its id; empty if it runs no more."""
+    try:
+        if not kind.LINUX:
+            return repr(psutil.Process(pid).create_time()) if is_running(pid) else ""
+        # psutil's time changes on Linux whenever the clock is set.
+        state, *fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except (OSError, psutil.Error):
+        return ""
+    return "" if state in b"ZX" else fields[18].decode()
+
+
+def parent_arguments() -> list[str]:
+    """The command line of the process that started this one; empty where it can't be read."""
+    try:
+        return psutil.Process(os.getppid()).cmdline()
+    except (OSError, psutil.Error):
+        return []
+
+
+def in_forked_children(action: Callable[[], None]) -> None:
+    """Call `action` at the start of each process that is forked from this one."""
+    if not kind.WINDOWS:
+        os.register_at_fork(after_in_child=action)
+
+
+def die_with_starter(how: signal.Signals) -> None:
+    """On Linux, have the kernel send this process a signal when the one that started it is gone,
+    in the middle of an import or of somebody's own code, too."""
+    if kind.LINUX:
+        ctypes.CDLL(None).prctl(1, how)  # PR_SET_PDEATHSIG
+
+
+def load_average() -> float:
+    """Processes that have wanted a core in the last minute; 0 on Windows, which doesn't count."""
+    return 0.0 if kind.WINDOWS else os.getloadavg()[0]
 
 
 def _kill_all(processes: Iterable[psutil.Process]) -> None:

@@ -51,9 +51,9 @@ def quote(word: str | os.PathLike[str], shell: Shell | None = None) -> str:
     if _BARE_ON_WINDOWS.fullmatch(word):
         return word
     if shell == "cmd":
-        # A doubled quote keeps cmd inside the quotes. Only outside them can % be escaped.
+        # A doubled quote keeps cmd inside the quotes. A % outside them names no variable.
         parts = [re.sub(r'(\\*)("|$)', r"\1\1\2\2", part) for part in word.split("%")]
-        return "^%".join(f'"{part}"' for part in parts)
+        return "%".join(f'"{part}"' for part in parts)
     if shell == "powershell":  # it hands quotes on unescaped, and drops an empty argument
         word = re.sub(r'(\\*)"', r'\1\1\\"', word) or '""'
     return _powershell_text(word)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from thinwire._base import posix
+from thinwire._base.system.files import lock, open_descriptor
 from thinwire.errors import InputError
 from thinwire.federated.privacy.budget import Budget, epsilon_of
 from thinwire.federated.privacy.masks import derive
@@ -138,8 +138,8 @@ class Ledger:
             return
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
-            with open(os.open(self.file, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
-                posix.fcntl.flock(file, posix.fcntl.LOCK_EX)
+            with open(open_descriptor(self.file, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+                lock(file.fileno(), wait=True)
                 data = file.read()
                 whole = data[: data.rfind(b"\n") + 1]  # a kill may have cut the last line short
                 lines = [dict(json.loads(line)) for line in whole.splitlines()]

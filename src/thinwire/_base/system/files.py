@@ -1,0 +1,160 @@
+"""Opening, locking and replacing files.
+
+Windows neither replaces nor deletes a file that any process has open or mapped. Close a file before
+it is renamed, and replace it with `replace`, which waits for other programs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import functools
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from thinwire._base.system import kind
+
+PATIENCE = 10.0
+"""Seconds for which another program may hold a file that is to be replaced."""
+
+_LOCKED_BYTE = 1 << 40
+"""Windows' locks keep readers out too, so the locked byte lies beyond the end of the file."""
+
+_KEEP_SIZE = 1
+"""FALLOC_FL_KEEP_SIZE of linux/falloc.h."""
+
+
+def open_descriptor(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:
+    """`os.open`, for bytes: Windows would change their line endings."""
+    return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+def write_at(descriptor: int, data: bytes, offset: int) -> None:
+    """Write at a place in a file. One thread at a time may use the descriptor."""
+    if hasattr(os, "pwrite"):
+        os.pwrite(descriptor, data, offset)
+    else:
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        os.write(descriptor, data)
+
+
+def lock(descriptor: int, *, wait: bool = False) -> None:
+    """Keep other lockers out of an open file until it is closed. Anybody can still read it.
+
+    Raises:
+        BlockingIOError: somebody else has the lock, and `wait` is false.
+        OSError: the file system has no locks.
+    """
+    if sys.platform != "win32":
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        return
+    import msvcrt
+
+    position = os.lseek(descriptor, 0, os.SEEK_CUR)
+    os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
+    try:
+        while True:
+            with contextlib.suppress(PermissionError):
+                return msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+            if not wait:
+                raise BlockingIOError(errno.EAGAIN, "another process has locked the file")
+            time.sleep(0.05)
+    finally:
+        os.lseek(descriptor, position, os.SEEK_SET)
+
+
+def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> Path:
+    """`os.replace`, which returns the target. Blocks.
+
+    On Windows, a virus scanner or a reader often holds one of the two for a moment.
+
+    Raises:
+        PermissionError: one is still held after `PATIENCE` seconds.
+    """
+    until = time.monotonic() + PATIENCE
+    while True:
+        try:
+            os.replace(source, target)
+            return Path(target)
+        except PermissionError:
+            if not kind.WINDOWS:
+                raise
+            if time.monotonic() > until:
+                reason = "another program has it open, or it is read-only"
+                raise PermissionError(errno.EACCES, reason, os.fspath(target)) from None
+        time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def private_file(text: str) -> Iterator[str]:
+    """The name of a temporary file with this text, which only this user can read.
+
+    On Windows, a `NamedTemporaryFile` can't be opened by its name.
+    """
+    descriptor, name = tempfile.mkstemp(prefix="thinwire-")
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(text.encode())
+        yield name
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(name)
+
+
+def bypass_cache(descriptor: int, wanted: bool) -> bool:
+    """Write past the system's cache, or not; whether that is a change. Only Linux can."""
+    if not hasattr(os, "O_DIRECT"):
+        return False
+    import fcntl
+
+    flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    if bool(flags & os.O_DIRECT) == wanted:
+        return False
+    with contextlib.suppress(OSError):  # some file systems can't
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags ^ os.O_DIRECT)
+        return True
+    return False
+
+
+def reserve(descriptor: int, offset: int, size: int) -> None:
+    """Keep room on the disk beyond a file's end, which stays where it is. Only Linux can.
+
+    Raises:
+        OSError: no space left; whatever else goes wrong, such as a file system that can't, doesn't
+            matter.
+    """
+    allocate = _fallocate()
+    if allocate is not None and allocate(descriptor, _KEEP_SIZE, offset, size):
+        number = ctypes.get_errno()
+        if number in (errno.ENOSPC, errno.EDQUOT):
+            raise OSError(number, os.strerror(number))
+
+
+@functools.cache
+def _fallocate() -> Any:
+    """The C library's, which Python has only in the form that makes the file longer."""
+    if not kind.LINUX:
+        return None
+    function = getattr(ctypes.CDLL(None, use_errno=True), "fallocate64", None)
+    if function is not None:
+        function.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+    return function
+
+
+def allow_open_files(count: int) -> None:
+    """Raise this process's limit of open files to `count`, if the system allows that."""
+    if sys.platform == "win32":
+        return  # sockets don't count there
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, count), hard))
