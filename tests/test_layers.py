@@ -21,9 +21,9 @@ FORWARDING = ("allocator", "batches", "flat", "parts", "passes", "plan", "printi
 LAYERS = (
     "_version",
     "errors",
-    "extras",
     "seeds",
     "_base",
+    "extras",
     "optim",
     "cluster",
     "energy",

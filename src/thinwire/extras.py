@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 
 __all__ = ["needs"]
@@ -22,5 +22,5 @@ def needs(package: str, purpose: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        command = shlex.join([sys.executable, "-m", "pip", "install", package])
+        command = command_line([sys.executable, "-m", "pip", "install", package])
         raise InputError(f"{purpose} needs {package} ({error}). Install it: {command}") from error

@@ -9,9 +9,9 @@ THINWIRE_KEEP_MEMORY=1.
 
 from __future__ import annotations
 
-import ctypes
 import os
-import sys
+
+from thinwire._base.system.kind import linux_function
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 """Keys of mallopt(3)."""
@@ -23,9 +23,9 @@ _CHOICES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES"
 def keep_freed_memory() -> bool:
     """Have this process keep freed memory for its next use, unless the environment says what else
     to do. Returns whether it will; other C libraries than glibc have no such switch."""
-    if sys.platform != "linux" or any(name in os.environ for name in _CHOICES):
+    if any(name in os.environ for name in _CHOICES):
         return False
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = linux_function("mallopt")
     if mallopt is None:
         return False
     kept = mallopt(_TRIM_THRESHOLD, 2**31 - 1)

@@ -21,7 +21,7 @@ def limiting_folders(controller: str, root: Path = ROOT) -> Iterator[Path]:
     """
     top, own = root / "sys/fs/cgroup", "/"
     with contextlib.suppress(OSError):
-        for line in (root / "proc/self/cgroup").read_text().splitlines():
+        for line in (root / "proc/self/cgroup").read_text("utf-8").splitlines():
             _, controllers, path = line.split(":", 2)
             if controller in controllers.split(","):
                 top, own = top / controller, path
@@ -39,5 +39,5 @@ def limiting_folders(controller: str, root: Path = ROOT) -> Iterator[Path]:
 def numbers_in(file: Path) -> list[int]:
     """The whole numbers that a file holds; "max" and a file that isn't there are none."""
     with contextlib.suppress(OSError):
-        return [int(word) for word in file.read_text().split() if word.isdecimal()]
+        return [int(word) for word in file.read_text("utf-8").split() if word.isdecimal()]
     return []

@@ -86,6 +86,6 @@ def _quota(root: Path) -> int:
 
 def _lines(file: Path) -> list[str]:
     try:
-        return file.read_text().split()
+        return file.read_text("utf-8").split()
     except OSError:
         return []

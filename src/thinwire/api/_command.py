@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from thinwire._base.system.signals import interrupt
 from thinwire.errors import InputError, ThinwireError
 from thinwire.run.folders import claim_folder, refuse_used
 
@@ -32,7 +32,8 @@ def run_command(verb: str, words: Sequence[str], out: Path | None) -> Path:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL if comparing else subprocess.PIPE,  # the result has the table
         stderr=subprocess.PIPE if comparing else subprocess.STDOUT,
-        text=True,
+        env={**os.environ, "PYTHONIOENCODING": "utf-8"},
+        encoding="utf-8",
         errors="replace",
     ) as process:
         try:
@@ -55,7 +56,7 @@ def run_command(verb: str, words: Sequence[str], out: Path | None) -> Path:
 
 def _stop(process: subprocess.Popen[str]) -> None:
     """A terminal's Ctrl-C has reached it already; a notebook's may not have."""
-    for patience, number in ((1, signal.SIGINT), (10, signal.SIGKILL)):
+    for patience, stop in ((1, lambda: interrupt(process)), (10, process.kill)):
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(patience)
-        process.send_signal(number)
+        stop()

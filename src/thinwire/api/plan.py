@@ -6,7 +6,6 @@ import itertools
 import json
 import math
 import re
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire import planner
 from thinwire._base.files import write_file
+from thinwire._base.system.shell import command_line
 from thinwire.api._arguments import File, cluster_name, method_specs, parse_methods
 from thinwire.api.results import PlanResult
 from thinwire.cluster import LINKS, Cluster, cluster_to_toml, link_latency, link_rate, load_cluster
@@ -327,7 +327,7 @@ class Planning:
         words = ["thinwire", "run", cluster, "--processes", str(len(nodes))]
         words += ["--method", row.program, "--config", str(path)]
         words += [word for key in q.given("task", "data") for word in (f"--{key}", getattr(q, key))]
-        lines = [f"# {line}" for line in f"{found.verdict}\n{shlex.join(words)}".splitlines()]
+        lines = [f"# {line}" for line in f"{found.verdict}\n{command_line(words)}".splitlines()]
         lines += ["", "[train]", f"batch = {self.job.batch}"]
         if row.settings:
             lines += ["", f"[{json.dumps(row.program) if ':' in row.program else row.program}]"]
@@ -338,7 +338,7 @@ class Planning:
             f"{q.model or 'the one planned for'}: bring yours with --task module:Class."
         )
         hosts = "On several hosts, start it on each by torchrun, without --processes."
-        return shlex.join(words), [other] * (not q.of_task) + [hosts] * (len(nodes) > 1)
+        return command_line(words), [other] * (not q.of_task) + [hosts] * (len(nodes) > 1)
 
 
 def check_new(path: Path) -> Path:

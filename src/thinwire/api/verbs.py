@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
+from thinwire._base.system.shell import split_words
 from thinwire.api._arguments import File, class_name, cluster_name, method_specs, setting_text
 from thinwire.api._command import run_command
 from thinwire.api._jobs import compare_task
@@ -152,7 +152,7 @@ def _run_script(
 ) -> RunResult:
     if not str(script).endswith(".py"):
         raise InputError(f"script = {script!r}: the path of a .py file is needed")
-    own = shlex.split(args) if isinstance(args, str) else map(str, args)
+    own = split_words(args) if isinstance(args, str) else map(str, args)
     with cluster_name(cluster) as name:
         command = [*words, *filter(None, [name]), os.fspath(script), "--", *own]
         return RunResult(run_command(verb, command, out))

@@ -95,5 +95,5 @@ def _name(device: torch.device) -> str:
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     info = Path("/proc/cpuinfo")
-    model = re.search(r"model name\s*: (.+)", info.read_text()) if info.exists() else None
+    model = re.search(r"model name\s*: (.+)", info.read_text("utf-8")) if info.exists() else None
     return f"{device.type} ({model[1] if model else platform.machine()})"

@@ -9,12 +9,14 @@ import click
 from typer.core import TyperArgument, TyperGroup
 from typer.utils import get_params_from_function
 
-from thinwire._base.posix import refuse_windows
+from thinwire._base.system.kind import refuse_windows
 
 _NEED_POSIX = {
-    "compare", "simulate", "run", "serve", "join", "doctor", "probe", "launch",
-    "fed train", "fed server", "fed client", "energy sweep", "energy restore",
-}  # fmt: skip
+    "launch": "train with thinwire run --hosts",
+    "energy sweep": "",
+    "energy restore": "",
+}
+"""The verbs that can't work on Windows, and what to do there instead."""
 
 _PANELS = {
     "Decide": ("compare", "plan", "simulate"),
@@ -40,8 +42,9 @@ class Verbs(TyperGroup):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """See click."""
-        if {args[0], " ".join(args[:2])} & _NEED_POSIX and not {*args} & {*ctx.help_option_names}:
-            refuse_windows()
+        for verb in {args[0], " ".join(args[:2])} & _NEED_POSIX.keys():
+            if not {*args} & {*ctx.help_option_names}:
+                refuse_windows(f"thinwire {verb}", _NEED_POSIX[verb])
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +13,7 @@ from typer.core import TyperCommand
 
 from thinwire._base import forks
 from thinwire._base.printing import NARROW, page, progress
+from thinwire._base.system.shell import quote
 from thinwire.cli._arguments import (
     cluster_and_script,
     one_thread_a_rank,
@@ -186,7 +186,7 @@ def _finish(action: Callable[[], Outcome]) -> int:
     try:
         outcome = action()
     except Stopped as stopped:
-        folder = shlex.quote(str(stopped.folder))
+        folder = quote(str(stopped.folder))
         print(
             f"\nstopped; what is finished is kept. Resume with:  thinwire compare --resume {folder}"
             f"\nSee what there is with:  thinwire report {folder}",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ import typer
 from thinwire._base.files import check_file
 from thinwire._base.numbers import read_number
 from thinwire._base.printing import page
+from thinwire._base.system.shell import command_line
 from thinwire.cli._streams import say
 from thinwire.errors import InputError
 from thinwire.units import parse_power, parse_time
@@ -186,7 +186,7 @@ def sweep(
         names = ", ".join(control.device.name for control in controls)
         listed, unit = ", ".join(f"{value:g}" for value in tried), controls[0].unit
         print(f"Dry run: nothing is set. With --apply, {names} would be set to {listed} {unit},")
-        print(f"and `{shlex.join(command)}` would run at each, and once more at the highest.")
+        print(f"and `{command_line(command)}` would run at each, and once more at the highest.")
         if max_latency:
             print(f"It must write each request's seconds, one a line, to the file ${LATENCY_FILE}.")
         print(f"Note that {PRIVILEGE}.")

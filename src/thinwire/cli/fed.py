@@ -8,7 +8,6 @@ import inspect
 import json
 import logging
 import os
-import shlex
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,6 +19,7 @@ from rich.text import Text
 
 from thinwire._base.files import check_file
 from thinwire._base.printing import page, printable, progress
+from thinwire._base.system.shell import quote
 from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.errors import InputError, nearest
 from thinwire.run.folders import Stopped
@@ -330,7 +330,7 @@ def train(
                 **rounds,
             )
     except Stopped as stopped:
-        say(f"To resume, repeat the command with --out {shlex.quote(str(stopped.folder))}")
+        say(f"To resume, repeat the command with --out {quote(str(stopped.folder))}")
         raise
     render(folder, console=page())
     _print_model(folder)
@@ -340,7 +340,7 @@ def train(
 
 def _print_model(folder: Path) -> None:
     print(f"Model: {folder / 'model'}")
-    print(f"Try it: thinwire fed predict {shlex.quote(str(folder))} IMAGES")
+    print(f"Try it: thinwire fed predict {quote(str(folder))} IMAGES")
 
 
 @contextlib.contextmanager
@@ -610,7 +610,7 @@ def _write_keys(folder: Path | None, sites: str, *, alone: bool) -> None:
     if not (folder and names and alone):
         raise InputError("give --new-keys FOLDER and --sites NAME,NAME, and no other option")
     new_keys(folder, names)
-    kept = shlex.quote(str(folder / "server.key"))
+    kept = quote(str(folder / "server.key"))
     print(f"keep on the server: thinwire fed server --listen 0.0.0.0 --keys {kept}")
     for name in names:
         print(f"move to {name}: thinwire fed client HOST PATH --keys {name}.key")

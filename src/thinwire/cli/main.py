@@ -15,6 +15,7 @@ import click
 import typer
 
 from thinwire._base.printing import printable
+from thinwire._base.system.processes import run_again_for_scripts
 from thinwire._version import __version__
 from thinwire.cli import (
     bench,
@@ -35,6 +36,9 @@ from thinwire.cli.plan import plan
 from thinwire.cli.running import RunCommand, launch, run
 from thinwire.cli.simulating import SimulateCommand, simulate
 from thinwire.errors import ThinwireError
+
+_RUN_SCRIPTS = {"run", "serve", "join"}
+"""The verbs that may run a user's script in this process."""
 
 app = typer.Typer(
     name="thinwire",
@@ -101,6 +105,8 @@ def _app_for(arguments: list[str]) -> typer.Typer:
 
 
 def _code() -> int:
+    if {*sys.argv[1:2]} & _RUN_SCRIPTS and (code := run_again_for_scripts()) is not None:
+        return code
     prepare_streams()
     sys.path.insert(0, os.getcwd())  # for module:Class, as `python -m` would have it
     try:

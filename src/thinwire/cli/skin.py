@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from thinwire._base import printing
+from thinwire._base.system.shell import quote
 from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
@@ -216,7 +216,7 @@ def train(
             else:
                 printing.page().print(part)
         print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
-        print(f"Try it: thinwire skin page {shlex.quote(str(out))}\n{NOTICE}")
+        print(f"Try it: thinwire skin page {quote(str(out))}\n{NOTICE}")
 
 
 def predict(

@@ -41,14 +41,18 @@ class Processor:
         for policy in self.policies():
             low, high = _range_khz(policy)
             listed = policy / "scaling_available_frequencies"  # the pstate drivers have none
-            steps = listed.read_text().split() if listed.exists() else range(low, high, _STEP_KHZ)
+            steps = (
+                listed.read_text("utf-8").split()
+                if listed.exists()
+                else range(low, high, _STEP_KHZ)
+            )
             found += [khz for khz in (*map(int, steps), high) if low <= khz <= high]
         # Upwards: a limit just below a frequency would select the next lower one.
         return sorted({math.ceil(khz / 1000) for khz in found}, reverse=True)
 
     def limits_khz(self) -> dict[str, int]:
         """The limits in force, by policy."""
-        return {p.name: int((p / "scaling_max_freq").read_text()) for p in self.policies()}
+        return {p.name: int((p / "scaling_max_freq").read_text("utf-8")) for p in self.policies()}
 
     def nearest_khz(self, mhz: int) -> dict[str, int]:
         """By policy, the limit nearest to a frequency: small and large cores differ in range."""
@@ -59,16 +63,16 @@ class Processor:
         """Set limits, by policy."""
         for policy in self.policies():
             if policy.name in limits_khz:
-                (policy / "scaling_max_freq").write_text(f"{limits_khz[policy.name]:d}\n")
+                (policy / "scaling_max_freq").write_text(f"{limits_khz[policy.name]:d}\n", "utf-8")
 
 
 def _range_khz(policy: Path) -> tuple[int, int]:
     low, high = (policy / name for name in ("scaling_min_freq", "cpuinfo_max_freq"))
-    return int(low.read_text()), int(high.read_text())
+    return int(low.read_text("utf-8")), int(high.read_text("utf-8"))
 
 
 def _online(policy: Path) -> bool:
     try:
-        return bool((policy / "affected_cpus").read_text().strip())
+        return bool((policy / "affected_cpus").read_text("utf-8").strip())
     except OSError:  # the kernel answers "busy" for a policy without cores
         return False

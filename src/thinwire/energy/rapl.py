@@ -38,12 +38,12 @@ def rapl_sources(root: Path | None = None) -> tuple[list[Source], list[str]]:
         if found is None:
             continue
         try:
-            name = (zone / "name").read_text().strip()
+            name = (zone / "name").read_text("utf-8").strip()
             if not name.startswith("package") and name != "dram":
                 continue
             source = _source(zone, name if name != "dram" else f"dram-{found[1]}")
             package = root / f"intel-rapl:{found[1]}/name"
-            owner = package.read_text().strip() if package.exists() else zone.name
+            owner = package.read_text("utf-8").strip() if package.exists() else zone.name
             socket = owner.partition("-die-")[0], name == "dram"
             for i, first in enumerate(sources):
                 if sockets[i] == socket and _mirrors(first, source):
@@ -87,7 +87,7 @@ def _source(zone: Path, name: str) -> Source:
 
 def _microjoules(file: Path) -> int:
     try:
-        return int(file.read_text())
+        return int(file.read_text("utf-8"))
     except PermissionError:
         raise Unmeasurable(
             f"{file.name} is for root only: run as root, or let a group read "

@@ -77,7 +77,7 @@ def watch(file: Path) -> None:
     """What the watchdog does: wait for the end of the process that holds the lock."""
     for each in (signal.SIGINT, *ENDINGS):
         signal.signal(each, signal.SIG_IGN)
-    with open(file, "r+") as handle:
+    with open(file, "r+", encoding="utf-8") as handle:
         print("ready", flush=True)
         lock(handle.fileno(), wait=True)
         try:
@@ -92,7 +92,7 @@ def _start_watchdog(file: Path) -> subprocess.Popen[str]:
         [sys.executable, "-c", f"{code}watch(pathlib.Path(sys.argv[1]))", str(file)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
-        text=True,
+        encoding="utf-8",
         start_new_session=True,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     )
@@ -110,7 +110,7 @@ def _start_watchdog(file: Path) -> subprocess.Popen[str]:
 def _locked(file: Path) -> Iterator[Any]:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        handle = open(file, "a+")  # noqa: SIM115
+        handle = open(file, "a+", encoding="utf-8")  # noqa: SIM115
     except OSError as error:
         raise InputError(f"{file}: cannot be written: {error.strerror}") from None
     with handle:
@@ -152,7 +152,7 @@ def _write(handle: Any, state: Any) -> None:
 
 def _boot() -> str:
     """A restart of the machine puts everything back by itself."""
-    return _BOOT.read_text() if _BOOT.exists() else ""
+    return _BOOT.read_text("utf-8") if _BOOT.exists() else ""
 
 
 def _exit_at_signal(number: int, frame: FrameType | None) -> NoReturn:

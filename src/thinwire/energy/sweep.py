@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 import statistics
 import subprocess
 import tempfile
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from thinwire._base.files import read_text
 from thinwire._base.numbers import read_number
+from thinwire._base.system.shell import command_line
 from thinwire.energy.control import Control, ControlError, FrequencyControl
 from thinwire.energy.curve import Curve, Point
 from thinwire.energy.meter import Energy, Meter, measured
@@ -263,7 +263,7 @@ def _seconds(line: str) -> float:
 
 def _run_to_success(words: Sequence[str], variables: Mapping[str, str] | None = None) -> None:
     if code := run_command(words, variables):
-        raise CommandFailed(f"{shlex.join(words)}: ended with {code}: nothing is measured")
+        raise CommandFailed(f"{command_line(words)}: ended with {code}: nothing is measured")
 
 
 def run_command(words: Sequence[str], variables: Mapping[str, str] | None = None) -> int:

@@ -12,11 +12,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import psutil
+
 Clock = Callable[[], float]
 
 _THREADS = Path("/proc/self/task")
 _SCHEDSTAT = "/proc/thread-self/schedstat"
-_STAT = Path("/proc/stat")
 _SAMPLE = 0.25
 
 
@@ -36,7 +37,7 @@ def waited_for_cores() -> float:
     total = 0
     for thread in _THREADS.glob("*/schedstat"):
         with contextlib.suppress(OSError):  # it has ended meanwhile
-            total += int(thread.read_text().split()[1])
+            total += int(thread.read_text("utf-8").split()[1])
     return total / 1e9
 
 
@@ -52,5 +53,5 @@ def wait_for_cores(count: int, seconds: float) -> bool:
 
 
 def _idle() -> float:
-    idle, waiting = _STAT.read_text().split(maxsplit=6)[4:6]
-    return (int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK")
+    times = psutil.cpu_times()
+    return times.idle + getattr(times, "iowait", 0.0)

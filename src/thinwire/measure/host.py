@@ -156,7 +156,7 @@ def _port_range() -> str:
     if chosen := os.environ.get(PORTS):
         return chosen
     with contextlib.suppress(OSError):
-        low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+        low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text("utf-8").split()
         return f"{low}-{high}"
     return ""
 
@@ -232,7 +232,7 @@ def _rapl(folder: Path) -> MeterState:
         return MeterState(name=_RAPL, readable=False, detail="this machine or container has none")
     try:
         for file in files:
-            int(file.read_text())
+            int(file.read_text("utf-8"))
     except (OSError, ValueError) as error:
         return MeterState(
             name=_RAPL,
@@ -259,7 +259,7 @@ def _counters(interface: str, folder: Path) -> MeterState:
     name = f"bytes of {interface}"
     try:
         for direction in ("tx", "rx"):
-            int((folder / f"{direction}_bytes").read_text())
+            int((folder / f"{direction}_bytes").read_text("utf-8"))
     except (OSError, ValueError) as error:
         return MeterState(name=name, readable=False, detail=str(error))
     return MeterState(name=name, readable=True, detail="sent and received")

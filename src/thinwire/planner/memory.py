@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from thinwire._base.system.shell import quote
 from thinwire.cluster import Node
 from thinwire.errors import InputError
 from thinwire.planner.options import HOST_BYTES
@@ -158,4 +158,4 @@ def _lighter(job: Workload) -> Iterator[tuple[str, Workload]]:
         with contextlib.suppress(InputError):  # it has no matrices for adapters
             lora = find_model(name, int(tokens[1]) if tokens else None)
             adapted = replace(job, num_params=lora.num_params, table=lora.table_at(1))
-            yield f"--model {shlex.quote(name)} --precision bf16 ", adapted
+            yield f"--model {quote(name)} --precision bf16 ", adapted

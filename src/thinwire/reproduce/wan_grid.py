@@ -59,7 +59,9 @@ class WanGrid:
 
     def run(self) -> Result:
         """See `Reproduction`."""
-        text = resources.files("thinwire.reproduce").joinpath("four_l40s_grid.csv").read_text()
+        text = (
+            resources.files("thinwire.reproduce").joinpath("four_l40s_grid.csv").read_text("utf-8")
+        )
         cells = msgspec.convert(list(csv.DictReader(text.splitlines())), list[_Cell], strict=False)
         given = {c.link_mbit_s: c for c in cells if (c.method, c.every) == ("diloco", 1)}
         steps = [_step(c, given) for method in _TITLES for c in cells if c.method == method]

@@ -58,7 +58,7 @@ def join_comparison(rank: int) -> None:
     def note_start(model: nn.Module) -> None:
         if rank == 0 and not start.exists():
             trained = (p.detach().flatten() for p in model.parameters() if p.requires_grad)
-            start.write_text(" ".join(map(digest, trained)))
+            start.write_text(" ".join(map(digest, trained)), "utf-8")
 
     impose(MethodSpec.parse(method), note_start)
     when_trainer_imported(lambda internals: internals.wrap_train(None, _evaluate_first))

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 
 from thinwire._base.observing import tell
+from thinwire._base.system.files import private_file
+from thinwire._base.system.shell import command_line
 from thinwire.elastic import RollCall
 from thinwire.wire._address import free_port
 from thinwire.wire._stop import defer_sigterm
@@ -26,9 +26,8 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
     port = str(free_port())
     place = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     command = [sys.executable, "-m", "thinwire", *arguments]
-    with tempfile.NamedTemporaryFile("w", prefix="thinwire-token-") as file:  # only ours to read
-        print(env[TOKEN], file=file, flush=True)
-        place[TOKEN_FILE] = file.name
+    with private_file(f"{env[TOKEN]}\n") as token_file:
+        place[TOKEN_FILE] = token_file
         ranks = [
             subprocess.Popen(command, env={**env, **place, "RANK": str(r), "LOCAL_RANK": str(r)})
             for r in range(count)
@@ -36,11 +35,11 @@ def start_independently(count: int, arguments: Sequence[str], env: Mapping[str, 
         signal.signal(signal.SIGTERM, lambda *_: ranks[0].terminate())
         try:
             joining = place | {"WORLD_SIZE": str(max(count, 2))}
-            variables = " ".join(f"{key}={shlex.quote(value)}" for key, value in joining.items())
+            line = command_line(["thinwire", *arguments], {"RANK": "1", **joining})
             tell(
                 f"process ids by rank: {', '.join(str(each.pid) for each in ranks)}. Rank 1 "
                 f"{'rejoins' if count > 1 else 'joins'} by\n"
-                f"  RANK=1 {variables} thinwire {shlex.join(arguments)}"
+                f"  {line}"
             )
             code = ranks[0].wait()
             return code if code >= 0 else 128 - code

@@ -77,7 +77,7 @@ def compare_script(
                 if new and (reason := _run(request, cluster, method, recorder, logs)):
                     failures.append(Failure(run=run, reason=reason))
                 elif (logs / _START).exists():
-                    starts.append((logs / _START).read_text())
+                    starts.append((logs / _START).read_text("utf-8"))
                     if new and starts[-1] != starts[0]:
                         recorder.write(Note(run=run, time=0.0, text=_OTHER_START))
         render(folder, target=target, console=console)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,6 +24,8 @@ from thinwire._base.cores import num_processors, threads_per_process
 from thinwire._base.forks import without_processes
 from thinwire._base.observing import LastingStream, Observer, tell
 from thinwire._base.rounding import rounding, rounding_warning
+from thinwire._base.system.processes import CAN_EXEC, load_average
+from thinwire._base.system.signals import ignores_hangup
 from thinwire._version import __version__
 from thinwire.checkpoints import save_model
 from thinwire.checkpoints.fingerprints import fingerprint
@@ -34,6 +35,7 @@ from thinwire.collectives.native import NativeGroup, join_native
 from thinwire.elastic import RollCall
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
+from thinwire.measure.group import start_processes as start_ranks
 from thinwire.methods.harm import Cautions
 from thinwire.planner.workload import cautions, measured_beside, model_of
 from thinwire.report import RunView, render
@@ -106,7 +108,7 @@ class Running:
 
 def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     """Become torchrun with `count` processes of this command on this machine. Only a run with
-    elastic losses returns, with its exit code.
+    elastic losses or on Windows returns, with its exit code.
 
     Args:
         count: at least 1.
@@ -120,7 +122,7 @@ def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     kept = list(without_processes(arguments))
     environment = {**os.environ, **token_environment()}
     environment.setdefault("OMP_NUM_THREADS", str(threads_per_process(count)))
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup: torchrun would end at a hangup
+    if ignores_hangup():  # nohup: torchrun would end at a hangup
         environment["PET_SIGNALS_TO_HANDLE"] = "SIGTERM,SIGINT,SIGQUIT"
     command = [sys.executable, "-c", _TORCHRUN, "--nproc-per-node", str(count), "-m", "thinwire"]
     processes = "one process" if count == 1 else f"{count} processes"
@@ -128,6 +130,8 @@ def start_processes(count: int, request: Running, arguments: list[str]) -> int:
     sys.stdout.flush()
     if job.wire.losses == "elastic":
         return start_independently(count, kept, environment)
+    if not CAN_EXEC:
+        return start_ranks(count, kept)
     os.execve(sys.executable, command + kept, environment)
 
 
@@ -245,7 +249,7 @@ def _predict(request: Running, job: Job, task: Task) -> dict[str, float]:
     if times is not None:
         num_params = sum(p.numel() for p in task.model().parameters() if p.requires_grad)
         told += cautions(times, model_of(request.task), num_params)
-    load, cores = os.getloadavg()[0], num_processors()
+    load, cores = load_average(), num_processors()
     if load > cores / 2 + 1:
         told.append(
             f"this machine has other work (load {load:.1f} on {cores} cores): the run will take "

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from thinwire._base.printing import progress
+from thinwire._base.system.kind import refuse_windows
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report import Recorder
@@ -155,6 +156,7 @@ def _progress_of(label: str) -> Callable[[ClockServer], None]:
 
 def cluster_for(request: Scripting) -> Cluster:
     """The machines that take part; raises an InputError for a request that cannot run."""
+    refuse_windows("simulating a script", "train it with thinwire run --hosts")
     if not request.script.is_file():
         raise InputError(f"script {str(request.script)!r}: there is no such file")
     if request.link_model not in ("fair", "queue"):

@@ -244,7 +244,7 @@ class Client:
             self.setup.load(buffers, _joined([tensors[1] for _, tensors in answers]))
             w.state.fetched = unpack_numbers(state.numbers)
             w.progress(state.samples)
-            self._counted, self._waited, self._since = 0, 0.0, time.monotonic()
+            self._counted, self._waited, self._since = 0, 0.0, time.perf_counter()
             self._lr = largest_rate(self._optimizer)
             self.setup.method.work(w, self._commit)
 
@@ -264,7 +264,7 @@ class Client:
         self._restored = dropped
 
     def _commit(self, message: Message) -> Message | None:
-        w, began = self._worker, time.monotonic()
+        w, began = self._worker, time.perf_counter()
         before, self._lr = self._lr, largest_rate(self._optimizer)
         (total, count), self._losses = self._losses, (0.0, 0)
         skipped, self.skipped = self.skipped, ""
@@ -284,7 +284,7 @@ class Client:
         found = self._on_all(
             lambda i: self.links[i].commit(commit, self._for_shard(i, message.tensors), rounds)
         )
-        self._counted, self._since = w.begun, time.monotonic()
+        self._counted, self._since = w.begun, time.perf_counter()
         self._waited = self._since - began
         answers = [each for each in found if each is not None]
         if len(answers) < len(found):

@@ -326,10 +326,10 @@ class _NoPeers(Comm):
 
     def __init__(self, rank: int):
         self.rank, self.size, self.num_servers, self.step = rank, 1, 1, 0
-        self._began = time.monotonic()
+        self._began = time.perf_counter()
 
     def now(self) -> float:
-        return time.monotonic() - self._began
+        return time.perf_counter() - self._began
 
     def spend(self, work: Work) -> None:
         """Real work takes its time by itself."""

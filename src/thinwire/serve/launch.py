@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 import socket
 import sys
 import threading
@@ -22,7 +21,8 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.cores import threads_per_process
 from thinwire._base.interrupts import interrupted_once
 from thinwire._base.observing import LastingStream
-from thinwire._base.posix import resource
+from thinwire._base.system.files import allow_open_files
+from thinwire._base.system.shell import command_line, quote
 from thinwire.errors import InputError
 from thinwire.report.screen import redrawn
 from thinwire.run.devices import choose_device
@@ -200,7 +200,7 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
     keys = _keys(key_file) if shared else None
     if isinstance(setup, Setup):
         torch.set_num_threads(setup.train.threads or 1)  # each connection would start its own pool
-    _allow_many_connections()
+    allow_open_files(1024)  # two a connection, and some systems begin with 256
     out = claim_folder(request.out, "serve")
     folder = out / f"shard-{settings.shard}" if settings.shard else out
     if keys is None:
@@ -217,7 +217,7 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
             page = LivePage(request.page, keys, server.status)
             stack.callback(page.close)
             lines.append(f"  watch:  http://{_reachable(page.address)}{page.path}")
-        say("\n".join([*lines, f"  resume: the same command with --out {shlex.quote(str(out))}"]))
+        say("\n".join([*lines, f"  resume: the same command with --out {quote(str(out))}"]))
         stack.enter_context(_showing(server, console))
         if worker is None:
             server.run()
@@ -225,15 +225,8 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
             _run_beside(server, _client(worker, keys, request.device))
     say(server.status().line())
     if not settings.shard:
-        say(f"model:  {server.model_path}\nreport: thinwire report {shlex.quote(str(folder))}")
+        say(f"model:  {server.model_path}\nreport: thinwire report {quote(str(folder))}")
     return server.shard.mean_loss
-
-
-def _allow_many_connections() -> None:
-    """Each takes two descriptors, and some systems start with a limit of 256."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 1024), hard))
 
 
 def _run_beside(server: ElasticServer, client: Client) -> None:
@@ -286,7 +279,7 @@ def _directions(
     return [
         f"serving {server.status().title} at {server.address}, {how}",
         f"  train:  {', '.join(train)}",
-        f"  join:   {'' if key_file else f'{_TOKEN}=... '}{shlex.join(words)}",
+        f"  join:   {command_line(words, {} if key_file else {_TOKEN: '...'})}",
     ]
 
 

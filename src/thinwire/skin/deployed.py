@@ -212,9 +212,9 @@ class _Run:
     def _resumed(self, marker: Path, privacy: Settings) -> str:
         """The run's id. A restart that keeps it gets the same noised sums again, at no cost."""
         same = hashlib.sha256(repr((self.names, self.members, privacy)).encode()).hexdigest()[:16]
-        if not (marker.is_file() and marker.read_text().startswith(same)):
+        if not (marker.is_file() and marker.read_text("utf-8").startswith(same)):
             write_whole(marker, f"{same}-{uuid.uuid4().hex}".encode())
-        return marker.read_text()
+        return marker.read_text("utf-8")
 
     def _about(self, counts: dict[str, Any], notes: list[str], rounds: int) -> dict[str, Any]:
         about = {"data": ", ".join(self.names), "seed": 0, "census": counts, "notes": notes}

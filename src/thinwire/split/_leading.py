@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import mmap
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,6 +26,9 @@ from thinwire.split._split import Split
 from thinwire.split._stage import Sent
 
 _LOADING = ("set weights", "set optimizer", "files")
+
+_FILE = 256 << 20
+"""Bytes of a temporary file that holds tensors, at least."""
 
 
 @contextlib.contextmanager
@@ -143,11 +147,16 @@ def fetch_optimizer(split: Split, optimizer: Any, folder: str) -> dict[str, Any]
 
     The other ranks' large tensors lie in nameless files on the folder's disk, and not in memory.
     """
+    chunk = memoryview(b"")
 
     def in_file(like: torch.Tensor) -> torch.Tensor:
-        with tempfile.NamedTemporaryFile(dir=folder, prefix=".part-") as file:
-            flat = torch.from_file(file.name, shared=True, size=like.numel(), dtype=like.dtype)
-        return flat.view(like.shape)
+        nonlocal chunk
+        if len(chunk) < like.nbytes:  # several tensors a file, for each takes a descriptor
+            with tempfile.TemporaryFile(dir=folder, prefix=".part-") as file:
+                size = file.truncate(max(like.nbytes, _FILE))
+                chunk = memoryview(mmap.mmap(file.fileno(), size))
+        own, chunk = chunk[: like.nbytes], chunk[-(-like.nbytes // 64) * 64 :]
+        return torch.frombuffer(own, dtype=like.dtype).view(like.shape)
 
     whole = optimizer.state_dict()
     state = dict(whole["state"])

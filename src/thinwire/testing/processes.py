@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.forks import fork_context
+from thinwire._base.system.signals import accept_interrupts
 from thinwire.errors import InputError
 from thinwire.wire.store import host_store
 
@@ -125,7 +126,7 @@ def _child(
 ) -> None:
     os.environ.update(place)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # as in a process of its own
+    accept_interrupts()  # as in a process of its own
     try:
         data = _pack(getattr(_load(file), name)(*args))
     except BaseException as error:

@@ -30,7 +30,7 @@ def write_examples(task: VisionTask, test: ImageSet, folder: Path) -> None:
         found = {"examples": _classified(task, records, folder) if records else []}
     else:
         found = _drawn(task, records, folder)
-    (folder / "examples.json").write_text(json.dumps(found))
+    (folder / "examples.json").write_text(json.dumps(found), "utf-8")
 
 
 def _size(record: Record) -> tuple[int, int]:

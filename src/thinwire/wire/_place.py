@@ -7,14 +7,13 @@ of nodes. Where it isn't, the run is refused: each task would train alone, and n
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
+from thinwire._base.system.processes import parent_arguments
 from thinwire.errors import RendezvousError
 
 
@@ -76,10 +75,8 @@ def torchrun_endpoint() -> tuple[str, int] | None:
     """Host and port of the `--rdzv-endpoint` of the torchrun that started this process, if it has
     one. torchrun doesn't pass it on, so it is read from torchrun's command line."""
     text = os.environ.get("PET_RDZV_ENDPOINT", "")
-    with contextlib.suppress(OSError):
-        words = Path(f"/proc/{os.getppid()}/cmdline").read_text(errors="replace")
-        if given := re.search(r"\0--rdzv[-_]endpoint[=\0]([^\0]+)", words):
-            text = given[1]
+    if given := re.search(r"\0--rdzv[-_]endpoint[=\0]([^\0]+)", "\0".join(parent_arguments())):
+        text = given[1]
     found = re.fullmatch(r"(?:\[(.+)\]|([^:]+))(?::(\d+))?", text.strip())
     return (found[1] or found[2], int(found[3] or 29400)) if found else None
 

@@ -139,7 +139,7 @@ class Transport:
         self.num_endpoints = meeting.size + num_servers
         self.losses: Losses = losses
         self.max_queued = max_queued
-        self.began = time.monotonic()
+        self.began = time.perf_counter()  # Windows' `monotonic` moves in steps of 16 ms
         self.loop = Loop(self._loop_failed)
         absent = set(range(self.size)) - {self.rank, *meeting.sockets}
         self.gone: dict[int, str] = dict.fromkeys(sorted(absent), "absent")
@@ -200,7 +200,7 @@ class Transport:
 
     def now(self) -> float:
         """Seconds since the run began."""
-        return time.monotonic() - self.began
+        return time.perf_counter() - self.began
 
     # Out.
 
@@ -297,7 +297,7 @@ class Transport:
         if endpoint.rank in self.gone:
             return
         counter.messages_received += 1
-        found = (src, packet, time.monotonic() - self.began)
+        found = (src, packet, time.perf_counter() - self.began)
         waiter = endpoint.waiters.get(key)
         if waiter is not None and waiter.src in (src, ANY):
             del endpoint.waiters[key]
@@ -349,7 +349,7 @@ class Transport:
         counter = endpoint.meter.peers[src]
         counter.received += packet.nbytes
         counter.messages_received += 1
-        return src, packet, time.monotonic() - self.began
+        return src, packet, time.perf_counter() - self.began
 
     def _raise_loss(self, endpoint: Endpoint, src: int, tag: Tag) -> None:
         where = (

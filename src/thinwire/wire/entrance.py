@@ -56,7 +56,7 @@ class Entrance:
             with contextlib.suppress(RendezvousError):  # it misses the call, says so and ends
                 self._attach(newcomer.rank, self._late_join.call(newcomer))
             return
-        self._transport.began = time.monotonic() - now
+        self._transport.began = time.perf_counter() - now
         for rank, sock in self._late_join.callers(set(living) - {0, newcomer.rank}):
             self._attach(rank, sock)
 

@@ -11,12 +11,12 @@ import os
 import re
 import secrets
 import ssl
-import tempfile
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from thinwire._base.files import read_text
+from thinwire._base.system.files import private_file
 from thinwire.errors import InputError
 
 __all__ = ["Keys", "keys_from_environment", "new_keys", "new_token", "read_keys"]
@@ -71,10 +71,9 @@ class Keys:
             return None
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        with tempfile.TemporaryDirectory() as folder:  # ssl reads private keys only from files
-            _write_private(file := Path(folder, "key"), self.pem)
+        with private_file(self.pem) as name:  # ssl reads private keys only from files
             try:
-                context.load_cert_chain(file, password="")
+                context.load_cert_chain(name, password="")
             except ssl.SSLError:
                 raise InputError(
                     "--keys: the file lacks a certificate with its private key; a server needs "

@@ -210,10 +210,6 @@ class _Rendezvous:
         finally:
             if listener is not None:
                 listener.close()
-        if not hasattr(socket, "TCP_INFO") and any(card.host != mine.host for card in cards):
-            logger.warning(
-                "without Linux's TCP_INFO, a cut link may go unnoticed until the deadline"
-            )
         names = {card.rank: f"pid {card.pid} at {card.address}" for card in cards}
         return Meeting(
             rank=place.rank,

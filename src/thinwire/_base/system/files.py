@@ -141,9 +141,7 @@ def reserve(descriptor: int, offset: int, size: int) -> None:
 @functools.cache
 def _fallocate() -> Any:
     """The C library's, which Python has only in the form that makes the file longer."""
-    if not kind.LINUX:
-        return None
-    function = getattr(ctypes.CDLL(None, use_errno=True), "fallocate64", None)
+    function = kind.linux_function("fallocate64")
     if function is not None:
         function.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
     return function

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import platform
 import sys
+from typing import Any
 
 from thinwire.errors import InputError
 
@@ -23,6 +25,11 @@ def system_name() -> str:
 def is_apple_silicon() -> bool:
     """Whether this is a Mac with one of Apple's own processors."""
     return MACOS and platform.machine() == "arm64"
+
+
+def linux_function(name: str) -> Any:
+    """A function of Linux's C library, which keeps `errno`; None elsewhere, or if it has none."""
+    return getattr(ctypes.CDLL(None, use_errno=True), name, None) if LINUX else None
 
 
 def refuse_windows(what: str = "this part of thinwire", instead: str = "") -> None:

@@ -16,9 +16,13 @@ from typing import Any, Self
 import psutil
 
 from thinwire._base.system import kind
+from thinwire._base.system.signals import ENDINGS
 
 GRACE = 5.0
 """Seconds between asking a process to end and killing it."""
+
+CAN_EXEC = not kind.WINDOWS
+"""Whether `os.execve` replaces this process. On Windows the shell would see it end."""
 
 _WINDOWS_DEFAULTS = {
     "PYTHONUTF8": "1",  # else a script's open() reads other letters than on Linux and macOS
@@ -85,6 +89,23 @@ def end_trees(trees: Iterable[ProcessTree], grace: float = GRACE) -> None:
             tree.process.wait()
 
 
+def run_again_for_scripts() -> int | None:
+    """On Windows, run this command again as `ProcessTree` would, and return its exit code. Blocks.
+
+    A script that runs in this process is to read its text as the other hosts do, and Python chooses
+    the default encoding at its start. Returns None where this process can go on: on other systems,
+    and where PYTHONUTF8 is set.
+    """
+    if not kind.WINDOWS or sys.flags.utf8_mode or os.environ.get("PYTHONUTF8"):
+        return None
+    env = {**_WINDOWS_DEFAULTS, **os.environ, "PYTHONUTF8": "1"}
+    job = _Job([sys.executable, *sys.orig_argv[1:]], {"env": env}, own_group=False)
+    for number in (signal.SIGINT, *ENDINGS):  # the console tells the other process too
+        signal.signal(number, signal.SIG_IGN)
+    code = job.process.wait()
+    return code - (1 << 32) if code >= 1 << 31 else code  # `sys.exit` takes a signed number
+
+
 def is_running(pid: int) -> bool:
     """Whether a process of this host exists and hasn't ended. On Windows, `os.kill` can't ask."""
     try:
@@ -124,8 +145,8 @@ def in_forked_children(action: Callable[[], None]) -> None:
 def die_with_starter(how: signal.Signals) -> None:
     """On Linux, have the kernel send this process a signal when the one that started it is gone,
     in the middle of an import or of somebody's own code, too."""
-    if kind.LINUX:
-        ctypes.CDLL(None).prctl(1, how)  # PR_SET_PDEATHSIG
+    if prctl := kind.linux_function("prctl"):
+        prctl(1, how)  # PR_SET_PDEATHSIG
 
 
 def load_average() -> float:
@@ -208,7 +229,7 @@ class _Job:
     _SUSPENDED, _NEW_GROUP = 0x4, 0x200
     _EXTENDED_LIMITS, _KILL_ON_CLOSE, _CTRL_BREAK = 9, 0x2000, 1
 
-    def __init__(self, command: Sequence[str], options: dict[str, Any]):
+    def __init__(self, command: Sequence[str], options: dict[str, Any], own_group: bool = True):
         self._kernel = vars(ctypes)["WinDLL"]("kernel32", use_last_error=True)
         self._kernel.CreateJobObjectW.restype = ctypes.c_void_p
         self._handle = ctypes.c_void_p(self._checked(self._kernel.CreateJobObjectW(None, None)))
@@ -221,7 +242,7 @@ class _Job:
                 )
             )
             # Suspended: an environment's python.exe at once starts another, which would be outside.
-            flags = self._SUSPENDED | self._NEW_GROUP
+            flags = self._SUSPENDED | (self._NEW_GROUP if own_group else 0)
             self.process = subprocess.Popen(command, creationflags=flags, **options)
         except BaseException:
             self._kernel.CloseHandle(self._handle)

@@ -83,5 +83,14 @@ def command_line(
     return settings + call + line
 
 
+def split_words(text: str) -> list[str]:
+    """The arguments in a text. On Windows a backslash belongs to a path, and escapes nothing."""
+    lexer = shlex.shlex(text, posix=True)
+    lexer.whitespace_split, lexer.commenters = True, ""
+    if kind.WINDOWS:
+        lexer.escape = ""
+    return list(lexer)
+
+
 def _powershell_text(text: str) -> str:
     return "'" + re.sub("(['‘’‚‛])", r"\1\1", text) + "'"

@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 from thinwire._base.system import kind
 
@@ -28,6 +30,24 @@ _TURN = 0.2
 def unignored_endings() -> list[signal.Signals]:
     """Those of `ENDINGS` that this process wasn't started to ignore, as by `nohup`."""
     return [number for number in ENDINGS if signal.getsignal(number) != signal.SIG_IGN]
+
+
+def ignores_hangup() -> bool:
+    """Whether this process was started to outlive its terminal, as by `nohup`."""
+    return not kind.WINDOWS and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
+def accept_interrupts() -> None:
+    """Undo `without_interrupts` in a process that was started within it."""
+    if sys.platform == "win32":
+        ctypes.WinDLL("kernel32").SetConsoleCtrlHandler(None, False)
+    else:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+
+
+def interrupt(process: subprocess.Popen[Any]) -> None:
+    """Send Ctrl-C to one process. Windows can't, and ends the process instead."""
+    process.send_signal(signal.SIGTERM if kind.WINDOWS else signal.SIGINT)
 
 
 def interruptible(seconds: float | None) -> float | None:

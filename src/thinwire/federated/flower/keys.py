@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import ssl
-import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from thinwire._base.files import read_text
+from thinwire._base.system.files import private_file
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
@@ -34,9 +34,8 @@ class ServerKeys(msgspec.Struct):
     def context(self) -> ssl.SSLContext:
         """For listening."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        with tempfile.NamedTemporaryFile("w") as file:
-            print(self.certificate, self.key, sep="", file=file, flush=True)
-            context.load_cert_chain(file.name)
+        with private_file(self.certificate + self.key) as name:
+            context.load_cert_chain(name)
         return context
 
 

@@ -301,7 +301,7 @@ class SuperNode:
             session = {"server": str(self._address), "node": self._node.node_id, "key": key}
             with suppress(OSError):
                 self._file.touch(0o600)
-                self._file.write_text(json.dumps(session))
+                self._file.write_text(json.dumps(session), "utf-8")
 
     def _leave(self) -> None:
         if self._node.node_id:

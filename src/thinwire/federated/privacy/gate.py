@@ -139,7 +139,7 @@ class Gate:
         line = json.dumps({"time": now, "step": step, "sent": reply, **remarks}, default=_described)
         try:
             self._log.touch(0o600)
-            with self._log.open("a") as file:
+            with self._log.open("a", encoding="utf-8") as file:
                 print(line, file=file)
         except OSError as error:
             raise InputError(f"{self._log} cannot be written: {error.strerror}") from None

@@ -7,7 +7,6 @@ group's time limit to itself.
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire._base.observing import tell
+from thinwire._base.system.files import replace
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.units import format_size
 
@@ -127,6 +127,6 @@ def _writing(path: Path) -> Iterator[Callable[[Any], object]]:
     try:
         with open(part, "wb") as file:
             yield file.write
-        os.replace(part, path)
+        replace(part, path)
     finally:
         part.unlink(missing_ok=True)
