@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
@@ -258,6 +259,10 @@ def test_a_rank_on_windows_and_one_on_macos_train_save_and_load(start):
         start(system, "loop.py", RANK=str(rank), WORLD_SIZE="2", **place)
         for rank, system in enumerate([WINDOWS, MACOS])
     ]
-    for code, output in list(map(ended, ranks)):
+    while not any(codes := [rank.poll() for rank in ranks]) and None in codes:
+        time.sleep(0.1)  # the ranks have deadlines of their own
+    for rank in ranks:
+        rank.kill()
+    for code, output in sorted(map(ended, ranks), reverse=True):
         assert (code, output.splitlines()[-1]) == (0, "weight -8.0"), output
         assert "IN USE" not in output

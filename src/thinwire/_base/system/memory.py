@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import sys
 from pathlib import Path
 
@@ -51,7 +52,9 @@ def _page_cache(folder: Path) -> int:
 
 def installed_memory() -> int:
     """Bytes of the whole machine."""
-    return psutil.virtual_memory().total
+    if sys.platform == "win32":
+        return psutil.virtual_memory().total
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def process_memory(peak: bool = False) -> int:
