@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import IO, TextIO
 
 from thinwire._base.interrupts import handling
-from thinwire._base.posix import refuse_windows
+from thinwire._base.system.kind import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._hosts import Hosts, Machine, load_hosts
 from thinwire.run._relay import Printer, read_lines, shorten_tracebacks
@@ -236,7 +236,7 @@ def run_over_ssh(
     Raises:
         KeyboardInterrupt: after all hosts have been ended.
     """
-    refuse_windows()
+    refuse_windows("thinwire launch", "train with thinwire run --hosts")
     limits = limits or Limits()
     printer = Printer(
         [machine.name for machine in hosts.machines], out or sys.stdout, err or sys.stderr
@@ -320,7 +320,7 @@ class _Launch:
             "grace": self._limits.grace,
             "master": [self._hosts.machines[0].address, self._hosts.port] if node else None,
         }
-        program = f"{_SUPERVISOR.read_text()}\nsupervise({json.dumps(order)!r})\n".encode()
+        program = f"{_SUPERVISOR.read_text('utf-8')}\nsupervise({json.dumps(order)!r})\n".encode()
         reader = f"import sys; exec(sys.stdin.buffer.read({len(program)}))"
         local = _is_local(machine)
         try:
