@@ -18,7 +18,7 @@ import msgspec
 from thinwire._base.files import write_whole
 from thinwire._base.printing import printable
 from thinwire._base.system import kind
-from thinwire._base.system.names import comparable_path, unstorable
+from thinwire._base.system.names import stored_as, unstorable_here
 from thinwire._base.system.shell import command_line
 from thinwire._version import __version__
 from thinwire.errors import InputError
@@ -99,9 +99,8 @@ def _check_offer(offer: Offer, first: str) -> None:
             f"{format_size(MAX_BYTES)}; nothing was written"
         )
     problems = {name: "it is not a plain relative path" for name in names if not _is_safe(name)}
-    if kind.WINDOWS:
-        problems = unstorable(names) | problems
-    spelled = [comparable_path(name) for name in names] if kind.MACOS or kind.WINDOWS else names
+    problems = unstorable_here(names) | problems
+    spelled = list(map(stored_as, names))
     taken = {name[:at] for name in spelled for at, letter in enumerate(name) if letter == "/"}
     for name, spelling in zip(names, spelled, strict=True):
         if spelling in taken:

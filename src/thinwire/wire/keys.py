@@ -192,7 +192,7 @@ def new_keys(folder: Path) -> tuple[Path, Path]:
 def _write_private(path: Path, text: str) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(text)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(text.encode())
     except OSError as error:
         raise InputError(f"{path} cannot be written: {error.strerror}") from None

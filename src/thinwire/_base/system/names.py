@@ -8,6 +8,8 @@ import unicodedata
 from collections.abc import Iterable
 from pathlib import Path
 
+from thinwire._base.system import kind
+
 _FORBIDDEN = re.compile(r'[<>:"\\|?*\x00-\x1f\ud800-\udfff]')
 _DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *(\..*)?", re.I | re.S)
 _LONGEST = 255
@@ -35,6 +37,16 @@ def unstorable(paths: Iterable[str]) -> dict[str, str]:
                 problems[path] = problem
                 break
     return problems
+
+
+def unstorable_here(paths: Iterable[str]) -> dict[str, str]:
+    """`unstorable` on Windows, and empty on other systems."""
+    return unstorable(paths) if kind.WINDOWS else {}
+
+
+def stored_as(path: str) -> str:
+    """The same for all paths that name one file on this system."""
+    return comparable_path(path) if kind.WINDOWS or kind.MACOS else path
 
 
 def _problem(name: str) -> str:
