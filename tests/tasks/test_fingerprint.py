@@ -72,6 +72,36 @@ def test_files_count_by_name_and_size_in_any_folder(tmp_path):
     assert VOCABULARY in differ(first, files("d", "x", "ba"))
 
 
+@pytest.mark.parametrize(
+    ("linux", "windows", "other"),
+    [
+        ("one\ntwo", "one\r\ntwo", "One\ntwo"),
+        ("cats/a.png", ".\\Cats\\A.PNG", "dogs/a.png"),
+        ("/data/gone/a.png", "C:\\Users\\Ann\\a.png", "/data/gone/b.png"),
+        (np.arange(5, dtype=np.int64), np.arange(5, dtype=np.int32), np.arange(1, 6)),
+    ],
+)
+def test_what_systems_spell_differently_makes_no_difference(linux, windows, other):
+    assert not differ([linux] * 3, [windows] * 3)
+    assert "samples" in differ([linux] * 3, [other] * 3)
+
+
+def test_a_listed_text_file_may_have_other_line_endings(tmp_path):
+    def files(folder, data):
+        (tmp_path / folder).mkdir()
+        (file := tmp_path / folder / "0.txt").write_bytes(data)
+        return [file]
+
+    assert not differ(first := files("a", b"x\ny\n"), files("b", b"x\r\ny\r\n"))
+    assert "samples" in differ(first, files("c", b"x \ny \n"))
+
+
+def test_a_digest_of_texts_that_an_earlier_version_stored_is_no_difference():
+    stored = {"data length": "1", "data samples or their order": "0123abcd"}
+    assert not data_difference(stored, data_fingerprint(["one\r\ntwo"]))
+    assert data_difference(stored, data_fingerprint([1]))
+
+
 def test_texts_differ_in_their_alphabet_but_not_in_their_bytes_meaning(tmp_path):
     for name in "xy":
         (tmp_path / name).write_text(f"a {name} " * 500)

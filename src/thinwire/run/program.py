@@ -13,6 +13,7 @@ from importlib import metadata
 from pathlib import Path
 
 from thinwire.errors import InputError
+from thinwire.run._spawning import guard_loader_workers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +76,7 @@ class Program:
     def run(self) -> None:
         """Run it as `__main__`, with the `sys.argv` and `sys.path` that `python` would give it."""
         self.check()
+        guard_loader_workers()
         sys.argv = [self.target, *self.arguments]
         if self.is_module:
             runpy.run_module(self.target, run_name="__main__", alter_sys=True)

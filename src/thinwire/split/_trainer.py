@@ -250,7 +250,8 @@ class _SplitTrainer:
             for rank in self._channel.others:
                 self._channel.post(rank, "files")
                 self._channel.send_all(
-                    rank, ((str(f.relative_to(source)), tensor_of(f.read_bytes())) for f in files)
+                    rank,
+                    ((f.relative_to(source).as_posix(), tensor_of(f.read_bytes())) for f in files),
                 )
         yield checkpoint
 

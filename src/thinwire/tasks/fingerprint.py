@@ -1,7 +1,8 @@
 """Whether two hosts, or a run and its checkpoint, have the same data.
 
 A fingerprint looks at a bounded sample, so it takes milliseconds and can miss a single edited row.
-It ignores what differs between hosts with equal data: folders, and the last bits of floats.
+It ignores what differs between hosts with equal data: folders, line endings, the spelling of
+paths, the width of integers, and the last bits of floats.
 """
 
 from __future__ import annotations
@@ -12,14 +13,17 @@ import hashlib
 import math
 import os
 import random
+import re
 from collections.abc import Mapping
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
+from thinwire._base.system.names import comparable_path, text_size
 from thinwire.tasks.base import Task
 from thinwire.tasks.text import AbstractText
 
@@ -29,6 +33,10 @@ VOCABULARY = "data vocabulary"
 _NAMES = ("classes", "class_to_idx", "label2id", "vocab", "stoi", "itos", "chars", "alphabet")
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _ROWS, _ELEMENTS, _OBJECTS, _SUMS, _READS = 256, 1 << 16, 20_000, 64, 4
+_PATH = re.compile(r"(/|[A-Za-z]:[/\\]).{0,255}|.{1,255}\.[A-Za-z][A-Za-z0-9]{0,4}")
+"""What may be a path on another host, or below a folder that the data set knows."""
+_TEXT_FILE = 4 << 20
+"""Bytes up to which a file is looked into for its line endings."""
 
 
 def data_fingerprint(data: Any) -> dict[str, str]:
@@ -39,7 +47,7 @@ def data_fingerprint(data: Any) -> dict[str, str]:
     >>> data_difference(data_fingerprint(range(200)), data_fingerprint(range(201)))
     'data length: 200 against 201'
     """
-    found, samples, names = {}, _Digest(), []
+    found, samples, names = {}, _Digest(any_system=True), []
     if isinstance(data, Task):
         found["data length"] = str(data.num_train)
         samples.add(data.train_data())
@@ -54,7 +62,8 @@ def data_fingerprint(data: Any) -> dict[str, str]:
         digest = hashlib.sha256(repr(names).encode()).hexdigest()[:8]
         found[VOCABULARY] = f"{len(names[0])} tokens or classes ({digest})"
     if samples.count:
-        found["data samples or their order"] = samples.hex()
+        # Before version 0.5, texts had another digest. Under a new key, a stored one is ignored.
+        found[f"data samples or their order{' (texts)' * samples.has_text}"] = samples.hex()
     return found
 
 
@@ -112,8 +121,10 @@ def _add_dataset(data: Any, digest: _Digest, names: list[list[str]], seen: list[
                 digest.add(part)
     if digest.count == before and not any(isinstance(value, _GENERATORS) for value in held):
         twin = copy.copy(data)  # files that it opens must not be inherited by loader workers
-        if (read := _read(twin)) == _read(twin):
-            digest.add(read)
+        if (read := _read(twin)).hex() == _read(twin).hex():
+            has_text = digest.has_text or read.has_text
+            digest.add(read.hex())
+            digest.has_text = has_text
 
 
 def _is_column(value: Any, rows: int = 0) -> bool:
@@ -122,13 +133,15 @@ def _is_column(value: Any, rows: int = 0) -> bool:
     return isinstance(value, list | tuple | range) and len(value) >= rows
 
 
-def _read(data: Any) -> str:
+def _read(data: Any) -> _Digest:
     """The digest of a few samples, with random transforms seeded."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     try:
         for seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
             seed(0)
-        return sample_digest([data[i] for i in _spread(len(data), _READS).tolist()])
+        digest = _Digest(any_system=True)
+        digest.add([data[i] for i in _spread(len(data), _READS).tolist()])
+        return digest
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])
@@ -141,11 +154,31 @@ def _spread(length: int, most: int) -> np.ndarray:
     return np.arange(count) * (length - 1) // max(count - 1, 1)
 
 
-class _Digest:
-    """Hashes integers and texts exactly, and floats as a few coarsely rounded sums."""
+def _on_any_system(text: str) -> str:
+    """A file by its name and size, a folder by its name, and a text with plain line endings."""
+    if os.path.isfile(text):
+        size = os.path.getsize(text)
+        with contextlib.suppress(OSError):
+            size = text_size(Path(text)) if size <= _TEXT_FILE else size
+        return f"{comparable_path(os.path.basename(text))} {size}"
+    if os.path.isdir(text) or _PATH.fullmatch(text):
+        path = comparable_path(text)
+        whole = os.path.isdir(text) or re.match("/|[a-z]:/", path)
+        return path.rpartition("/")[2] if whole else path
+    return text.replace("\r\n", "\n")
 
-    def __init__(self) -> None:
+
+class _Digest:
+    """Hashes integers and texts exactly, and floats as a few coarsely rounded sums.
+
+    Args:
+        any_system: whether texts and paths count as all systems would have them.
+    """
+
+    def __init__(self, any_system: bool = False) -> None:
         self.count = 0
+        self.has_text = False
+        self._any_system = any_system
         self._hash = hashlib.sha256()
         self._floats: list[Any] = []
 
@@ -163,8 +196,10 @@ class _Digest:
         if isinstance(value, float):
             self._floats.append([value])
         elif isinstance(value, str | os.PathLike):
-            text = str(value)
-            if os.path.isfile(text):
+            text, self.has_text = str(value), True
+            if self._any_system:
+                text = _on_any_system(text)
+            elif os.path.isfile(text):
                 text = f"{os.path.basename(text)} {os.path.getsize(text)}"
             elif os.path.isabs(text) or os.path.isdir(text):
                 text = os.path.basename(text)

@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
 from thinwire._base.files import read_text
+from thinwire._base.system.files import replace
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.tasks.table import import_named
@@ -140,7 +141,9 @@ def _find(name: str, size: int | None, pretrained: bool, dense: bool | None) -> 
     if name == "small":
         spec = _spec("small", name, {}, size or (128 if dense else 32), bool(dense), _IMAGENET)
         return spec, library_model(spec)
-    is_path = name.startswith(("/", ".", "~")) or ("/" in name and folder.exists())
+    is_path = (
+        folder.is_absolute() or name.startswith((".", "~")) or ("/" in name and folder.exists())
+    )
     if is_path or (folder / "config.json").is_file():
         name, source, config = str(folder), "local-dir", read_config(folder)
         if "thinwire_format" in config and "timm_classifier" not in config:
@@ -448,6 +451,6 @@ def _replace(file: Path, data: bytes) -> None:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         partial.write_bytes(data)
-        partial.replace(file)
+        replace(partial, file)
     except OSError as error:
         raise InputError(f"can't write {file}: {error.strerror}") from error

@@ -11,6 +11,7 @@ from datetime import timedelta
 
 from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
+from thinwire._base.system.kind import HAS_LIBUV
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._place import Place, torchrun_endpoint
@@ -153,6 +154,7 @@ def host_store(master: str, port: int = 0, *, everywhere: bool = False, at: str 
         timeout=timedelta(seconds=_TIMEOUT),
         wait_for_workers=False,
         multi_tenant=True,
+        use_libuv=HAS_LIBUV,
         master_listen_fd=descriptor,
     )
 

@@ -13,6 +13,9 @@ WINDOWS = sys.platform == "win32"
 MACOS = sys.platform == "darwin"
 LINUX = sys.platform == "linux"
 
+HAS_LIBUV = not WINDOWS
+"""Whether torch's builds for this system can serve their store with libuv."""
+
 NVML_LIBRARY = "nvml.dll" if WINDOWS else "libnvidia-ml.so.1"
 """The library that comes with NVIDIA's driver."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import unicodedata
 from collections.abc import Iterable
@@ -61,6 +62,11 @@ def _problem(name: str) -> str:
     return ""
 
 
+def slashed(path: str | os.PathLike[str]) -> str:
+    """A path of this system with "/" between its parts, which Windows takes too."""
+    return os.fspath(path).replace(os.sep, "/")
+
+
 def comparable_path(path: str) -> str:
     r"""A path without what systems spell differently: separators, letter case and accents' form.
 
@@ -84,6 +90,15 @@ def text_digest(source: Path | bytes) -> str:
         return _digest(source[at : at + _PIECE] for at in range(0, len(source), _PIECE))
     with source.open("rb") as file:
         return _digest(iter(lambda: file.read(_PIECE), b""))
+
+
+def text_size(path: Path) -> int:
+    """The bytes of a file, with one for each line ending if it begins as text does."""
+    with path.open("rb") as file:
+        if b"\0" in (start := file.read(1024)):
+            return path.stat().st_size
+        data = start + file.read()
+    return len(data) - data.count(b"\r\n")
 
 
 def _digest(pieces: Iterable[bytes]) -> str:

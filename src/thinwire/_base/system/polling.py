@@ -50,7 +50,7 @@ class Waker:
             for end in self._pair:
                 end.setblocking(False)
             self._read, self._write = (end.fileno() for end in self._pair)
-            if kind.WINDOWS:  # its pairs are TCP connections
+            if self._pair[1].family == socket.AF_INET:  # Windows' pairs are TCP connections
                 self._pair[1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def fileno(self) -> int:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire._base.files import read_text
+from thinwire._base.system.names import slashed
 from thinwire.errors import InputError
 from thinwire.vision.images import Flaw, Record
 from thinwire.vision.readers.columns import BLANK, Chosen, column_name, roles_of
@@ -99,7 +100,7 @@ class Index:
         """The file that the label file `near` calls `name`. Raises `InputError` if not one fits."""
         direct = os.path.normpath(os.path.join(os.path.dirname(near), name.replace("\\", "/")))
         if _IMAGE.search(direct) and os.path.isfile(direct):
-            return direct
+            return slashed(direct)
         found = self.matches(name, near)
         if not found:
             raise InputError(f"image {name!r} not found")
@@ -183,7 +184,7 @@ class Folder:
 
     def relative(self, path: str) -> str:
         """A path as messages show it."""
-        return path.replace(f"{self.root}/", "")
+        return path.replace(f"{slashed(self.root)}/", "")
 
     def flaw(self, file: str, problem: str, *, skipped: bool = False) -> None:
         """Report a problem."""
@@ -322,13 +323,16 @@ def _holds_masks(folder: str) -> bool:
 
 
 def _walk(folder: str, flaws: list[Flaw], above: tuple[str, ...] = ()) -> Iterator[str]:
-    """Files in order, without hidden ones. Links are followed unless they form a loop."""
+    """Files in order, without hidden ones. Links are followed unless they form a loop.
+
+    The readers compare paths as text, so all of theirs have "/", also on Windows.
+    """
     if (real := os.path.realpath(folder)) in above:
         return
     try:
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
     except OSError as error:
-        flaws.append(Flaw(folder, str(error.strerror), True))
+        flaws.append(Flaw(slashed(folder), str(error.strerror), True))
         return
     for entry in entries:
         if entry.name.startswith(".") or entry.name in ("__MACOSX", "@eaDir"):
@@ -336,4 +340,4 @@ def _walk(folder: str, flaws: list[Flaw], above: tuple[str, ...] = ()) -> Iterat
         if entry.is_dir():
             yield from _walk(entry.path, flaws, (*above, real))
         elif entry.is_file() or entry.is_symlink():
-            yield entry.path
+            yield slashed(entry.path)

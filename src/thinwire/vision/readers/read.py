@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from thinwire._base.system.names import slashed
 from thinwire.errors import InputError, nearest
 from thinwire.vision.decode import common_levels, in_threads
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record, in_order
@@ -133,7 +134,7 @@ def _place(path: Path) -> tuple[Path, str | None]:
         root = named.resolve() if os.path.isdir(named) else root
     elif root.name.lower().endswith(("annotations", "labels", "metadata", "groundtruth")):
         root = root.parent
-    return root, str(path)
+    return root, slashed(path)
 
 
 def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
@@ -166,7 +167,7 @@ def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
 
 def _placed(folder: Folder, record: Record, layout: str) -> Record:
     """The record with what its place says of it: its site, split and group."""
-    if not record.path.startswith(os.path.join(folder.root, "")):
+    if not record.path.startswith(slashed(os.path.join(folder.root, ""))):
         record = replace(record, outside=True)
     elif layout != "folders" and not record.client:
         top = own_folders(folder.relative(record.path))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.files import read_text
+from thinwire._base.system.names import slashed
 from thinwire.errors import InputError
 from thinwire.vision.images import Box, Record
 from thinwire.vision.readers.documents import read_yaml
@@ -82,23 +83,25 @@ def _settings(
         if not found["names"] or (file.suffix.lower() in (".yaml", ".yml") and not found["splits"]):
             own = parsed(file)
             if own is None and file.stem.lower().startswith("data") and not folder.legacy:
-                why = next(f.problem for f in folder.flaws if f.file == folder.relative(str(file)))
+                why = next(
+                    f.problem for f in folder.flaws if f.file == folder.relative(slashed(file))
+                )
                 raise InputError(f"{file}: {why}. It has the classes and the split, so correct it")
             own = own or {}
             if not found["names"] and own.get("names"):
                 for number, name in own["names"].items():
                     folder.category_ids.setdefault(name, number)
                 found = own | (found if found["splits"] else {}) | {"names": own["names"]}
-                folder.used.add(str(file))
+                folder.used.add(slashed(file))
             elif own.get("splits") and not found["splits"] and place.is_relative_to(file.parent):
                 found = found | {key: own[key] for key in ("splits", "stated")}
-                folder.used.add(str(file))
+                folder.used.add(slashed(file))
     return found
 
 
 def _parsed(folder: Folder, file: Path) -> dict[str, Any] | None:
     """A file's keys, with `names` by number, `splits` by image and the splits that are `stated`."""
-    with folder.reading(str(file)):
+    with folder.reading(slashed(file)):
         if file.suffix.lower() in (".yaml", ".yml"):
             found = read_yaml(file)
         else:
@@ -106,7 +109,7 @@ def _parsed(folder: Folder, file: Path) -> dict[str, Any] | None:
         names = found.get("names")
         if isinstance(names, str) and (listed := file.parent / names).is_file():
             names = list(filter(str.strip, read_text(listed, table=True).splitlines()))
-            folder.used.add(str(listed))
+            folder.used.add(slashed(listed))
         if not isinstance(names, list | dict):
             if "names" in found:
                 raise ValueError("names must be a list, or numbers with a name each")
@@ -132,7 +135,9 @@ def _splits(folder: Folder, file: Path, found: dict[str, Any]) -> dict[str, str]
             members[SPLITS[key]] += images
             # A data.yaml above the chosen folder also names places outside of it.
             if not images and file.is_relative_to(folder.root):
-                folder.notes.append(f"{folder.relative(str(file))}: {key}: {place} has no images.")
+                folder.notes.append(
+                    f"{folder.relative(slashed(file))}: {key}: {place} has no images."
+                )
     if not members["train"]:
         return {}
     for split in ("val", "test"):
@@ -148,7 +153,7 @@ def _images_at(folder: Folder, file: Path, base: str, place: str) -> list[str]:
     tails = ("/".join(parts[start:]) for start in range(min(len(parts), 50)))
     for tail in filter(None, tails):
         for top in (file.parent / base, file.parent, folder.root):
-            path = os.path.normpath(top / tail)
+            path = slashed(os.path.normpath(top / tail))
             if path.lower().endswith(".txt") and os.path.isfile(path):
                 return folder.images_in_list(path)
             if os.path.isdir(path):

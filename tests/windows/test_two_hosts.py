@@ -1,0 +1,99 @@
+"""`run --hosts` and `join` between Linux and Windows, with the tutorials' scripts."""
+
+import re
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import pytest
+import torch
+from huggingface_hub import constants, try_to_load_from_cache
+from safetensors.torch import load_file
+
+TUTORIALS = Path(__file__).parents[2] / "docs/tutorials"
+NAME = "distilbert/distilgpt2"
+REPORT = """
+import hashlib
+trained = b"".join(p.detach().numpy().tobytes() for p in model.parameters() if p.requires_grad)
+print("RESULT", before, after, hashlib.sha256(trained).hexdigest())
+"""
+
+
+@pytest.fixture(scope="module")
+def tiny_hub(tmp_path_factory):
+    """A cache of the hub in which the tutorials' model has two narrow layers and no dropout."""
+    from tokenizers import ByteLevelBPETokenizer
+    from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+    cache, commit = tmp_path_factory.mktemp("hub"), "0" * 40
+    repository = cache / f"models--{NAME.replace('/', '--')}"
+    (repository / "refs").mkdir(parents=True)
+    (repository / "refs/main").write_text(commit)
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(topics.values(), vocab_size=300, show_progress=False)
+    folder = repository / "snapshots" / commit
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer._tokenizer).save_pretrained(folder)
+    dropout = dict.fromkeys(["attn_pdrop", "embd_pdrop", "resid_pdrop"], 0.0)
+    sizes = {"vocab_size": 300, "n_positions": 32, "n_embd": 32, "n_layer": 2, "n_head": 2}
+    torch.manual_seed(0)
+    config = GPT2Config(**sizes, **dropout, bos_token_id=0, eos_token_id=0)
+    GPT2LMHeadModel(config).save_pretrained(folder)
+    return str(cache)
+
+
+@pytest.fixture
+def tutorial_hub(request):
+    """The user's cache if it has the tutorial's model; there is no network to fetch it."""
+    if isinstance(try_to_load_from_cache(NAME, "model.safetensors"), str):
+        return constants.HF_HUB_CACHE
+    return request.getfixturevalue("tiny_hub")
+
+
+def prepare(folder, page, name, more=""):
+    """The tutorial's files as an editor of that system saves them, the text in a subfolder."""
+    script = re.search(
+        rf"<!-- file: {name} -->\n```py\n(.*?)```", (TUTORIALS / page).read_text("utf-8"), re.S
+    )
+    newline = "\r\n" if folder.name == "Windows" else "\n"
+    (folder / "My texts").mkdir(parents=True)
+    (folder / name).write_text(script[1] + more, "utf-8", newline=newline)
+    (folder / "My texts/Büch.txt").write_text(" ".join(topics.values()), "utf-8", newline=newline)
+    return [name, "My texts\\Büch.txt" if folder.name == "Windows" else "My texts/Büch.txt"]
+
+
+def run_on_both(start, first, command, hub, folder):
+    other = "Linux" if first == "Windows" else "Windows"
+    variables = {"HF_HUB_CACHE": hub, "XDG_CACHE_HOME": str(folder / "cache")}
+    host = start(first, "-m", "thinwire", "run", "--hosts", 2, *command, **variables)
+    invitation = host.wait_for(r"thinwire join (\S+)")[1]
+    joiner = start(other, "-m", "thinwire", "join", invitation, "--yes", **variables)
+    return joiner.finish(), host.finish()
+
+
+@pytest.mark.parametrize("first", ["Linux", "Windows"])
+def test_the_first_tutorial_ends_with_one_adapter(first, start, tutorial_hub, tmp_path):
+    command = prepare(tmp_path / first, "two_machines.md", "finetune_plain.py", REPORT)
+    outputs = run_on_both(start, first, command, tutorial_hub, tmp_path)
+    joiner, host = (re.search(r"RESULT (\S+) (\S+) (\w+)", text).groups() for text in outputs)
+    print(f"{first} first:", host, "joiner:", joiner)
+    assert joiner == host
+    assert float(host[1]) < float(host[0])
+    assert load_file(tmp_path / first / "adapter/adapter_model.safetensors")
+    assert list((tmp_path / first).glob("runs/*/report.html"))
+    assert not any("Traceback" in text for text in outputs)
+
+
+def test_a_split_with_a_stage_on_each_system_gives_the_adapter_of_one_process(
+    start, tiny_hub, tmp_path
+):
+    command = prepare(tmp_path / "Windows", "large_model.md", "finetune_split.py")
+    alone = prepare(tmp_path / "alone", "large_model.md", "finetune_split.py")
+    reference = start("Linux", *alone, folder="alone", HF_HUB_CACHE=tiny_hub)
+    assert "is split over 2 ranks" in run_on_both(start, "Windows", command, tiny_hub, tmp_path)[1]
+    reference.finish()
+    split, whole = (
+        load_file(tmp_path / folder / "adapter/adapter_model.safetensors")
+        for folder in ("Windows", "alone")
+    )
+    print("largest difference:", max((split[k] - whole[k]).abs().max().item() for k in whole))
+    torch.testing.assert_close(split, whole, rtol=0, atol=1e-5)
+    assert min(x.abs().max() for x in whole.values()) > 1e-3
