@@ -1,6 +1,7 @@
 # Every target installs what it needs into .venv first, once; `make PYTHON=python3.12` names another Python.
 PYTHON ?= python3
 VENV := .venv
+WINE ?= build/wine
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip
 # Stamps: the library is installed; the tools of development are, too.
@@ -28,11 +29,11 @@ SHARED := -n auto --maxprocesses 8 --dist worksteal
 # Frameworks take seconds to import, and their callbacks have no doctests.
 DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/serve/trainer.py
 
-.PHONY: help install compare test unit lint check format docs figures bench clean
+.PHONY: help install compare test test-windows unit lint check format docs figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@grep -E '^[a-z]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):.*## /  make \1\t/' | expand -t 18
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 18
 
 install: $(RUNTIME) ## the library and .venv/bin/thinwire, without development tools
 
@@ -41,6 +42,9 @@ compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--
 
 test: $(READY) ## everything that must pass: all tests, doctests, the code in README and docs
 	$(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
+
+test-windows: $(READY) ## Windows' Python under Wine, alone and with Linux; sets up 3 GB in build/wine
+	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs tests/windows $(ARGS)
 
 unit: $(READY) ## the fast tests and the doctests
 	$(PYTEST) $(SHARED) -m "not slow and not distributed and not device" $(DOCTESTS) tests src

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -37,7 +37,10 @@ def docs_module(name: str) -> ModuleType:
     return module_at(HERE.parent / "docs" / f"{name}.py")
 
 
-programs = (sys.modules.get("warm") or module_at(HERE / "warm.py")).programs
+if sys.platform == "win32":  # under `make test-windows`; nothing can be forked there
+    programs: Any = SimpleNamespace(install=lambda: None)
+else:
+    programs = (sys.modules.get("warm") or module_at(HERE / "warm.py")).programs
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

@@ -1,8 +1,10 @@
 #!/bin/bash
-# tools/wine.sh FOLDER: set up Windows' own builds of Python, torch and the pinned packages under Wine.
+# tools/wine.sh FOLDER [COMMAND]: set up Windows' own builds of Python, torch and the pinned packages under Wine.
 #
 # Then `FOLDER/python ARGUMENTS` is Windows' Python, with this checkout installed in it. Wine 8 needs
 # pipes as its standard streams, not files. `make test-windows` calls this script. It takes 3 GB.
+#
+# COMMAND runs with THINWIRE_WINE=FOLDER, in namespaces without a route out. Its end ends Wine too.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 python=${PYTHON:-python3}
@@ -12,7 +14,8 @@ for program in wine x86_64-w64-mingw32-ld micromamba unshare ip; do
         "wine wine64 binutils-mingw-w64-x86-64 iproute2. micromamba: https://mamba.readthedocs.io" >&2
     exit 2
 done
-mkdir -p "$1" && cd "$1"
+here=$PWD
+mkdir -p "$1" && cd "$1" && shift
 
 [ -e py/python.exe ] || micromamba create -y -q -p "$PWD/py" --platform win-64 -c conda-forge python=3.11
 
@@ -51,3 +54,18 @@ chmod +x python
 # Without a network: Wine would offer to download Mono and Gecko.
 . ./env
 [ -d prefix ] || unshare -rn sh -c 'wine winecfg -v win10; wineserver -w' </dev/null >/dev/null 2>&1
+
+[ $# -gt 0 ] || exit 0
+export THINWIRE_WINE=$PWD
+cd "$here"
+# The server makes Wine's sockets, so it must start inside. It stays, or each program would wait for it.
+exec unshare --map-root-user --net --pid --fork --kill-child --mount-proc bash -ec '
+    ip link set lo up
+    ip link add pc0 type veth peer name pc1
+    ip address add 10.77.0.1/24 dev pc0
+    ip link set pc0 up && ip link set pc1 up
+    export LC_ALL=C.UTF-8
+    { wineserver -p && wine wineboot; } </dev/null >/dev/null 2>&1
+    code=0 && "$@" || code=$?
+    wineserver -k || true
+    exit $code' bash "$@"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import shutil
 from collections import Counter, OrderedDict
 from pathlib import Path
@@ -167,6 +166,7 @@ def test_a_full_disk_warns_and_leaves_the_last_one(tmp_path: Path):
         store.save(2, alike={"weight": torch.zeros(10_000)}, own={})
         store.wait()
 
+    resource = pytest.importorskip("resource")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
     try:

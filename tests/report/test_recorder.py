@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import contextlib
-import resource
 
 import pytest
 
@@ -85,6 +84,7 @@ def test_a_folder_that_cannot_be_made_is_named(tmp_path):
 @contextlib.contextmanager
 def full_after(path, nbytes):
     """The system takes so many more bytes of a file: half a line, say."""
+    resource = pytest.importorskip("resource")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + nbytes, before[1]))
     try:
