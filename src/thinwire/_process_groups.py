@@ -15,6 +15,7 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
+from thinwire._backend.frameworks import adapt_frameworks
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 
@@ -55,6 +56,7 @@ def watch_process_groups(interface: str | None = None) -> None:
     _state.watching = True
     for module, around in zip(HOOKS, (_open_store, _make_group), strict=True):
         when_imported(module, functools.partial(_wrap, around))
+    adapt_frameworks(replaced=lambda: bool(_state.backend))
     c10d = sys.modules.get("torch.distributed.distributed_c10d")
     if getattr(c10d, "is_initialized", bool)():
         from thinwire.wire.process_group import catch_up
@@ -100,13 +102,4 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
             use_wire(agreement.meeting)
     if _state.backend:  # later groups follow the default one
         given |= {"backend": _state.backend, "backend_options": None, "device_id": None}
-        _tell_accelerate()
     return call()
-
-
-def _tell_accelerate() -> None:
-    """Accelerate keeps the name of the backend that it asked for, and picks collectives by it."""
-    state = getattr(sys.modules.get("accelerate.state"), "PartialState", None)
-    shared = getattr(state, "_shared_state", {})
-    if shared.get("backend"):
-        shared["backend"] = "gloo"

@@ -1,10 +1,12 @@
 """torch's own process group across hosts: its interface, its backend, and hosts out of reach."""
 
+import contextlib
 import importlib.util
 import inspect
 import json
 import os
 import queue
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -17,7 +19,7 @@ import torch.distributed as dist
 
 from thinwire._process_groups import HOOKS
 from thinwire.testing.processes import run_processes
-from thinwire.wire import process_group
+from thinwire.wire import backend_choice, process_group
 from thinwire.wire.store import host_store
 
 spec = importlib.util.spec_from_file_location(
@@ -39,43 +41,51 @@ def test_this_torch_has_the_functions_that_are_wrapped():
         assert set(needed.split()) <= inspect.signature(wrapper).parameters.keys()
 
 
+def with_a_gpu(has=True):
+    """For the choice of a backend only; the tensors stay on the CPU."""
+    return patch.multiple(backend_choice, _device=lambda: "cuda" * has, _nccl_version=lambda: "2.1")
+
+
 def with_and_without_gpu(rank, size):
     from accelerate import DistributedType, PartialState
     from accelerate.utils import gather
 
-    # What Accelerate decides on a host with a GPU; the tensors stay on the CPU.
+    # What Accelerate decides on a host with a GPU.
     backend = ["nccl", "gloo"][rank], DistributedType.MULTI_CPU
+    rows = []
     with (
         patch.object(PartialState, "_prepare_backend", lambda *_: backend),
-        patch.object(torch.accelerator, "is_available", lambda: rank == 0),
-        patch.object(process_group.logger, "warning") as warn,
+        with_a_gpu(rank == 0),
+        patch.object(process_group, "tell") as tell,
     ):
-        PartialState(cpu=True)
+        for _ in range(2):  # each TrainingArguments does this, and SFTTrainer makes a second one
+            PartialState._reset_state()
+            PartialState(cpu=True)
+            rows.append(gather(torch.full((2, 2), rank)).sum(1).tolist())
     dist.all_reduce(total := torch.tensor(rank + 1), group=dist.new_group(backend=backend[0]))
-    rows = gather(torch.full((2, 2), rank))
-    said = [call.args[1] for call in warn.call_args_list if "NCCL" in call.args[0]]
-    return dist.get_backend(), total.item(), rows.sum(1).tolist(), said
+    return dist.get_backend(), total.item(), rows, [call.args[0] for call in tell.call_args_list]
 
 
-def test_hosts_with_and_without_a_gpu_agree_on_gloo(frameworks):
+def test_hosts_with_and_without_a_gpu_agree_on_gloo_for_good(frameworks):
+    line = "torch.distributed runs on gloo, because rank 1 has no GPU"
     assert run_processes(with_and_without_gpu, 2, env=OWN_HOST) == [
-        ("gloo", 3, [0, 0, 2, 2], ["rank 1 has no GPU"]),
-        ("gloo", 3, [0, 0, 2, 2], []),
+        ("gloo", 3, [[0, 0, 2, 2]] * 2, [line]),
+        ("gloo", 3, [[0, 0, 2, 2]] * 2, []),
     ]
 
 
 def agreed(rank, size):
     store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     found = []
-    with patch.object(torch.accelerator, "is_available", lambda: True):
+    with with_a_gpu():
         for number, backends in enumerate((["nccl", "nccl"], ["nccl", "gloo"], ["gloo", "gloo"])):
             time.sleep(0.3 * (rank == number % 2))  # either rank may be first at the next group
-            found.append(process_group.agree(store, rank, size, backends[rank], None, 60).to_gloo)
+            found.append(process_group.agree(store, rank, size, backends[rank], None, 60).backend)
     return found
 
 
 def test_hosts_that_all_have_a_gpu_keep_nccl_if_all_ask_for_it():
-    assert run_processes(agreed, 2, env=OWN_HOST) == [[False, True, False]] * 2
+    assert run_processes(agreed, 2, env=OWN_HOST) == [["", "gloo", ""]] * 2
 
 
 def test_after_a_late_import_nccl_gets_the_interface_and_an_absent_rank_is_named(monkeypatch):
@@ -143,32 +153,78 @@ def test_torchrun_needs_no_variable(form, tmp_path):
             assert out == "3 =e0 2\n", err
 
 
-@in_namespaces
-def test_both_hosts_name_what_is_in_the_way_and_keep_the_users_choice():
-    script = f"""{SUM}
+ATTEMPTS = f"""{SUM}
+import json, sys
 from thinwire.wire import process_group, rendezvous
 process_group._ANSWER = 2.0
 rendezvous._FAREWELL = 60.0  # rank 0 keeps the store until a stalled rank 1 has read the error
 os.environ["NCCL_SOCKET_IFNAME"] = "^docker"
-for name in ("eth7" * int(os.environ["RANK"]), ""):
-    os.environ["GLOO_SOCKET_IFNAME"] = name
+for variables in json.loads(sys.argv[1]):
     os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
+    os.environ.update(variables)
+    rendezvous._CONNECTING = float(os.environ.get("CONNECTING", 30))
     try:
-        total()
+        print(total(), torch.distributed.get_backend())
+        destroy_process_group()
     except tw.ThinwireError as error:
         print(error)
 print(os.environ["NCCL_SOCKET_IFNAME"])
 """
+
+
+@in_namespaces
+def test_behind_firewalls_the_group_needs_only_the_wires_port_and_without_it_says_what_to_do():
+    def attempts(host):
+        wrong_name = {"GLOO_SOCKET_IFNAME": "eth7" * host}
+        one_port = {"GLOO_SOCKET_IFNAME": "", "THINWIRE_PORTS": "29600"}
+        no_port = {"THINWIRE_PORTS": "", "CONNECTING": "5"}
+        return ["-c", ATTEMPTS, json.dumps([wrong_name, one_port, no_port])]
+
     with netns.Lab(2, "100mbit") as lab:
         lab.firewall(0), lab.firewall(1)
-        (first, err), (second, _) = outputs(lab, lambda _: ["-c", script], by_hand(lab.address(0)))
-    assert first == second, err
-    wrong_name, blocked, kept = first.splitlines()
-    assert "rank 1: GLOO_SOCKET_IFNAME = 'eth7', but its host has no such interface" in wrong_name
-    for rank in range(2):
-        assert f"cannot reach rank {rank} at {lab.address(rank)}:" in blocked
-    assert "THINWIRE_INTERFACE" in blocked
-    assert kept == "^docker"
+        said = outputs(lab, attempts, by_hand(lab.address(0)))
+    for out, err in said:
+        assert out.count("\n") == 4, (out, err)
+        wrong_name, one_port, no_port, kept = out.splitlines()
+        assert "rank 1: GLOO_SOCKET_IFNAME = 'eth7', but its host has no such inter" in wrong_name
+        assert one_port == "3 thinwire"
+        assert f"own connections, because rank 1 can't call rank 0 at {lab.address(0)} " in err
+        for advice in ("THINWIRE_PORTS", "VPN", "mirrored", "other PC first", "thinwire serve"):
+            assert advice in no_port
+        assert kept == "^docker"
+
+
+@in_namespaces
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
+def test_ddp_trains_with_a_host_behind_nat(tmp_path):
+    """Host 1 knows itself as 172.20.0.2, as in WSL2 or Docker, and nobody can call it there."""
+    (script := tmp_path / "ddp.py").write_text(
+        "import torch, torch.distributed as dist\n"
+        "dist.init_process_group('gloo')\n"
+        "model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))\n"
+        "optimizer = torch.optim.SGD(model.parameters(), lr=1)\n"
+        "torch.nn.init.zeros_(model.module.weight)\n"
+        "for _ in range(4):\n"
+        "    optimizer.zero_grad()\n"
+        "    model(torch.tensor([1.0 + 2 * dist.get_rank()])).backward()\n"
+        "    optimizer.step()\n"
+        "dist.barrier()\n"
+        "print(dist.get_backend(), model.module.weight.item())\n"
+    )
+    with netns.Lab(2, "100mbit") as lab:
+        translate = (
+            "ip link add eth0 up type veth peer name inner && ip addr add 172.20.0.2/24 dev eth0 "
+            f"&& ip route add {lab.address(0)} dev e0 src 172.20.0.2 && nft 'add table ip nat; "
+            "add chain ip nat out { type nat hook postrouting priority 100; }; "
+            "add rule ip nat out oifname e0 masquerade'"
+        )
+        assert lab.start_on(1, ["sh", "-c", translate]).wait() == 0
+        words = ["-m", "thinwire", "run", "--method", "localsgd:every=2", str(script)]
+        with contextlib.chdir(tmp_path):
+            said = outputs(lab, lambda _: words, by_hand(lab.address(0)))
+    for out, err in said:
+        assert "thinwire -8.0" in out.splitlines(), err
+        assert err.count("because rank 0 can't call rank 1 at 172.20.0.2 ") == 1
 
 
 @in_namespaces

@@ -7,6 +7,7 @@ torch has renamed several methods between 2.9 and 2.14, so these have both names
 from __future__ import annotations
 
 import functools
+import os
 import sys
 import threading
 from collections import Counter
@@ -22,7 +23,7 @@ from thinwire._backend.connections import Connections
 from thinwire._backend.operations import REDUCTIONS, exchange, reduced
 from thinwire._backend.work import Program, Work
 from thinwire.errors import InputError
-from thinwire.wire.backend_choice import WIRE
+from thinwire.wire.backend_choice import WIRE, device_without_backend
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import DTYPES
 from thinwire.wire.rendezvous import Meeting
@@ -50,6 +51,8 @@ class UnsupportedError(InputError, NotImplementedError):
 
 def use_wire(meeting: Meeting) -> None:
     """Make the groups of the backend "thinwire" run on these connections from now on."""
+    if device_without_backend():  # with device_ids, DDP would copy inputs on a second stream
+        os.environ.setdefault("PYTORCH_DDP_USE_SIDE_STREAM", "0")
     make = functools.partial(_make_group, Connections(meeting))
     dist.Backend.register_backend(WIRE, make, extended_api=True, devices=["cpu"])
 

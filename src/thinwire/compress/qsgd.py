@@ -11,7 +11,7 @@ from thinwire.compress.draws import Calls, generator_on
 from thinwire.compress.values import finite_flat
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
-from thinwire.wire.staging import to_host
+from thinwire.wire.staging import to_host, where_float64_works
 
 
 def pack_bits(code: torch.Tensor, bits: int) -> torch.Tensor:
@@ -120,8 +120,8 @@ class QSGD(Codec):
         padded = flat.new_zeros(buckets * self.bucket)
         padded[: flat.numel()] = flat
         rows = padded.view(buckets, self.bucket)
-        norm = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float64)
-        norm = norm.clamp(max=torch.finfo(torch.float32).max).float()
+        norm = torch.linalg.vector_norm(where_float64_works(rows), dim=1, dtype=torch.float64)
+        norm = norm.clamp(max=torch.finfo(torch.float32).max).float().to(rows.device)
         # A bucket of zeros has level 0 everywhere.
         share = rows / torch.where(norm == 0, torch.inf, norm)[:, None]
         drawn = torch.rand(rows.shape, generator=generator, device=generator.device)

@@ -12,7 +12,7 @@ from thinwire.compress.qsgd import pack_bits
 from thinwire.compress.values import finite_flat
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
-from thinwire.wire.staging import to_host
+from thinwire.wire.staging import to_host, where_float64_works
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +54,7 @@ class Sign(Codec):
         if flat.is_meta:
             bits = torch.empty(-(-numel // 8), dtype=torch.uint8, device="meta")
             return Packet((bits, flat.new_empty(1), size), "gradient")
-        scale = flat.abs().sum(dtype=torch.float64) / max(1, numel)
+        scale = where_float64_works(flat).abs().sum(dtype=torch.float64) / max(1, numel)
         if not flat.is_cpu:
             bits = pack_bits((flat < 0).to(torch.uint8), 1)
             return Packet((*to_host(bits, scale.float().view(1)), size), "gradient")

@@ -52,7 +52,7 @@ class Choice(NamedTuple):
     reason: str = ""
 
 
-def own_offer(backend: str) -> Offer:
+def own_offer(backend: str, across_hosts: bool = True) -> Offer:
     """This rank's offer, given the backend as `init_process_group` got it.
 
     Raises:
@@ -66,7 +66,8 @@ def own_offer(backend: str) -> Offer:
         backend=backend,
         setting=setting,
         system=system_name(),
-        device=_device(),
+        # Asking for CUDA bars it in forked processes, so a script on one host's CPUs isn't asked.
+        device=_device() if across_hosts or backend != "gloo" else device_without_backend(),
         device_has_backend=not device_without_backend(),
         nccl=_nccl_version() if "nccl" in backend else "",
         gloo=dist.is_gloo_available(),
@@ -87,11 +88,13 @@ def _device() -> str:
 
 def device_without_backend() -> str:
     """The type of this host's accelerator if torch can't send its tensors, as for "mps"."""
-    device = _device()
-    backend = dist.Backend.default_device_backend_map.get(device, "gloo")
+    built_for = torch.accelerator.current_accelerator()
+    backend = (
+        dist.Backend.default_device_backend_map.get(built_for.type, "gloo") if built_for else ""
+    )
     # torch names gloo for "mps", although gloo refuses such tensors.
     lacking = backend == "gloo" or (backend == "xccl" and not dist.is_xccl_available())
-    return device if lacking else ""
+    return _device() if lacking else ""
 
 
 def _nccl_version() -> str:

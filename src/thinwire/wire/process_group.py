@@ -105,10 +105,10 @@ def agree(
         RendezvousError: on every rank, naming the address that can't be reached, or the interface
             that doesn't exist.
     """
-    offer = own_offer(backend)
+    place = _place_in(store, rank, size)
+    offer = own_offer(backend, across_hosts=place is not None)
     if not any(name in offer.backend for name in _REPLACEABLE):
         return Agreement()
-    place = _place_in(store, rank, size)
     if place is None:  # ranks of one host are alike, so each can decide for all
         choice, speaks = choose([offer]), rank == 0
         place = _place_at("127.0.0.1", 0, rank, size)

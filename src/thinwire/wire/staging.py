@@ -8,6 +8,7 @@ thread that computes with a tensor is also the one that asks for its copy, and w
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable
 from typing import Protocol
@@ -19,6 +20,10 @@ _SMALL, _LARGE, _TOTAL = 1 << 20, 64 << 20, 512 << 20
 than `_LARGE`, and those above `_SMALL` stay within `_TOTAL`. Other copies block, and the driver
 stages them in pieces."""
 
+_BLOCKING = ("mps",)
+"""Devices whose copies block, because no second thread may even ask whether one has arrived. They
+share main memory, so a copy is short."""
+
 _pinned: dict[int, int] = {}
 
 
@@ -29,6 +34,20 @@ class _Waiter(Protocol):
 def on_accelerator(x: torch.Tensor) -> bool:
     """Whether it has data, and these are not in main memory."""
     return not (x.is_cpu or x.is_meta)
+
+
+def where_float64_works(x: torch.Tensor) -> torch.Tensor:
+    """The tensor, or a copy in main memory if its device lacks float64, as Apple's GPUs do."""
+    return x if _has_float64(x.device) else x.cpu()
+
+
+@functools.cache
+def _has_float64(device: torch.device) -> bool:
+    try:
+        torch.zeros(1, dtype=torch.float64, device=device)
+    except (TypeError, RuntimeError):
+        return False
+    return True
 
 
 def host_buffer(like: torch.Tensor) -> torch.Tensor:
@@ -56,13 +75,14 @@ class HostCopy:
     """
 
     def __init__(self, *tensors: torch.Tensor):
+        device = next((x.device for x in tensors if on_accelerator(x)), None)
+        queued = device is not None and device.type not in _BLOCKING
         self._copies = tuple(
-            host_buffer(x).copy_(x.detach(), non_blocking=True) if on_accelerator(x) else x
+            host_buffer(x).copy_(x.detach(), non_blocking=queued) if on_accelerator(x) else x
             for x in tensors
         )
         self._event: torch.Event | None = None
-        device = next((x.device for x in tensors if on_accelerator(x)), None)
-        if device is not None:
+        if queued:
             self._event = torch.Event(device)
             self._event.record(torch.accelerator.current_stream(device))
 
