@@ -181,6 +181,10 @@ register(
     Row("thinwire.loop.sharding.ShardedLoader", "__iter__", "to let the server divide the data"),
 )
 register(
+    "Where a loader's workers are spawned, as on Windows and macOS",
+    Row("torch.utils.data.DataLoader", "_get_iterator", "to load a script's data anyway", "warn"),
+)
+register(
     "In the ranks of a split model",
     Row(_CLIP, "_get_total_norm", "to take the norm over the layers of all ranks"),
     Row("torch.nn.utils", "get_total_norm", "to take the norm over the layers of all ranks"),

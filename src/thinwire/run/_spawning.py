@@ -21,13 +21,7 @@ from typing import Any
 
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
-from thinwire._base.patches import Row, register
 from thinwire._base.patching import patch
-
-register(
-    "Where a loader's workers are spawned, as on Windows and macOS",
-    Row("torch.utils.data.DataLoader", "_get_iterator", "to load a script's data anyway", "warn"),
-)
 
 
 @functools.cache
