@@ -20,7 +20,7 @@ import torch.distributed as dist
 from thinwire._process_groups import HOOKS
 from thinwire.testing.processes import run_processes
 from thinwire.wire import backend_choice, process_group
-from thinwire.wire.store import host_store
+from thinwire.wire.store import NO_WAY, host_store
 
 spec = importlib.util.spec_from_file_location(
     "netns", Path(__file__).parents[2] / "benchmarks" / "netns.py"
@@ -192,6 +192,19 @@ def test_behind_firewalls_the_group_needs_only_the_wires_port_and_without_it_say
         for advice in ("THINWIRE_PORTS", "VPN", "mirrored", "other PC first", "thinwire serve"):
             assert advice in no_port
         assert kept == "^docker"
+
+
+@in_namespaces
+def test_a_host_with_no_way_to_the_first_is_told_what_to_do():
+    script = (
+        "from thinwire.wire import _place, store\n"
+        "store._ADVISE_AFTER = 0.0\n"
+        "store.await_store(_place.Place(rank=1, size=2, master='172.20.0.2', port=29500), 0.0)"
+    )
+    with netns.Lab(1, "100mbit") as lab:
+        _, err = lab.start_on(0, [sys.executable, "-c", script], stderr=PIPE).communicate()
+    assert "rank 1 finds no rendezvous store" in err.decode()
+    assert NO_WAY in err.decode()
 
 
 @in_namespaces

@@ -42,10 +42,9 @@ from thinwire.wire._connections import Contact
 from thinwire.wire._place import Place
 from thinwire.wire.backend_choice import WIRE, Choice, Offer, choose, own_offer, resolved
 from thinwire.wire.rendezvous import Meeting, Share, confer, meet_in
-from thinwire.wire.store import await_store
+from thinwire.wire.store import NO_WAY, await_store
 
 __all__ = [
-    "NO_WAY",
     "Agreement",
     "agree",
     "catch_up",
@@ -57,12 +56,6 @@ __all__ = [
 logger = logging.getLogger("thinwire.wire")
 
 GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
-
-NO_WAY = (
-    "If the hosts can't reach each other at all: put them in one VPN, such as Tailscale or "
-    "WireGuard; under WSL2, set networkingMode=mirrored in .wslconfig; start the run on the other "
-    "PC first; or use `thinwire serve` on a machine that all can reach"
-)
 
 _REPLACEABLE = ("gloo", "nccl", "xccl", WIRE)
 """A script that asks for another backend, such as MPI, has a network of its own."""

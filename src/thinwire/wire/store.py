@@ -16,13 +16,20 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._place import Place, torchrun_endpoint
 
-__all__ = ["await_store", "host_store", "open_store", "reachable_master"]
+__all__ = ["NO_WAY", "await_store", "host_store", "open_store", "reachable_master"]
 
 logger = logging.getLogger("thinwire.wire")
 
 _WARN_AFTER = 10.0
+_ADVISE_AFTER = 15.0
 _TIMEOUT = 60.0
 _AGENT_ANSWERS = 30.0
+
+NO_WAY = (
+    "If the hosts can't reach each other at all: put them in one VPN, such as Tailscale or "
+    "WireGuard; under WSL2, set networkingMode=mirrored in .wslconfig; start the run on the other "
+    "PC first; or use `thinwire serve` on a machine that all can reach"
+)
 
 _NAME_MASTER = (
     "give torchrun an address of the first host that others can reach: by --master-addr or, with "
@@ -181,11 +188,13 @@ def _await_listener(place: Place, master: str, where: str, until: float) -> None
                 f"rank {place.rank} finds no rendezvous store at {where}: is rank 0 running, and "
                 f"is the port open? ({error}){_loopback_hint(place, master)}"
             )
+            # Not at once: usually the first host just hasn't been started yet.
+            advice = f". {NO_WAY}" * (now - began > _ADVISE_AFTER and not names_loopback(master))
             if now > until:
-                raise RendezvousError(text) from error
+                raise RendezvousError(text + advice) from error
             if now > warn_at:
                 warn_at = now + (now - began)
-                logger.warning("%s; retrying for %.0f s", text, until - now)
+                logger.warning("%s; retrying for %.0f s%s", text, until - now, advice)
             time.sleep(pause)
             pause = min(0.5, 1.5 * pause)
 
