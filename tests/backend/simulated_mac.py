@@ -1,9 +1,9 @@
 """The simulated accelerator under the limits of Apple's GPUs, on a system that calls itself macOS.
 
 Like "mps", the device has no backend in torch.distributed or Accelerate. It refuses float64, and
-pinned memory and streams don't exist. torch's MPS code crashes when two threads use it at once, so
-no thread of thinwire's may use this device. Lightning takes it for its MPSAccelerator.
-The process can't read /proc or /sys, and can't fork. Call it only in a process made for the test.
+has no pinned memory, streams or DLPack. torch's MPS code crashes when two threads use it at once,
+so no thread of thinwire's may use this device. Lightning takes it for its MPSAccelerator. The
+process can't read /proc or /sys, and can't fork. Call it only in a process made for the test.
 """
 
 import sys
@@ -14,7 +14,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from thinwire._base.importing import when_imported
-from thinwire.wire import backend_choice, staging
+from thinwire.wire import backend_choice
 
 
 def simulate_mac():
@@ -27,8 +27,10 @@ def simulate_mac():
         lambda storage: str(gpu.device) if storage.device == gpu.device else None,
         lambda storage, tag: gpu.adopt(storage) if tag.startswith(gpu.device.type) else None,
     )
-    torch.accelerator.empty_cache = lambda: None  # which torch.mps has, and this device lacks
-    staging._BLOCKING = (gpu.device.type,)
+    # Accelerate asks torch.mps for these, and torch.accelerator where it doesn't know the device.
+    torch.accelerator.empty_cache = lambda: None
+    torch.accelerator.random.get_rng_state = torch.get_device_module(gpu.device).get_rng_state
+    torch.Tensor.is_mps = property(lambda x: x.device == gpu.device)
     backend_choice.system_name = lambda: "macOS"
     for package in ("lightning.pytorch", "lightning.fabric"):
         when_imported(f"{package}.accelerators.mps", lambda module: _as_mps(module, gpu))

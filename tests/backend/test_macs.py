@@ -62,13 +62,21 @@ def trainer(device):
 def accelerate(device):
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState
+    from accelerate.utils import ProjectConfiguration, clean_state_dict_for_safetensors
 
     AcceleratorState._reset_state(reset_partial_state=True)
-    accelerator = Accelerator(cpu=device.type == "cpu")
+    project = ProjectConfiguration(save_on_each_node=True)
+    accelerator = Accelerator(cpu=device.type == "cpu", project_config=project)
     model = network().to(accelerator.device)
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.05))
     with tw.ddp_hook(model, method="topk", density=0.3):
         train(model, optimizer, accelerator.backward)
+    with tw.ddp_hook(model, method="localsgd", every=5):
+        train(model, optimizer, accelerator.backward)
+        # Accelerate drops all but one of the tensors that share a storage.
+        weights = accelerator.get_state_dict(model)
+        assert len(clean_state_dict_for_safetensors(weights)) == 4
+        accelerator.load_state(accelerator.save_state("state"))
     rows = accelerator.gather(torch.full((1, 2), accelerator.process_index, device=device))
     return [*on_host(model), *rows.flatten().tolist()]
 

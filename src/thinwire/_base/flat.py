@@ -220,7 +220,9 @@ class Flat:
             self._own_grads[index] = None
         elif id(param) in self._recurrent:
             pass
-        elif self._aligns and place.data_ptr() % _ALIGNMENT:
+        elif place.is_mps or (self._aligns and place.data_ptr() % _ALIGNMENT):
+            # MPS can't give a part of the vector a storage of its own, and Accelerate saves only
+            # one of the tensors that share a storage.
             param.data = param.data.clone()  # it may lie in an earlier vector
         else:
             memory = _with_own_storage(self._apart.pop(index).view(-1))
@@ -547,9 +549,7 @@ def _part(vector: torch.Tensor, layer: Layer, param: torch.Tensor) -> torch.Tens
 def _with_own_storage(part: torch.Tensor) -> torch.Tensor:
     """The same memory as a tensor whose storage ends where the tensor does: a slice's storage is
     the whole vector, and that is what torch saves and shares."""
-    # MPS exports the whole vector with an offset. A file would then hold the vector once for each
-    # parameter, where slices of one storage hold it once.
-    if part.is_meta or part.is_mps or not part.numel():
+    if part.is_meta or not part.numel():
         return part
     try:
         own = torch.from_dlpack(part)

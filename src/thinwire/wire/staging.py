@@ -20,10 +20,6 @@ _SMALL, _LARGE, _TOTAL = 1 << 20, 64 << 20, 512 << 20
 than `_LARGE`, and those above `_SMALL` stay within `_TOTAL`. Other copies block, and the driver
 stages them in pieces."""
 
-_BLOCKING = ("mps",)
-"""Devices whose copies block, because no second thread may even ask whether one has arrived. They
-share main memory, so a copy is short."""
-
 _pinned: dict[int, int] = {}
 
 
@@ -76,7 +72,8 @@ class HostCopy:
 
     def __init__(self, *tensors: torch.Tensor):
         device = next((x.device for x in tensors if on_accelerator(x)), None)
-        queued = device is not None and device.type not in _BLOCKING
+        # No second thread may ask Apple's GPU whether a copy has arrived. It shares main memory.
+        queued = device is not None and not any(x.is_mps for x in tensors)
         self._copies = tuple(
             host_buffer(x).copy_(x.detach(), non_blocking=queued) if on_accelerator(x) else x
             for x in tensors
