@@ -23,7 +23,7 @@ from thinwire.cli.everyday import (
 )
 from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
-from thinwire.serve.address import DEFAULT_PORT, Address
+from thinwire.serve.address import DEFAULT_PORT, Address, parse_host
 
 
 def run(
@@ -225,7 +225,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         processes=given["processes"] or None,
         send=None if given["no_send"] else given["send"],
         listen=Address.parse(given["listen"]) if given["listen"] else None,
-        addresses=given["address"],
+        addresses=[parse_host(text) for text in given["address"]],
         interface=given["interface"] or None,
         silence=given["silence"],
     )

@@ -14,7 +14,7 @@ from typer.core import TyperCommand
 from thinwire.cli._arguments import refuse_others
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
 from thinwire.errors import InputError, nearest
-from thinwire.serve.address import DEFAULT_PORT, Address, parse_addresses
+from thinwire.serve.address import DEFAULT_PORT, Address, parse_addresses, parse_host
 from thinwire.serve.invitation import Invitation, Kind, is_invitation
 from thinwire.units import parse_size
 
@@ -22,7 +22,7 @@ __all__ = ["add_to"]
 
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
-_BEFORE_SCRIPT = ("yes", "processes", "send", "no_send")
+_BEFORE_SCRIPT = ("yes", "processes", "send", "no_send", "address")
 """Options that are the verb's only before the script, since a script may have the same."""
 _FOR_RUNS = ("address", "script", "yes", "name", "processes")
 _GIVEN = ParameterSource.COMMANDLINE
@@ -165,10 +165,30 @@ def serve(
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="The address to listen on. 0.0.0.0 admits other machines. "
+            help="The address to listen on. 0.0.0.0 admits other machines. With this option, "
+            "the server prints an invitation for them. "
             f"Default: 127.0.0.1:{DEFAULT_PORT}.",
         ),
     ] = None,
+    address: Annotated[
+        list[str],
+        typer.Option(
+            metavar="HOST",
+            help="The address or name for the invitation, such as a router's that forwards the "
+            "port. Default: this machine's addresses.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    send: Annotated[
+        list[str],
+        typer.Option(
+            metavar="PATH",
+            help="Also send this file, folder or pattern to invited workers. May be repeated.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    no_send: Annotated[
+        bool,
+        typer.Option("--no-send", help="Send no files. Each worker names its own script."),
+    ] = False,
     keys: Annotated[
         Path | None,
         typer.Option(
@@ -218,6 +238,8 @@ def serve(
 
         thinwire serve --method auto --out runs/lab train.py --learning_rate 1e-4
 
+        thinwire serve --listen 0.0.0.0 --method auto --out runs/lab train.py
+
         thinwire serve --task digits --out runs/lab
 
     The server prints the `thinwire join` command for the workers. Together the workers do the
@@ -243,9 +265,23 @@ def serve(
         timeout=timeout,
         wait_for=wait_for,
     )
+    invites, files = listen is not None and launch.can_invite(settings), None
+    if (address or send or no_send) and not invites:
+        raise InputError(
+            "--address, --send and --no-send are for the invitation, which a server with --listen "
+            "prints, unless it has shards or runs under torchrun"
+        )
+    if (send or no_send) and not script:
+        raise InputError("--send and --no-send are for scripts; a task's files are never sent")
+    if send and no_send:
+        raise InputError("--send has no effect with --no-send")
+    if invites and script:
+        from thinwire.hosts.served import Handout
+
+        files = Handout(script, None if no_send else send, out)
     request = launch.Serving(
         script=script or (), settings=settings, page=shown, data=data, out=out, keys=keys,
-        device=device,
+        device=device, invites=invites, addresses=list(map(parse_host, address)), files=files,
     )  # fmt: skip
     if script:
         launch.serve_script(request, method, given_settings(set_, config), steps)
@@ -359,12 +395,27 @@ def join(
         raise InputError(
             f"{address} is not an address; the form is: thinwire join ADDRESS [SCRIPT]"
         )
-    _check_script(context, script)
-    addresses = parse_addresses(address)
+    if processes is not None:
+        raise InputError(
+            "--processes is for run --hosts; for a server, start one join on each card"
+        )
+    if yes and invitation is None:
+        raise InputError("--yes has no effect without an invitation, since no code is sent")
+    if keys is not None and invitation is not None:
+        raise InputError("--keys has no effect with an invitation, which holds its own")
+    if invitation is None:
+        addresses = parse_addresses(address)
+    else:
+        addresses = (Address(invitation.addresses[0], invitation.port),)
     try:
         size = parse_size(hold)
     except InputError as error:
         raise InputError(f"--hold: {error}") from None
+    if invitation is not None and invitation.kind is Kind.SERVED_SCRIPT and not script:
+        from thinwire.hosts.served import fetch_served
+
+        script = fetch_served(invitation, name, yes, patience)
+    _check_script(context, script)
     from thinwire.serve import launch
     from thinwire.serve.client import ClientSettings
 
@@ -379,6 +430,6 @@ def join(
         hold=size,
     )
     if script:
-        launch.join_script(script, settings, keys, device)
+        launch.join_script(script, settings, invitation or keys, device)
     else:
-        launch.join(settings, keys, device)
+        launch.join(settings, invitation or keys, device)

@@ -8,10 +8,8 @@ import hashlib
 import json
 import os
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from importlib import metadata
 from pathlib import Path
 
 import yaml
@@ -21,7 +19,8 @@ from thinwire.errors import InputError
 from thinwire.hosts._imports import Imports
 from thinwire.hosts._messages import File, Package
 from thinwire.hosts._packages import packages_of
-from thinwire.hosts._selection import Selection
+from thinwire.hosts._selection import Selection, is_written_by_training
+from thinwire.run.program import Program
 
 _OUTPUT = re.compile(
     r"(.*_)?(out|output|dirpath|(out|output|save|log)_?(path|file)"
@@ -40,6 +39,7 @@ class Bundle:
 
     Args:
         command: the program and its arguments, as the joiner is to give them.
+        options: the options of `thinwire run` that the joiner's ranks get.
         files: what is sent.
         sources: for each file its path here, or its bytes if paths in it were rewritten.
         packages: what the program imports.
@@ -47,6 +47,7 @@ class Bundle:
     """
 
     command: list[str]
+    options: list[str] = field(default_factory=list)
     files: list[File] = field(default_factory=list)
     sources: list[Path | bytes] = field(default_factory=list)
     packages: list[Package] = field(default_factory=list)
@@ -54,7 +55,12 @@ class Bundle:
 
 
 def make_bundle(
-    command: Sequence[str], send: Sequence[str] = (), out: Path | None = None, *, files: bool = True
+    command: Sequence[str],
+    send: Sequence[str] = (),
+    out: Path | None = None,
+    *,
+    options: Sequence[str] = (),
+    files: bool = True,
 ) -> Bundle:
     """Find what a command needs in and around the working folder.
 
@@ -62,6 +68,7 @@ def make_bundle(
         command: a script, `-m` and a module, or a tool's name; then its arguments.
         send: further files, folders or patterns.
         out: the folder of thinwire's own record.
+        options: for the joiner's `thinwire run`. A method among them may be a local module.
         files: False to find the packages only.
 
     Raises:
@@ -70,7 +77,7 @@ def make_bundle(
     """
     try:
         collector = _Collector(Selection(Path.cwd()), files)
-        return collector.collect(command, send, out)
+        return collector.collect(command, options, send, out)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
@@ -83,13 +90,17 @@ class _Collector:
         self._inputs: dict[Path, None] = {}
         self._settings: dict[Path, bytes | None] = {}
 
-    def collect(self, command: Sequence[str], send: Sequence[str], out: Path | None) -> Bundle:
+    def collect(
+        self, command: Sequence[str], options: Sequence[str], send: Sequence[str], out: Path | None
+    ) -> Bundle:
         selection = self._selection
-        selection.add_output(selection.absolute(out or "runs"))
+        if out is not None:
+            selection.add_output(selection.absolute(out))
         program = self._program(command)
         rewritten = [*program, *self._arguments(command[len(program) :])]
+        options = [self._method(word) if ":" in word else word for word in options]
         if not self._with_files:
-            return Bundle(command=[], packages=packages_of(self._imports.modules))
+            return Bundle(command=[], options=options, packages=packages_of(self._imports.modules))
         demanded = {path: f"--send {text}" for text in send for path in self._demanded(text)}
         if (script := selection.absolute(command[0])) in self._imports.files:
             demanded[script] = command[0]
@@ -105,6 +116,7 @@ class _Collector:
         sources = [self._settings.get(selection.files[n]) or selection.files[n] for n in names]
         return Bundle(
             command=rewritten,
+            options=options,
             files=list(map(_described, names, sources)),
             sources=sources,
             packages=packages_of(self._imports.modules),
@@ -117,21 +129,28 @@ class _Collector:
             if not self._imports.read_module(command[1], self._roots):
                 self._imports.modules[command[1].partition(".")[0]] = True
             return list(command[:2])
+        if tool := Program.of(command).tool:
+            self._imports.modules[tool.module.partition(".")[0]] = True
+            return [tool.name]
         script = self._selection.absolute(command[0])
-        tool = script.name.removesuffix(".exe")
-        if not script.is_file() or script.is_relative_to(sys.prefix):
-            for entry in metadata.entry_points(group="console_scripts", name=tool):
-                self._imports.modules[entry.module.partition(".")[0]] = True
-                return [tool]
         # Scripts put the folders above them on sys.path by hand, or rely on PYTHONPATH.
         above = [folder for folder in script.parents if folder.is_relative_to(self._root)]
         self._roots = list(dict.fromkeys([script.parent, *above, self._root]))
         self._imports.read(script, self._roots)
         return [self._selection.name_of(script)]
 
+    def _method(self, text: str) -> str:
+        """Note the user's own method, as in mine:Method or mine.py:Method:every=2."""
+        if file := re.match(r"(.+\.py)(:.*)", text):
+            return self._value("", file[1]) + file[2]
+        named = re.match(r"([\w.]+):\w+(:|$)", text)
+        if named and not self._imports.read_module(named[1], [self._root]):
+            self._imports.modules[named[1].partition(".")[0]] = True
+        return text
+
     def _demanded(self, text: str) -> list[Path]:
         path = self._selection.absolute(text)
-        if paths := [path] if os.path.lexists(path) else _matches(path):
+        if paths := [path] if os.path.lexists(path) else self._matches(path):
             return paths
         raise InputError(f"--send {text}: there is no such file or folder in {self._root}")
 
@@ -165,7 +184,7 @@ class _Collector:
             return (
                 self._translated(text, path) if not os.path.exists(path) or _is_data(path) else text
             )
-        if paths := [path] if _is_data(path) else _matches(path):
+        if paths := [path] if _is_data(path) else self._matches(path):
             self._take(paths)
             return self._translated(text, path)
         if beside is not None and _is_data(neighbour := selection.absolute(text, beside)):
@@ -174,9 +193,24 @@ class _Collector:
             return ",".join(self._value(key, part, beside) for part in text.split(","))
         elif re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text):  # a class, as in Lightning's class_path
             self._imports.read_module(text.replace(":", "."), self._roots, required=False)
-        elif _could_be_made(path):
+        elif re.match(r"(~|\.\.|\w:)?[/\\]", text) and _could_be_made(path):
             return self._translated(text, path)
         return text
+
+    def _matches(self, pattern: Path) -> list[Path]:
+        """The files of a pattern such as data/*.json."""
+        fixed = next(
+            path for path in (pattern, *pattern.parents) if not re.search("[*?]", str(path))
+        )
+        rest = pattern.relative_to(fixed)
+        if fixed == pattern or not os.path.isdir(fixed):
+            return []
+        if fixed == self._root and not re.search(r"\w", str(rest)):  # a setting's "all"
+            return []
+        if len(rest.parts) > 1 and self._selection.why_not(fixed):  # as long as a disk is large
+            return []
+        names = glob.glob(str(rest), root_dir=fixed, recursive=True)
+        return [fixed / name for name in sorted(names) if _is_data(fixed / name)]
 
     def _take(self, paths: Sequence[Path]) -> None:
         for path in paths:
@@ -186,7 +220,11 @@ class _Collector:
 
     def _translated(self, text: str, path: Path) -> str:
         """A relative path that stays inside the working folder is the same on every system."""
-        if not re.search(r"^[/~]|^\w:|\.\.", text) and (os.sep == "/" or os.sep not in text):
+        is_portable = not re.search(r"^[/~]|^\w:|\.\.", text) and (
+            os.sep == "/" or os.sep not in text
+        )
+        # A bare "/" or "~" may be a separator, and is never sent if it is a folder.
+        if is_portable or not re.search(r"\w", text):
             return text
         return self._selection.name_of(path) + "/" * text.endswith(("/", os.sep))
 
@@ -228,6 +266,7 @@ class _Collector:
             and _is_data(path := selection.absolute(text))
             and path not in sent
             and not selection.why_not(path)
+            and not is_written_by_training(path)
         ]
         if mentioned:
             remarks.append(
@@ -252,14 +291,6 @@ def _could_be_made(path: Path) -> bool:
     """Whether it may be a path that the run writes, and not a text such as "/v1/chat"."""
     known = any(os.path.isdir(folder) for folder in path.parents[:-1])
     return known and not os.path.lexists(path)
-
-
-def _matches(pattern: Path) -> list[Path]:
-    """The files of a pattern such as data/*.json. A bare * is more often a setting's "all"."""
-    if not re.search(r"[*?].*\w|\w.*[*?]", pattern.name) and "*" not in str(pattern.parent):
-        return []
-    names = sorted(glob.glob(str(pattern).replace("[", "[[]"), recursive=True))
-    return [path for path in map(Path, names) if _is_data(path)]
 
 
 def _scalars(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.ScalarNode]]:

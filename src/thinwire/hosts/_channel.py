@@ -23,6 +23,9 @@ M = TypeVar("M", bound=Message)
 MAX_MESSAGE = 64 << 20
 PIECE = 1 << 18
 
+PATIENCE = 90.0
+"""Seconds of silence that end a transfer of files."""
+
 _TURN = 0.2
 """The longest single wait, so that Ctrl-C is noticed on Windows."""
 

@@ -62,11 +62,13 @@ class Offer(_Message, kw_only=True, frozen=True):
         host: the first host's name.
         project: a name for the joiner's folder, which is the same at each run of this project.
         command: the program and its arguments, with paths inside that folder.
+        options: the options of `thinwire run` that all ranks get.
     """
 
     host: _Line
     project: _Line
     command: list[str]
+    options: list[str]
     files: list[File]
     packages: list[Package]
 
@@ -79,9 +81,10 @@ class Wanted(_Message, kw_only=True, frozen=True):
 
 
 class Ready(_Message, kw_only=True, frozen=True):
-    """The joiner has the files, and will start so many ranks."""
+    """The joiner has the files, and will start so many ranks. Hosts of one machine share cores."""
 
     processes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PROCESSES)]
+    machine: _Line
 
 
 class Start(_Message, kw_only=True, frozen=True):
@@ -91,14 +94,14 @@ class Start(_Message, kw_only=True, frozen=True):
         host: the position of the receiver in `names` and `processes`.
         names: all hosts' names, each different.
         processes: each host's number of ranks.
-        options: the options of `thinwire run` that all ranks get.
+        machines: each host's `Ready.machine`.
         silence: the seconds of silence after which the run ends.
     """
 
     host: _Count
     names: list[str]
     processes: list[int]
-    options: list[str]
+    machines: list[str]
     silence: float
 
 

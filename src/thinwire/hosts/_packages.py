@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import re
 import sys
@@ -27,6 +28,10 @@ _LOADED_BY = {
 """Libraries that load others only when they train, so that no script names those."""
 
 
+_owners = functools.cache(metadata.packages_distributions)
+"""Takes a second, so it is asked only for a module that is not named as its distribution."""
+
+
 def packages_of(modules: Mapping[str, bool]) -> list[Package]:
     """The installed distributions that bring these top-level modules, and torch.
 
@@ -35,13 +40,13 @@ def packages_of(modules: Mapping[str, bool]) -> list[Package]:
     """
     implied = {other: False for name in modules for other in _LOADED_BY.get(name, ())}
     wanted = {**implied, **modules, "torch": True}
-    owners = metadata.packages_distributions()
     packages: dict[str, Package] = {}
     for module, required in sorted(wanted.items(), key=lambda pair: (pair[1], pair[0])):
         if module in sys.stdlib_module_names or module == "thinwire":
             continue
-        # An editable install lists no modules, and is mostly named as its module.
-        name = next(iter(owners.get(module, ())), module)
+        if not _is_importable(module):
+            continue
+        name = module if _version(module) else next(iter(_owners().get(module, ())), module)
         if version := _version(name):
             packages[name] = Package(name, version, module, required)
     return sorted(filter(_is_plain, packages.values()), key=lambda package: package.name.lower())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import importlib.util
 import os
 import re
@@ -22,6 +24,16 @@ from thinwire.hosts._tunnel import LOOPBACK
 from thinwire.run.failure import ERROR_FILE, read_failure
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
+RANK = (sys.executable, "-m", "thinwire", "run")
+
+DEFAULTS = {
+    "PYTHONUNBUFFERED": "1",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+    # The store warns whenever reverse DNS fails, and prints a C++ trace when the first host leaves.
+    "TORCH_CPP_LOG_LEVEL": "ERROR",
+}
+"""The ranks' variables, unless the user has set them."""
+
 _LAST_WORDS = 3.0
 """Seconds that a rank which has failed gets to print its error."""
 
@@ -36,23 +48,34 @@ def check_processes(asked: int | None) -> None:
 
 def count_processes(asked: int | None) -> int:
     """As many as were asked for, or else one for each card, or one without any."""
-    if asked or not _torch_has_cards():
+    if asked or not _may_have_cards():
         return asked or 1
     # In a process of its own: the launcher would otherwise hold torch's memory for the whole run.
     answer = subprocess.run(
-        [sys.executable, "-P", "-c", _COUNT_CARDS], capture_output=True, text=True, check=False
+        [sys.executable, "-P", "-c", _COUNT_CARDS],
+        capture_output=True,
+        encoding="utf-8",
+        errors="replace",
+        check=False,
     ).stdout.split()
     return min(MAX_PROCESSES, int(answer[-1]) or 1) if answer and answer[-1].isdecimal() else 1
 
 
-def _torch_has_cards() -> bool:
-    """False for a build for the processor alone, as its file version.py shows."""
+def _may_have_cards() -> bool:
+    """False for a torch that is built for the processor alone, or for CUDA without its driver."""
     spec = importlib.util.find_spec("torch")
     try:
         text = Path(spec.origin or "").with_name("version.py").read_text("utf-8") if spec else ""
     except OSError:
         return True
-    return bool(re.search(r"^(cuda|hip|xpu)\b.*= *['\"]", text, re.M))
+    builds = re.findall(r"^(cuda|hip|xpu)\b.*= *['\"]", text, re.M)
+    if builds != ["cuda"]:
+        return bool(builds)
+    for driver in ("libcuda.so.1", "nvcuda.dll"):
+        with contextlib.suppress(OSError):
+            ctypes.CDLL(driver)
+            return os.environ.get("CUDA_VISIBLE_DEVICES") != ""
+    return False
 
 
 def lasting(silence: float) -> float:
@@ -70,13 +93,14 @@ class Placement:
 
     Args:
         start: the hosts of the run, and which of them this one is.
-        command: the program and its arguments, after any options for this host alone.
+        command: the program and its arguments, after the options of `thinwire run`.
         folder: where the ranks run.
         keys: the invitation's secret.
         store_port: the port of loopback that leads to torch's store.
         address: this host's address on the way to the others, or an interface that the user named.
         ports: where the ranks listen; None leaves that to the system.
         first_address: the address at which a joiner has reached the first host.
+        listen: where the ranks listen in place of `address`, if joiners come by several networks.
     """
 
     start: Start
@@ -87,15 +111,17 @@ class Placement:
     address: str
     ports: range | None
     first_address: str = ""
+    listen: str = ""
 
     def variables(self, local_rank: int) -> dict[str, str]:
         """The whole environment of a rank."""
         start, run = self.start, self.keys.sign("run")[:16]
         processes, size = start.processes[start.host], sum(start.processes)
         rank = sum(start.processes[: start.host]) + local_rank
-        defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": 1, "PYTHONUNBUFFERED": 1}
-        if processes > 1:
-            defaults["OMP_NUM_THREADS"] = max(1, num_cores() // processes)
+        defaults, hosts = dict(DEFAULTS), zip(start.machines, start.processes, strict=True)
+        sharing = sum(count for machine, count in hosts if machine == start.machines[start.host])
+        if sharing > 1:
+            defaults["OMP_NUM_THREADS"] = str(max(1, num_cores() // sharing))
         own = {
             "RANK": rank,
             "LOCAL_RANK": local_rank,
@@ -118,6 +144,7 @@ class Placement:
             "THINWIRE_HOST_NAME": start.names[start.host],
             "THINWIRE_INTERFACE": self.address,
             "THINWIRE_FIRST_ADDRESS": self.first_address,
+            "THINWIRE_LISTEN": self.listen,
             "THINWIRE_PORTS": f"{self.ports[0]}-{self.ports[-1]}" if self.ports else "",
             "THINWIRE_SILENCE": lasting(start.silence),
         }
@@ -135,7 +162,7 @@ class Ranks:
     def __enter__(self) -> Self:
         placement, start = self._placement, self._placement.start
         self._errors = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
-        command = [sys.executable, "-m", "thinwire", "run", *start.options, *placement.command]
+        command = [*RANK, *placement.command]
         try:
             for index in range(start.processes[start.host]):
                 variables = placement.variables(index) | {ERROR_FILE: str(self._error_file(index))}

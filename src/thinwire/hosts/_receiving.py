@@ -51,7 +51,7 @@ def fetch(
         say: prints a line.
 
     Returns:
-        The folder to run in, and the program with its arguments.
+        The folder to run in, and the words after `thinwire run`: options, program and arguments.
 
     Raises:
         InputError: a package is missing, a name is unsafe, a file can't be written, or the user
@@ -64,12 +64,17 @@ def fetch(
     first = channel.peer = host_name(offer.host)
     if warning := compare_packages(offer.packages, first, name, strict=not script):
         say(warning)
+    if not re.fullmatch(
+        r"(--method\0[^\0]+\0)?(--[a-z]+\0)*", "".join(f"{o}\0" for o in offer.options)
+    ):
+        raise InputError(f"{first} gives options that no run has: {offer.options!r}")
     if script:
         channel.send(Wanted(files=[], warning=warning))
-        return Path.cwd(), list(script)
+        return Path.cwd(), [*offer.options, *script]
     _check_offer(offer, first)
     folder = _Folder(Path.cwd() / f"thinwire-{offer.project}")
-    command = printable(command_line(offer.command), lines=False)
+    words = [*offer.options, *offer.command]
+    command = printable(command_line(words), lines=False)
     if offer.files:
         say("\n".join([f"{first} sends {total(offer.files)}:", *listing(offer.files)]))
     say(f"This machine will run {first}'s code with your rights, in {folder.path}:\n  {command}")
@@ -84,7 +89,7 @@ def fetch(
         raise InputError(f"{name} can't write {where}: {error.strerror}") from None
     if present := len(offer.files) - len(lacking):
         say(f"{present:,} of {len(offer.files):,} files were already here")
-    return folder.path, offer.command
+    return folder.path, words
 
 
 def _check_offer(offer: Offer, first: str) -> None:

@@ -121,7 +121,10 @@ class Selection:
         for child in sorted(path.iterdir()):
             if child.name in _GENERATED:
                 continue
-            if reason := self.why_not(child, bounds):
+            # Another run's folder may hold a server's keys.
+            is_run = (child / "record.jsonl").is_file()
+            is_run |= bool(re.fullmatch(r"checkpoint-\d+", child.name))
+            if reason := self.why_not(child, bounds) or "an earlier run's output" * is_run:
                 self.left_out[child] = reason
             else:
                 yield from self._walk(child, bounds, (*above, real))
@@ -133,6 +136,12 @@ class Selection:
                 f"{format_size(MAX_BYTES)}. Copy the files to each machine by other means, give "
                 "--no-send here, and name the script there: thinwire join INVITATION SCRIPT ARGS"
             )
+
+
+def is_written_by_training(folder: Path) -> bool:
+    """Whether a folder looks like the output of a Trainer, of Lightning or of thinwire."""
+    marks = ("training_args.bin", "checkpoint-*", "*.ckpt", "lightning_logs", "record.jsonl")
+    return folder.is_dir() and any(any(folder.glob(mark)) for mark in marks)
 
 
 def _is_hidden(path: Path, root: Path) -> bool:

@@ -27,9 +27,9 @@ def host_name(given: str | None = None) -> str:
     return printable(name, lines=False).strip()[:40] or "host"
 
 
-def announcement(bundle: Bundle) -> list[str]:
+def announcement(bundle: Bundle, who: str) -> list[str]:
     """The lines that tell the first host's user what leaves this machine."""
-    head = f"each machine that joins gets {total(bundle.files)}:"
+    head = f"{who} gets {total(bundle.files)}:"
     return [*([head, *listing(bundle.files)] if bundle.files else []), *bundle.remarks]
 
 
@@ -68,7 +68,14 @@ def hand_out(
         )
     command = [] if hello.has_script else bundle.command
     channel.send(
-        Offer(host=own, project=_project(), command=command, files=files, packages=bundle.packages)
+        Offer(
+            host=own,
+            project=_project(),
+            command=command,
+            options=bundle.options,
+            files=files,
+            packages=bundle.packages,
+        )
     )
     wanted = channel.receive(Wanted, ANSWER)
     if wanted.warning:

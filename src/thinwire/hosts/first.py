@@ -12,13 +12,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from thinwire.errors import InputError
+from thinwire._base.system.sockets import FIREWALL_NOTE, keep_alive
 from thinwire.hosts._bundle import Bundle, make_bundle
-from thinwire.hosts._channel import Channel, EndedError
+from thinwire.hosts._channel import PATIENCE, Channel, EndedError
 from thinwire.hosts._listing import counted
 from thinwire.hosts._messages import Note, Ready, Start
 from thinwire.hosts._ports import describe_ports, open_listener, rank_ports
-from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes
+from thinwire.hosts._ranks import (
+    DEFAULTS,
+    Placement,
+    Ranks,
+    check_processes,
+    count_processes,
+    lasting,
+)
 from thinwire.hosts._sending import ANSWER, announcement, greet, hand_out, host_name
 from thinwire.hosts._tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._watch import TRUST, Watch, describe_start, say, telling
@@ -27,7 +34,7 @@ from thinwire.serve.address import Address
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Inviter, Purpose
 from thinwire.serve.listener import Listener
-from thinwire.wire._address import choose_address, is_loopback
+from thinwire.wire._address import choose_address, host_id, is_loopback
 from thinwire.wire.keys import Keys, make_keys
 
 _PROVING = 20.0
@@ -76,52 +83,53 @@ def host_run(request: Hosting) -> None:
     """
     Program.of(request.command).check()
     check_processes(request.processes)
-    addresses = [_bare_host(address) for address in request.addresses]
+    options = [*(["--method", request.method] if request.method else []), *request.options]
     bundle = Bundle(command=[])
     if request.hosts > 1:
         sends = request.send is not None
-        bundle = make_bundle(request.command, request.send or (), request.out, files=sends)
+        bundle = make_bundle(
+            request.command, request.send or (), request.out, options=options, files=sends
+        )
     processes, keys, name = count_processes(request.processes), make_keys(), host_name()
     interface = request.interface or os.environ.get("THINWIRE_INTERFACE")
     only = choose_address(interface, "0.0.0.0") if interface else None
     with contextlib.ExitStack() as stack:
-        listener = open_listener(request.listen, only if request.hosts > 1 else "127.0.0.1")
+        listen = request.listen if request.hosts > 1 else Address("127.0.0.1", 0)
+        listener = open_listener(listen, only)
         stack.callback(listener.close)
         lobby = _Lobby(request, bundle, name, keys, listener)
         stack.callback(lobby.close)
-        ports = rank_ports(listener.address.port, processes, chosen=request.listen)
+        ports = rank_ports(listener.address.port, processes, chosen=listen)
         with telling(lobby.channels, name):
             if request.hosts > 1:
-                invitation = Invitation.to(listener.address, keys, addresses)
+                invitation = Invitation.to(listener.address, keys, request.addresses)
                 say("\n".join(_directions(request, bundle, invitation, ports)))
                 listener.start(lobby.admit)
             store = _open_store(request.method)  # imports torch, while the invitation travels
             lobby.store_port = store.port
-            start = lobby.gather(processes)
+            start = lobby.gather(Ready(processes=processes, machine=host_id()))
             channels = lobby.channels()
             placement = Placement(
                 start=start,
-                command=[*(["--out", str(request.out)] if request.out else []), *request.command],
+                command=[
+                    *options,
+                    *(["--out", str(request.out)] if request.out else []),
+                    *request.command,
+                ],
                 folder=Path.cwd(),
                 keys=keys,
                 store_port=store.port,
                 address=only or _own_address(channels),
                 ports=ports,
+                listen=listener.address.host * (len({c.local_address for c in channels}) > 1),
             )
             ranks = stack.enter_context(Ranks(placement))
             Watch(ranks, channels, True, request.silence, say).run()
 
 
-def _bare_host(text: str) -> str:
-    if (address := Address.parse(text, default_port=0)).port:
-        raise InputError(
-            f"--address {text}: give no port. Forward the same ports that this machine listens at, "
-            "which --listen chooses"
-        )
-    return address.host
-
-
 def _open_store(method: str | None) -> Any:
+    for name, value in DEFAULTS.items():
+        os.environ.setdefault(name, value)
     from thinwire.wire.store import host_store
 
     if method is not None:
@@ -142,8 +150,9 @@ def _directions(
 ) -> list[str]:
     others = counted(request.hosts - 1, "more machine")
     return [
-        *announcement(bundle),
+        *announcement(bundle, "each machine that joins"),
         describe_ports(invitation, ports),
+        *([FIREWALL_NOTE] if FIREWALL_NOTE else []),
         TRUST,
         f"waiting for {others}. On {'it' if request.hosts == 2 else 'each'}, run:",
         f"  thinwire join {invitation}{' SCRIPT ARGS' * (request.send is None)}",
@@ -158,7 +167,7 @@ class _Lobby:
         self._inviter, self._listener = Inviter(keys), listener
         self._lock = threading.Lock()
         self._places: list[Channel] = []
-        self._ready: dict[Channel, int] = {}
+        self._ready: dict[Channel, Ready] = {}
         self._closed = threading.Event()
         self._started = False
         self.store_port = 0
@@ -181,7 +190,7 @@ class _Lobby:
         self._listener.trust()
         encrypted, purpose = accepted
         if purpose == Purpose.FILES:
-            self._welcome(Channel(encrypted, "a machine", self._request.silence))
+            self._welcome(Channel(encrypted, "a machine", PATIENCE))
             return
         with encrypted:
             if purpose == Purpose.STORE and self._started:
@@ -191,12 +200,13 @@ class _Lobby:
                 channels[host - 1].heard = time.monotonic()
 
     def _welcome(self, channel: Channel) -> None:
+        keep_alive(channel.socket, lasting(self._request.silence))
         try:
             hello = greet(channel, self._name)
             self._reserve(channel)
             say(f"{channel.peer} has connected")
             hand_out(channel, hello, self._bundle, self._name, say)
-            processes = channel.receive(Ready, ANSWER).processes
+            ready = channel.receive(Ready, ANSWER)
         except EndedError as error:
             self._release(channel)
             if not self._closed.is_set():
@@ -205,7 +215,7 @@ class _Lobby:
             channel.close(linger=2.0)
             return
         with self._lock:
-            self._ready[channel] = processes
+            self._ready[channel] = ready
         self._closed.wait()  # the listener closes the connection when this thread ends
 
     def _reserve(self, channel: Channel) -> None:
@@ -224,7 +234,7 @@ class _Lobby:
             if channel in self._places:
                 self._places.remove(channel)
 
-    def gather(self, processes: int) -> Start:
+    def gather(self, own: Ready) -> Start:
         """Wait until all joiners are ready, and start them. Returns the first host's own place."""
         known: list[Channel] = []
         remind_at = time.monotonic() + _REMIND_AFTER
@@ -245,7 +255,7 @@ class _Lobby:
                     "Docker, start the run on the other one and join from here"
                 )
             time.sleep(0.05)
-        return self._start(channels, processes)
+        return self._start(channels, own)
 
     def _stays(self, channel: Channel) -> bool:
         try:
@@ -257,17 +267,17 @@ class _Lobby:
             return False
         return True
 
-    def _start(self, channels: list[Channel], processes: int) -> Start:
+    def _start(self, channels: list[Channel], own: Ready) -> Start:
         request, self._started = self._request, True
         starts = [
             Start(
                 host=host,
                 names=[self._name, *(channel.peer for channel in channels)],
-                processes=[processes, *(self._ready[channel] for channel in channels)],
-                options=[
-                    *(["--method", request.method] if request.method else []),
-                    *request.options,
+                processes=[
+                    own.processes,
+                    *(self._ready[channel].processes for channel in channels),
                 ],
+                machines=[own.machine, *(self._ready[channel].machine for channel in channels)],
                 silence=request.silence,
             )
             for host in range(request.hosts)

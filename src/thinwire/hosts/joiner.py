@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import RendezvousError
-from thinwire.hosts._channel import Channel
+from thinwire.hosts._channel import PATIENCE, Channel
 from thinwire.hosts._messages import Note, Ready, Start
 from thinwire.hosts._ports import open_listener, rank_ports, span
-from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes
+from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes, lasting
 from thinwire.hosts._receiving import fetch
 from thinwire.hosts._sending import host_name
 from thinwire.hosts._tunnel import open_tunnel
@@ -22,11 +23,9 @@ from thinwire.hosts._watch import TRUST, Watch, describe_start, say, telling
 from thinwire.run.program import Program
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose, WrongHostError, call, find_host
+from thinwire.wire._address import host_id
 
 _CONNECTING = 10.0
-_PATIENCE = 90.0
-"""Seconds of silence that end the transfer of the files."""
-
 _PROBE_AFTER = 3.0
 
 
@@ -67,10 +66,12 @@ def join_run(request: Joining) -> None:
         with telling(lambda: [channel], name):
             say(TRUST)
             folder, command = fetch(channel, name, request.script, request.yes, say)
-            channel.send(Ready(processes=(processes := count_processes(request.processes))))
+            processes = count_processes(request.processes)
+            channel.send(Ready(processes=processes, machine=host_id()))
             start = _await_start(channel)
         with telling(lambda: [channel], start.names[start.host]):
             say(describe_start(start))
+            keep_alive(channel.socket, lasting(start.silence))
             tunnel = open_tunnel(partial(call, invitation, address, Purpose.STORE, start.silence))
             # In a thread: on a link that is down, the tunnel may still be calling.
             stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
@@ -109,7 +110,8 @@ def connect(invitation: Invitation) -> tuple[Channel, str]:
             "machine and join from that one, or turn on WSL's mirrored networking. Machines in "
             "different networks need a VPN"
         ) from None
-    return Channel(sock, "the first host", _PATIENCE), address
+    keep_alive(sock, lasting(PATIENCE))
+    return Channel(sock, "the first host", PATIENCE), address
 
 
 def _await_start(channel: Channel) -> Start:

@@ -41,6 +41,16 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+def parse_host(text: str) -> str:
+    """The value of `--address`: a name or an address, without a port."""
+    if (address := Address.parse(text, default_port=0)).port:
+        raise InputError(
+            f"--address {text}: give no port. Forward the same ports that this machine listens at, "
+            "which --listen chooses"
+        )
+    return address.host
+
+
 def parse_addresses(text: str) -> tuple[Address, ...]:
     """The addresses of a server's shards, separated by commas."""
     addresses = tuple(Address.parse(part) for part in text.split(","))

@@ -30,6 +30,7 @@ from thinwire.serve.frozen import (
     shape_difference,
     why_not_sent,
 )
+from thinwire.serve.invitation import Invitation
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
 from thinwire.serve.link import Dialer, Link, RunOver
 from thinwire.serve.protocol import (
@@ -102,7 +103,7 @@ class Client:
     def __init__(
         self,
         settings: ClientSettings,
-        keys: Keys,
+        keys: Keys | Invitation,
         say: Callable[[str], None],
         build: Callable[[Offer], AbstractSetup] | None = None,
     ):

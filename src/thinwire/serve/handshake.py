@@ -9,6 +9,8 @@ import time
 
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Connection
+from thinwire.serve.invitation import Invitation
+from thinwire.serve.invited import GREETING, Inviter, Purpose, WrongHostError, find_host
 from thinwire.serve.protocol import Challenge, Offer, Proof, ProtocolError, RefusedError
 from thinwire.wire.handshake import answer_proof, exchange_proofs, new_nonce
 from thinwire.wire.keys import Keys
@@ -16,12 +18,22 @@ from thinwire.wire.keys import Keys
 __all__ = ["accept", "dial"]
 
 
-def accept(connection: Connection, keys: Keys, tls: ssl.SSLContext | None) -> None:
-    """The server's side, which must end within one timeout. Raises as `Connection.receive`."""
+def accept(
+    connection: Connection, keys: Keys, tls: ssl.SSLContext | None, inviter: Inviter | None = None
+) -> int:
+    """The server's side, which must end within a few timeouts. Returns the caller's `Purpose`.
+
+    Raises as `Connection.receive`.
+    """
     connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.deadline = time.monotonic() + connection.timeout
     nonce = new_nonce()
     connection.send(Challenge(nonce=nonce, tls=tls is not None))
+    if inviter is not None and connection.socket.recv(1, socket.MSG_PEEK) == GREETING[:1]:
+        if (accepted := inviter.accept(connection.socket, connection.timeout)) is None:
+            raise RefusedError("its invitation is not this server's")
+        connection.socket, connection.deadline = accepted[0], math.inf
+        return accepted[1]
     if tls is not None:
         connection.socket = tls.wrap_socket(connection.socket, server_side=True)
     proof, _ = connection.receive(Proof)
@@ -29,10 +41,13 @@ def accept(connection: Connection, keys: Keys, tls: ssl.SSLContext | None) -> No
         raise ProtocolError("wrong token; give --keys the file that the server prints at startup")
     connection.send(Proof(nonce=nonce, signature=answer))
     connection.deadline = math.inf
+    return Purpose.WORK
 
 
-def dial(address: Address, keys: Keys, timeout: float) -> tuple[Connection, Offer]:
+def dial(address: Address, keys: Keys | Invitation, timeout: float) -> tuple[Connection, Offer]:
     """Connect to a server and learn what it trains. Raises as `Connection.receive`."""
+    if isinstance(keys, Invitation):
+        return _dial_invited(keys, timeout)
     tls = keys.client_tls()
     connection = Connection(socket.create_connection(address, timeout), timeout)
 
@@ -51,6 +66,20 @@ def dial(address: Address, keys: Keys, timeout: float) -> tuple[Connection, Offe
             connection.socket = _encrypted(connection.socket, tls)
         if not exchange_proofs(keys, challenge.nonce, ask):
             raise RefusedError("the server does not have the token; check the address")
+        offer, _ = connection.receive(Offer)
+    except BaseException:
+        connection.socket.close()
+        raise
+    connection.timeout = offer.timeout
+    return connection, offer
+
+
+def _dial_invited(invitation: Invitation, timeout: float) -> tuple[Connection, Offer]:
+    try:
+        connection = Connection(find_host(invitation, Purpose.WORK, timeout)[0], timeout)
+    except WrongHostError as error:
+        raise RefusedError(str(error)) from None
+    try:
         offer, _ = connection.receive(Offer)
     except BaseException:
         connection.socket.close()

@@ -13,12 +13,13 @@ import socket
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from enum import IntEnum
 
 from thinwire._base.system.signals import interruptible
 from thinwire.errors import RendezvousError
 from thinwire.serve.address import Address
-from thinwire.serve.invitation import Invitation, fingerprint_of
+from thinwire.serve.invitation import Invitation, Kind, fingerprint_of
 from thinwire.wire.handshake import admit, prove
 from thinwire.wire.keys import Keys
 
@@ -50,9 +51,11 @@ class Inviter:
 
     Args:
         keys: the secret, the certificate and its private key.
+        hand_out: for a server, serves a caller who has come for the files.
     """
 
-    def __init__(self, keys: Keys):
+    def __init__(self, keys: Keys, hand_out: Callable[[ssl.SSLSocket], None] | None = None):
+        self.hand_out = hand_out
         tls = keys.server_tls()
         assert tls is not None
         self._keys, self._tls = keys, tls
@@ -89,6 +92,13 @@ def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl
         OSError: nothing answers; the message has the reason for each address.
         WrongHostError: as for `call`.
     """
+    with contextlib.suppress(WrongHostError):  # a host that ends in mid-handshake looks the same
+        return _find_host(invitation, purpose, timeout)
+    time.sleep(_STAGGER)
+    return _find_host(invitation, purpose, timeout)
+
+
+def _find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl.SSLSocket, str]:
     outcomes: queue.Queue[tuple[str, ssl.SSLSocket | Exception]] = queue.Queue()
     chosen = threading.Lock()
 
@@ -97,7 +107,10 @@ def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl
         try:
             if not chosen.locked():
                 sock = _open(invitation, address, timeout)
-                outcomes.put((address, sock)) if chosen.acquire(blocking=False) else sock.close()
+                if chosen.acquire(blocking=False):
+                    outcomes.put((address, sock))
+                else:
+                    sock.close()
         except (OSError, WrongHostError) as error:
             outcomes.put((address, error))
 
@@ -114,14 +127,14 @@ def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl
     reasons = "; ".join(
         f"{Address(address, invitation.port)}: {_reason(error)}" for address, error in errors
     )
-    if any(isinstance(error, WrongHostError) for _, error in errors):
-        raise WrongHostError(
-            f"the invitation's host was not found ({reasons}). Each `thinwire run` prints a new "
-            "invitation: use the latest one"
-        )
-    # The other addresses may be those of virtual networks, which this machine has as well.
-    refused = isinstance(dict(errors)[invitation.addresses[0]], ConnectionRefusedError)
-    raise (ConnectionRefusedError if refused else OSError)(reasons)
+    # The later addresses may be those of virtual networks, which lead elsewhere from here.
+    main = dict(errors)[invitation.addresses[0]]
+    if isinstance(main, WrongHostError):
+        advice = "Each `thinwire run` prints a new invitation: use the latest one"
+        if invitation.kind is not Kind.RUN:
+            advice = "An invitation belongs to one --out folder of `thinwire serve`"
+        raise WrongHostError(f"the invitation's host was not found ({reasons}). {advice}")
+    raise (ConnectionRefusedError if isinstance(main, ConnectionRefusedError) else OSError)(reasons)
 
 
 def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket:

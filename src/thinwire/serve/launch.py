@@ -6,12 +6,13 @@ import contextlib
 import os
 import re
 import socket
+import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from rich.console import Console
@@ -23,6 +24,7 @@ from thinwire._base.interrupts import interrupted_once
 from thinwire._base.observing import LastingStream
 from thinwire._base.system.files import allow_open_files
 from thinwire._base.system.shell import command_line, quote
+from thinwire._base.system.sockets import FIREWALL_NOTE
 from thinwire.errors import InputError
 from thinwire.report.screen import redrawn
 from thinwire.run.devices import choose_device
@@ -32,6 +34,8 @@ from thinwire.run.settings import MethodSpec
 from thinwire.serve.address import DEFAULT_PORT, Address
 from thinwire.serve.cards import show_one_card
 from thinwire.serve.client import Client, ClientSettings
+from thinwire.serve.invitation import Invitation, Kind
+from thinwire.serve.invited import Inviter
 from thinwire.serve.job import AbstractSetup, Setup, served, trusted
 from thinwire.serve.pacing import Pacing
 from thinwire.serve.page import LivePage
@@ -40,12 +44,27 @@ from thinwire.serve.rounds import Rounds
 from thinwire.serve.script import Script, run_script
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.serve.status import terminal_view
-from thinwire.wire.keys import Keys, keys_from_environment, new_token, read_keys
+from thinwire.wire.keys import Keys, keys_from_environment, new_token, read_keys, stored_keys
 
 _TOKEN = "THINWIRE_TOKEN"
 _EVERYWHERE = ("0.0.0.0", "::")
 _SHOWN = ("epochs", "batch", "optimizer", "lr", "momentum")
 _PROGRESS_EVERY = 10.0
+
+
+class Files(Protocol):
+    """Hands a script's files to invited workers.
+
+    Attributes:
+        sends: whether there are any.
+        lines: tell the user what is sent.
+    """
+
+    sends: bool
+    lines: list[str]
+
+    def hand_out(self, sock: ssl.SSLSocket) -> None:
+        """Serve one worker. Blocks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +78,14 @@ class Serving:
     out: Path | None
     keys: Path | None
     device: str | None
+    invites: bool = False
+    addresses: Sequence[str] = ()
+    files: Files | None = None
+
+
+def can_invite(settings: ServerSettings) -> bool:
+    """Shards share their keys, and torchrun starts its own workers: neither has an invitation."""
+    return not settings.shards and not _under_torchrun()
 
 
 def default_listen(shards: tuple[Address, ...], shard: int) -> Address:
@@ -78,18 +105,21 @@ def default_name() -> str:
     return socket.gethostname()[:MAX_NAME] or "worker"
 
 
-def join(settings: ClientSettings, keys: Path | None, device: str | None) -> None:
+def join(settings: ClientSettings, keys: Path | Invitation | None, device: str | None) -> None:
     """Be a worker until the run is over."""
     with interrupted_once():
-        _work(_client(settings, _keys(keys), device))
+        _work(_client(settings, _credentials(keys), device))
 
 
 def join_script(
-    command: Sequence[str], settings: ClientSettings, keys: Path | None, device: str | None = None
+    command: Sequence[str],
+    settings: ClientSettings,
+    keys: Path | Invitation | None,
+    device: str | None = None,
 ) -> None:
     """Run a script as a worker. A Trainer needs no line of thinwire."""
     program = _prepared(command, device)
-    found, say = _keys(keys), _printer(_console())
+    found, say = _credentials(keys), _printer(_console())
 
     def work(script: Script) -> Pacing:
         client = Client(settings, found, say, lambda offer: script.accept(offer, settings.method))
@@ -162,6 +192,10 @@ def _several_hosts() -> bool:
     return _under_torchrun() and os.environ["WORLD_SIZE"] != os.environ["LOCAL_WORLD_SIZE"]
 
 
+def _credentials(given: Path | Invitation | None) -> Keys | Invitation:
+    return given if isinstance(given, Invitation) else _keys(given)
+
+
 def _keys(path: Path | None) -> Keys:
     if path is not None:
         return read_keys(path)
@@ -173,7 +207,7 @@ def _keys(path: Path | None) -> Keys:
     return keys
 
 
-def _client(settings: ClientSettings, keys: Keys, device: str | None) -> Client:
+def _client(settings: ClientSettings, keys: Keys | Invitation, device: str | None) -> Client:
     keep_freed_memory()
     torch.set_num_threads(threads_per_process())
     chosen = choose_device(device or "auto", int(os.environ.get("LOCAL_RANK", 0)))
@@ -209,10 +243,15 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
             new_token(key_file)
         keys = read_keys(key_file)
     say = _printer(console)
+    # In the run folder, so that the invitation stays valid when the server restarts.
+    own = stored_keys(folder / "invitation.key") if request.invites else None
+    inviter = own and Inviter(own, request.files and request.files.hand_out)
     with contextlib.ExitStack() as stack:
-        server = ElasticServer(setup, folder, keys, settings, say)
+        server = ElasticServer(setup, folder, keys, settings, say, inviter)
         stack.callback(server.close)
         lines = _directions(request, setup, server, keys, key_file)
+        if own is not None:
+            lines[2:2] = _invitation_lines(request, setup.job, server.address, own)
         if request.page is not None:
             page = LivePage(request.page, keys, server.status)
             stack.callback(page.close)
@@ -248,6 +287,32 @@ def _reachable(address: Address) -> Address:
     return address._replace(host=socket.gethostname()) if address.host in _EVERYWHERE else address
 
 
+def _worker_options(request: Serving, job: Job) -> list[str]:
+    words = []
+    for option, name in (("--task", job.task), ("--method", job.method)):
+        words += [option, name] if ":" in name else []
+    return words + (["--data", request.data] if request.data else [])
+
+
+def _script_words(script: Sequence[str]) -> list[str]:
+    has_options = "-m" not in script[:1] and any(word.startswith("-") for word in script)
+    return [*script[:1], *["--"] * has_options, *script[1:]]
+
+
+def _invitation_lines(request: Serving, job: Job, address: Address, keys: Keys) -> list[str]:
+    kind = Kind.SERVED_SCRIPT if request.script else Kind.SERVED_TASK
+    invitation, files = Invitation.to(address, keys, request.addresses, kind), request.files
+    words = ["thinwire", "join", str(invitation), *_worker_options(request, job)]
+    if files is None or not files.sends:
+        words += _script_words(request.script)
+    return [
+        *(f"  {line}" for line in (files.lines if files else ())),
+        f"  port:   a firewall must let in TCP port {address.port}",
+        *([f"          {FIREWALL_NOTE}"] if FIREWALL_NOTE else []),
+        f"  invite: {command_line(words)}",
+    ]
+
+
 def _directions(
     request: Serving, setup: AbstractSetup, server: ElasticServer, keys: Keys, key_file: Path | None
 ) -> list[str]:
@@ -256,13 +321,7 @@ def _directions(
     words = ["thinwire", "join", ",".join(map(str, addresses))]
     if key_file is not None:
         words += ["--keys", str(key_file.with_name("worker.key") if keys.pem else key_file)]
-    for option, name in (("--task", job.task), ("--method", job.method)):
-        words += [option, name] if ":" in name else []
-    words += ["--data", request.data] if request.data else []
-    words += request.script[:1]
-    if "-m" not in request.script[:1] and any(word.startswith("-") for word in request.script):
-        words.append("--")
-    words += request.script[1:]
+    words += [*_worker_options(request, job), *_script_words(request.script)]
     train = [f"{key} {job.train[key]}" for key in _SHOWN if job.train]
     if not train:
         known = setup.plan.steps < ENDLESS
@@ -275,7 +334,10 @@ def _directions(
     if host in ("localhost", "::1") or host.startswith("127."):
         how = "for this machine only (--listen 0.0.0.0 admits others)"
     else:
-        how = "with TLS" if keys.pem else "UNENCRYPTED (--new-keys makes keys for TLS)"
+        plain = "UNENCRYPTED (--new-keys makes keys for TLS)"
+        if request.invites:
+            plain = "with TLS for invited workers, UNENCRYPTED for those with the token"
+        how = "with TLS" if keys.pem else plain
     return [
         f"serving {server.status().title} at {server.address}, {how}",
         f"  train:  {', '.join(train)}",

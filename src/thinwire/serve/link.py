@@ -18,6 +18,7 @@ from thinwire.serve.address import Address
 from thinwire.serve.connection import Buffers, Connection
 from thinwire.serve.facts import differences
 from thinwire.serve.handshake import dial
+from thinwire.serve.invitation import Invitation
 from thinwire.serve.listener import hang_up
 from thinwire.serve.protocol import (
     Commit,
@@ -93,7 +94,7 @@ class Dialer:
     """
 
     address: Address
-    keys: Keys
+    keys: Keys | Invitation
     patience: float
     say: Callable[[str], None]
     closed: threading.Event = field(default_factory=threading.Event)

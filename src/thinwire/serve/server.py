@@ -31,6 +31,7 @@ from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter
 from thinwire.serve.facts import differences, may_change
 from thinwire.serve.frozen import FrozenStore, check_resumed
+from thinwire.serve.invited import Inviter
 from thinwire.serve.job import AbstractSetup
 from thinwire.serve.listener import Listener
 from thinwire.serve.log import RunLog
@@ -82,6 +83,7 @@ class ElasticServer:
         keys: see `Keys`.
         settings: see `ServerSettings`.
         say: prints a line of the log.
+        inviter: admits workers that have an invitation in place of the keys.
 
     Raises:
         InputError: the folder or the address is in use, or the state there is of another job.
@@ -94,6 +96,7 @@ class ElasticServer:
         keys: Keys,
         settings: ServerSettings,
         say: Callable[[str], None],
+        inviter: Inviter | None = None,
     ):
         self._setup, self._folder, self._settings = setup, folder, settings
         self._saving = threading.Lock()
@@ -130,7 +133,7 @@ class ElasticServer:
             )
             stack.callback(self.shard.close)
             self.address = listener.address
-            sessions = Sessions(listener, self.shard, offer, keys, self.log, frozen)
+            sessions = Sessions(listener, self.shard, offer, keys, self.log, frozen, inviter)
             self._begin(state)
             if restored:
                 self.log.note(f"restored the run's frozen weights: {listed(restored)}")

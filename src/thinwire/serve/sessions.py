@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import ssl
 
 from thinwire.runtime.frozen import listed
 from thinwire.serve.address import Address
 from thinwire.serve.connection import Connection
 from thinwire.serve.frozen import FrozenStore
 from thinwire.serve.handshake import accept
+from thinwire.serve.invited import Inviter, Purpose
 from thinwire.serve.listener import Listener, hang_up
 from thinwire.serve.log import RunLog
 from thinwire.serve.protocol import (
@@ -43,7 +45,9 @@ class Sessions:
         keys: Keys,
         log: RunLog,
         frozen: FrozenStore,
+        inviter: Inviter | None = None,
     ):
+        self._inviter = inviter
         self._frozen = frozen
         self._listener = listener
         self._shard = shard
@@ -78,7 +82,12 @@ class Sessions:
             connection.socket.close()
 
     def _admit(self, connection: Connection) -> Session | None:
-        accept(connection, self._keys, self._tls)
+        if accept(connection, self._keys, self._tls, self._inviter) != Purpose.WORK:
+            assert self._inviter is not None
+            if self._inviter.hand_out is not None and isinstance(connection.socket, ssl.SSLSocket):
+                self._listener.trust()
+                self._inviter.hand_out(connection.socket)
+            return None
         connection.send(self._offer)
         connection.max_bytes = len(self._frozen.table)
         try:

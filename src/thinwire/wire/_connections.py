@@ -3,23 +3,31 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import socket
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, dial
 from thinwire.wire._channel import tune
-from thinwire.wire._generation import Card
+from thinwire.wire._generation import Card, Notes
 from thinwire.wire.handshake import admit, prove
 
 _SLICE = 0.25
 _PROVING = 5.0
 """Seconds that a caller has for its proof."""
 
+_DIALLING = 8.0
+"""Seconds without an answer after which the other direction is tried."""
+
 FIREWALL = (
     "a firewall, or the wrong interface? MASTER_PORT and the ports at which the processes listen "
     f"must be open between the hosts ({PORTS}=29600-29631 chooses them); {HOW_TO_CHOOSE}"
+    if "THINWIRE_HOSTS" not in os.environ
+    else "a firewall must let in all the ports that the launchers have named"
 )
 
 
@@ -47,8 +55,12 @@ def connect_all(
     listener: socket.socket,
     until: float,
     check: Callable[[], None],
+    notes: Notes,
+    key: Callable[[str], str],
 ) -> tuple[dict[int, socket.socket], dict[int, socket.socket]]:
     """Dial the lower ranks, accept the higher ones; each proves that it has the token.
+
+    A lower rank that can't be dialled, as behind NAT or a firewall, is asked to call back.
 
     Args:
         contacts: of all, by rank.
@@ -56,6 +68,8 @@ def connect_all(
         listener: of this process.
         until: in `time.monotonic()`.
         check: raises what another rank has failed of.
+        notes: where the ranks ask to be called back.
+        key: gives the keys of this meeting there.
 
     Returns:
         Two connections to each other rank: for messages, and for signs of life.
@@ -63,46 +77,84 @@ def connect_all(
     Raises:
         RendezvousError: naming who can't be reached, or hasn't called.
     """
-    size = len(contacts)
+    size, own = len(contacts), contacts[rank]
     sockets: dict[int, socket.socket] = {}  # the second of a rank under a number beyond all ranks
+    call_backs: dict[int, Future[None]] = {}
+    unreachable: dict[str, RendezvousError] = {}
+
+    def call_twice(contact: Contact) -> None:
+        for number in (0, size):
+            sockets[number + contact.rank] = call(contact, own, number, until, dialling=_DIALLING)
+
+    def call_back(contact: Contact, reason: str) -> None:
+        try:
+            call_twice(contact)
+        except RendezvousError as error:
+            raise RendezvousError(f"{reason.removesuffix(f'; {FIREWALL}')}, and {error}") from None
+
+    # In threads: the rank that is called back may first need this one to accept a third.
+    pool = ThreadPoolExecutor(size)
     try:
         for contact in contacts[:rank]:
-            for number in (0, size):
-                sockets[number + contact.rank] = call(contact, contacts[rank], number, until)
+            try:
+                if error := unreachable.get(contact.host):  # its other ranks would take as long
+                    raise error
+                call_twice(contact)
+            except RendezvousError as error:
+                unreachable[contact.host] = error
+                notes.set(key(f"call/{contact.rank}/{rank}"), str(error).encode())
         while len(sockets) < 2 * (size - 1):
-            found = accept(listener, contacts[rank].token)
+            found = accept(listener, own.token)
             if found is not None:
                 caller, sock = found
-                if caller < 2 * size and caller % size > rank and caller not in sockets:
+                if caller < 2 * size and caller % size != rank and caller not in sockets:
                     sockets[caller] = sock
                 else:
                     sock.close()  # a stranger
                 continue
             check()
-            if time.monotonic() > until:
-                higher = contacts[rank + 1 :]
-                absent = [c for c in higher if not {c.rank, size + c.rank} <= sockets.keys()]
+            absent = [c for c in contacts if c is not own and size + c.rank not in sockets]
+            for contact in absent:
+                if outcome := call_backs.get(contact.rank):
+                    if outcome.done():
+                        outcome.result()
+                elif contact.rank > rank and (
+                    reason := notes.get(key(f"call/{rank}/{contact.rank}"))
+                ):
+                    call_backs[contact.rank] = pool.submit(call_back, contact, reason.decode())
+            if absent and time.monotonic() > until:
                 listed = ", ".join(f"{c.rank} ({c.address})" for c in absent)
-                raise RendezvousError(
+                raise next(iter(unreachable.values()), None) or RendezvousError(
                     f"rank {rank}: no connection came from rank {listed}; {FIREWALL}"
                 )
     except BaseException:
-        for sock in sockets.values():
+        for sock in list(sockets.values()):
             sock.close()
         raise
+    finally:
+        pool.shutdown(wait=False)
     messages = {caller: sock for caller, sock in sockets.items() if caller < size}
     return messages, {c - size: sock for c, sock in sockets.items() if c >= size}
 
 
 def call(
-    contact: Contact, own: Contact, number: int, until: float, patience: float = 2.0
+    contact: Contact,
+    own: Contact,
+    number: int,
+    until: float,
+    patience: float = 2.0,
+    dialling: float = math.inf,
 ) -> socket.socket:
     """A connection to another rank, which knows it by the caller's rank plus this number. Blocks
-    until that rank accepts, for which it has `patience` seconds beyond `until`."""
+    until that rank accepts, for which it has `patience` seconds beyond `until`. Its host must
+    answer within `dialling` seconds."""
     left = max(1.0, until - time.monotonic())
     try:
         with contextlib.ExitStack() as failed:
-            sock = failed.enter_context(dial(contact.address, contact.port, own.address, left))
+            where = contact.address, contact.port
+            if where == (own.address, own.port):  # two containers may have one address
+                raise ConnectionError("that is this rank's own address")
+            sock = failed.enter_context(dial(*where, own.address, min(left, dialling)))
             prove(sock, contact.token, number + own.rank, left + patience)
             failed.pop_all()
     except OSError as error:

@@ -189,7 +189,7 @@ class _Rendezvous:
         try:
             alone = place.one_host and not allow_late and not names_loopback(master)
             address = choose_address(interface, "127.0.0.1" if alone else master)
-            listener = listen(address, 2 * place.size)
+            listener = listen(os.environ.get("THINWIRE_LISTEN") or address, 2 * place.size)
             mine = self._card(address, listener, interface is not None, settings)
             if allow_late:
                 self._late_join = LateJoin(self._notes, self._generation, mine, listener)
@@ -201,8 +201,10 @@ class _Rendezvous:
                 )
             self._until = time.monotonic() + _CONNECTING
             cards, listener = self._leave_loopback(cards, listener)
-            check = self._check_verdict
-            sockets, lines = connect_all(cards, place.rank, listener, self._until, check)
+            cards, check, key = _as_reached(cards, mine), self._check_verdict, self._generation.key
+            sockets, lines = connect_all(
+                cards, place.rank, listener, self._until, check, self._notes, key
+            )
         except RendezvousError as error:
             if self._taken or self._late:  # the others are not to be disturbed
                 raise
@@ -457,6 +459,17 @@ class _Rendezvous:
                 while notes.add(key("told"), 0) < self._place.size and time.monotonic() < until:
                     time.sleep(0.02)
         return text
+
+
+def _as_reached(cards: list[Contact], mine: Contact) -> list[Contact]:
+    """Under `run --hosts`, the first host has the address at which this host's launcher reached it.
+
+    Its ranks know another one if they are behind forwarded ports, or if it is in several networks.
+    """
+    address, first = os.environ.get("THINWIRE_FIRST_ADDRESS"), cards[0].host
+    if not address or mine.host == first:
+        return cards
+    return [msgspec.structs.replace(c, address=address) if c.host == first else c for c in cards]
 
 
 def _leave_out_ended(cards: dict[int, Contact]) -> None:

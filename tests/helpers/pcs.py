@@ -1,0 +1,125 @@
+"""Machines for the tests of `run --hosts` and `join`: each a folder, a home and a terminal."""
+
+import os
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+
+WITHOUT_TORCH = """
+import socket, sys, threading, types
+from thinwire.hosts import _ranks, _watch, first
+from thinwire.hosts._tunnel import loopback_address
+from thinwire.serve.address import Address
+from thinwire.serve.listener import Listener
+
+def echoing_store(method):
+    store = Listener(Address(loopback_address(), 0), "")
+    store.start(lambda sock, _: [sock.sendall(x) for x in iter(lambda: sock.recv(99), b"")])
+    return types.SimpleNamespace(port=store.address.port)
+
+_ranks.RANK, first._open_store, _watch.NOTICE = [sys.executable], echoing_store, {notice}
+from thinwire.cli import main
+main()
+"""
+"""The real launchers, with ranks that are plain scripts and a store that echoes."""
+
+
+WARM = """
+from thinwire.hosts import _ranks
+_ranks.DEFAULTS.clear()
+from thinwire.cli import main
+main()
+"""
+"""With those variables, tests/warm.py would start each rank afresh."""
+
+
+class Pc:
+    """One command at a time runs in `folder`, and all that it prints goes to a file."""
+
+    def __init__(self, root: Path, name: str, *, torch: bool, prefix=(), notice=10.0):
+        self.name, self.folder, self.home = name, root / name / "work", root / name / "home"
+        self.folder.mkdir(parents=True)
+        self.home.mkdir()
+        self._log, self._prefix = root / name / "log", list(prefix)
+        light = WITHOUT_TORCH.format(notice=notice)
+        self._program = ["-c", WARM if torch else light]
+        self.process = None
+
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(text)
+
+    def start(self, *words, answer: str = "", env=None) -> "Pc":
+        self.stop()
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [*self._prefix, sys.executable, *self._program, *map(str, words)],
+                cwd=self.folder,
+                env=os.environ | {"HOME": str(self.home)} | (env or {}),
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+            )
+        self.process.stdin.write(answer.encode())
+        self.process.stdin.close()
+        return self
+
+    def host(self, *words, hosts=2, listen="127.0.0.1:0", env=None) -> str:
+        """Start a run, and return its invitation."""
+        self.start(
+            "run", "--hosts", hosts, *(["--listen", listen] if listen else []), *words, env=env
+        )
+        return self.wait_for(r"thinwire join (tw1\w+)")[1]
+
+    def join(self, invitation: str, *words, env=None) -> "Pc":
+        return self.start("join", "--yes", "--name", self.name, invitation, *words, env=env)
+
+    @property
+    def output(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def wait_for(self, pattern: str, timeout: float = 300.0) -> re.Match:
+        until = time.monotonic() + timeout
+        while True:
+            ended = self.process.poll() is not None
+            if match := re.search(pattern, self.output):
+                return match
+            assert not ended, f"{self.name} ended without {pattern!r}:\n{self.output}"
+            assert time.monotonic() < until, f"{self.name} never said {pattern!r}:\n{self.output}"
+            time.sleep(0.05)
+
+    def ends_with(self, code: int, text: str = "") -> None:
+        self.wait_for("")
+        try:
+            self.process.wait(600)
+        finally:
+            assert (self.process.returncode, text in self.output) == (code, True), self.output
+
+    @property
+    def received(self) -> Path:
+        """The folder that `join` has made."""
+        (folder,) = self.folder.glob("thinwire-*")
+        return folder
+
+    def descendants(self) -> list[psutil.Process]:
+        return psutil.Process(self.process.pid).children(recursive=True)
+
+    def stop(self) -> None:
+        if self.process is not None and self.process.poll() is None:
+            self.process.kill()
+            self.process.wait()
+
+
+def survivors(processes: list[psutil.Process]) -> list[psutil.Process]:
+    """Those that still run after a generous while."""
+    from thinwire._base.system.processes import is_running
+
+    until = time.monotonic() + 30
+    while (alive := [p for p in processes if is_running(p.pid)]) and time.monotonic() < until:
+        time.sleep(0.05)
+    return alive

@@ -1,0 +1,232 @@
+"""`run --hosts` and `join` as commands. The ranks are plain scripts, so nothing imports torch."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from dataclasses import replace
+
+import psutil
+import pytest
+import typer
+from pcs import survivors
+
+from thinwire._base.cores import num_cores
+from thinwire.cli.main import app
+from thinwire.errors import InputError
+from thinwire.hosts import _ranks
+from thinwire.hosts._ports import describe_ports, rank_ports
+from thinwire.serve.address import Address
+from thinwire.serve.invitation import Invitation
+from thinwire.serve.invited import GREETING
+from thinwire.wire.keys import Keys, make_keys
+
+pytestmark = [pytest.mark.slow, pytest.mark.distributed]
+
+RANK = """
+import json, os, pathlib, socket, subprocess, sys, time
+with socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))) as store:
+    store.sendall(b"echo")
+    assert store.recv(4) == b"echo"
+pathlib.Path("rank" + os.environ["RANK"]).write_text(json.dumps({**os.environ, "argv": sys.argv}))
+if "wait" in sys.argv:
+    subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"])
+    print("training", os.getpid(), flush=True)
+    while not os.path.exists("stop"):
+        time.sleep(0.05)
+    time.sleep(0.1)
+    sys.exit(int(open("stop").read()))
+"""
+
+
+def training(pc, *options, hosts=2, notice=10.0):
+    """Machines whose ranks wait for a file named stop, which holds their exit code."""
+    first, *others = machines = [pc(name, notice=notice) for name in "abc"[:hosts]]
+    first.write({"t.py": RANK})
+    invitation = first.host(*options, "t.py", "wait", hosts=hosts)
+    for other in others:
+        other.join(invitation)
+    for machine in machines:
+        machine.rank = psutil.Process(int(machine.wait_for(r"training (\d+)")[1]))
+    return invitation, *machines
+
+
+def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
+    a, b, c = pc("a"), pc("b"), pc("c")
+    a.write({"t.py": RANK, "book.txt": "words"})
+    c.write({"mine.py": RANK})
+    invitation = a.host("--processes", 2, "t.py", a.folder / "book.txt", "--hosts", "-m", hosts=3)
+    b.start("join", invitation, "--name", "b", answer="y\n")
+    b.wait_for("waiting for 1 more machine")
+    c.start("join", invitation, "--name", "b", "--processes", 2, "mine.py", "--yes")
+    for machine in (a, b, c):
+        machine.ends_with(0, "1 rank on b, 2 ranks on b-2")
+        assert machine.output.count("a trusted network or a VPN") == 1
+    folders = [a.folder, a.folder, b.received, c.folder, c.folder]
+    ranks = [json.loads((folder / f"rank{n}").read_text()) for n, folder in enumerate(folders)]
+    names = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE THINWIRE_HOSTS"
+    places = ["".join(rank[name] for name in names.split()) for rank in ranks]
+    assert places == ["0052031", "1152031", "2051131", "3052231", "4152231"]
+    assert ranks[2]["argv"] == ["t.py", "book.txt", "--hosts", "-m"]
+    assert ranks[3]["argv"] == ["mine.py", "--yes"]
+    (token,) = {rank["THINWIRE_TOKEN"] for rank in ranks}
+    assert len(token) >= 32
+    assert token != Invitation.parse(invitation).keys.token
+    assert len({rank["THINWIRE_HOST_ID"] for rank in ranks}) == 3
+    threads = os.environ.get("OMP_NUM_THREADS", str(max(1, num_cores() // 5)))
+    assert {rank["OMP_NUM_THREADS"] for rank in ranks} == {threads}
+    assert "  book.txt  5 B" in a.output
+    assert f"port {ranks[2]['THINWIRE_PORTS'].partition('-')[0]}\n" in b.output
+    assert sorted(path.name for path in c.folder.iterdir()) == ["mine.py", "rank3", "rank4"]
+
+
+def knock(invitation, data):
+    """What a stranger gets for these bytes, until the host hangs up."""
+    with socket.create_connection(("127.0.0.1", invitation.port), 60) as sock:
+        sock.sendall(data)
+        sock.shutdown(socket.SHUT_WR)
+        try:
+            return b"".join(iter(lambda: sock.recv(4096), b""))
+        except ConnectionResetError:
+            return b""
+
+
+def test_whoever_is_refused_writes_nothing_and_leaves_the_run_unharmed(pc):
+    a, b, c = pc("a"), pc("b"), pc("c")
+    a.write({"t.py": RANK})
+    invitation = Invitation.parse(word := a.host("t.py", "wait"))
+    idle = socket.create_connection(("127.0.0.1", invitation.port))
+    c.join(word[:-9]).ends_with(2, "cut off or mistyped")
+    c.join(replace(invitation, keys=Keys("0" * 32))).ends_with(1, "does not accept the invitation")
+    c.join(replace(invitation, fingerprint=bytes(16))).ends_with(1, "has another certificate")
+    c.start("join", word, answer="n\n").ends_with(2, "declined")
+    a.wait_for("has not joined: .* declined")
+    b.join(word).wait_for("training")
+    c.join(word).ends_with(1, "the run already has its 2 machines")
+    assert knock(invitation, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
+    assert knock(invitation, b"echo") == b""
+    assert b"echo" not in knock(invitation, GREETING + b"echo" * 9)
+    assert list(c.folder.iterdir()) == []
+    for folder in (a.folder, b.received):
+        (folder / "stop").write_text("0")
+    a.ends_with(0)
+    b.ends_with(0, "the run has ended well")
+    idle.close()
+    c.join(word).ends_with(1, "no run waits at the invitation's addresses")
+
+
+def test_a_joiner_that_leaves_before_the_start_frees_its_place(pc):
+    a, b, c = pc("a"), pc("b"), pc("c")
+    a.write({"t.py": RANK})
+    invitation = a.host("t.py", hosts=3)
+    b.join(invitation).wait_for("waiting for 1 more")
+    b.process.send_signal(signal.SIGINT)
+    a.wait_for("b has left before the start: b was stopped by Ctrl-C")
+    b.ends_with(130)
+    for machine in (b.join(invitation), c.join(invitation), a):
+        machine.ends_with(0)
+
+
+ENDINGS = {
+    "Ctrl-C on a joiner": (
+        lambda a, b: b.process.send_signal(signal.SIGINT),
+        [1, 130, 1],
+        "b was stopped by Ctrl-C",
+    ),
+    "Ctrl-C on the first": (
+        lambda a, b: a.process.send_signal(signal.SIGINT),
+        [130, 1, 1],
+        "{a} was stopped by Ctrl-C",
+    ),
+    "a closed terminal": (
+        lambda a, b: b.process.send_signal(signal.SIGHUP),
+        [1, 130, 1],
+        "b was stopped by SIGHUP",
+    ),
+    "a killed joiner": (
+        lambda a, b: b.process.kill(),
+        [1, -9, 1],
+        "the connection to b was closed",
+    ),
+    "a killed first": (
+        lambda a, b: a.process.kill(),
+        [-9, 1, 1],
+        "the connection to {a} was closed",
+    ),
+    "a killed rank": (lambda a, b: b.rank.kill(), [1, 1, 1], "on b was killed by SIGKILL"),
+    "a failed rank": (
+        lambda a, b: (a.folder / "stop").write_text("7"),
+        [7, 1, 1],
+        "rank 0 on {a} ended with exit code 7",
+    ),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_one_hosts_end_ends_all_with_its_name_and_leaves_no_process(pc, ending):
+    act, codes, text = ENDINGS[ending]
+    _, a, b, c = training(pc, hosts=3)
+    processes = [*a.descendants(), *b.descendants(), *c.descendants()]
+    act(a, b)
+    for machine, code in zip((a, b, c), codes, strict=True):
+        name = socket.gethostname().partition(".")[0]
+        machine.ends_with(code, text.format(a=name) if 0 < code < 128 else "")
+        assert "Traceback" not in machine.output
+    assert survivors(processes) == []
+
+
+def test_silence_gets_a_notice_and_ends_the_run_only_at_the_limit(pc):
+    _, a, b = training(pc, "--silence", 8, notice=2.0)
+    processes = [*a.descendants(), *b.descendants()]
+    b.process.send_signal(signal.SIGSTOP)
+    a.wait_for("b has been silent for 2 s. The run goes on if it is back within 6 s")
+    b.process.send_signal(signal.SIGCONT)
+    a.wait_for("b is back after")
+    b.process.send_signal(signal.SIGSTOP)
+    a.ends_with(1, "b has been silent for 8 s")
+    b.process.send_signal(signal.SIGCONT)
+    b.ends_with(1, "b has been silent for 8 s")
+    assert survivors(processes) == []
+
+
+def test_the_launchers_start_without_torch():
+    code = "import sys, thinwire.cli, thinwire.hosts.first, thinwire.hosts.served\n"
+    code += "sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-X", "utf8", "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(("cards", "asked", "ranks"), [(3, None, 3), (0, None, 1), (3, 2, 2)])
+def test_a_host_starts_one_rank_for_each_card(monkeypatch, cards, asked, ranks):
+    monkeypatch.setattr(_ranks, "_may_have_cards", lambda: True)
+    monkeypatch.setattr(_ranks, "_COUNT_CARDS", f"print('a warning'); print({cards})")
+    assert _ranks.count_processes(asked) == ranks
+
+
+def test_the_named_ports_are_the_launchers_and_one_for_each_rank(monkeypatch):
+    invitation = Invitation.to(Address("10.0.0.1", 29600), make_keys())
+    assert describe_ports(invitation, rank_ports(29600, 2)).endswith("TCP ports 29600-29602")
+    monkeypatch.setenv("THINWIRE_PORTS", "5000-5003")
+    assert describe_ports(invitation, rank_ports(29600, 2)).endswith("ports 29600 and 5000-5003")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("run --hosts 2 --seed 1 t.py", "--seed has no effect with --hosts"),
+        ("run --hosts 2 absent.py", "absent.py"),
+        ("run --hosts 2 --processes 99 t.py", "at most 16"),
+        ("run --hosts 2 --address pc:80 t.py", "give no port"),
+        ("run --hosts 2 --send t.py --no-send t.py", "--send has no effect"),
+        ("run --send t.py t.py", "--send has no effect without --hosts"),
+        ("join {run} --keys k", "--keys has no effect"),
+        ("join 127.0.0.1 --yes", "--yes has no effect"),
+        ("serve --send t.py t.py", "are for the invitation"),
+    ],
+)
+def test_a_wrong_command_is_refused_at_once(project, line, message):
+    project({"t.py": ""})
+    words = line.format(run=Invitation.to(Address("127.0.0.1", 1), make_keys())).split()
+    with pytest.raises(InputError, match=message):
+        typer.main.get_command(app)(words, standalone_mode=False)
