@@ -80,6 +80,8 @@ class Traits:
             server is told of the departure. Without servers, the other workers restart the method
             from the end of a `period`. The method must then be resumable, have no message in flight
             at that point, and pass `ranks` for every tensor that it remembers.
+        agree_after_rounds: whether all workers have equal parameters after each `period` of steps.
+            A script then evaluates and saves at those steps without waiting for another rank.
     """
 
     traffic: str
@@ -94,6 +96,7 @@ class Traits:
     resumable: bool = False
     lockstep: bool = False
     elastic: bool = False
+    agree_after_rounds: bool = False
 
     def __post_init__(self) -> None:
         check_choices(self)
@@ -197,6 +200,11 @@ class Method(ABC):
     def period(self) -> int:
         """The number of steps after which the method's pattern of messages repeats."""
         return 1
+
+    @property
+    def agrees_after_rounds(self) -> bool:
+        """The trait `agree_after_rounds`. Override it if the trait depends on a setting."""
+        return self.traits.agree_after_rounds
 
     @property
     def alike_after(self) -> int:

@@ -75,6 +75,11 @@ class FedAvg(Method):
         return self.every
 
     @property
+    def agrees_after_rounds(self) -> bool:
+        """See `Method`: a worker that isn't chosen doesn't get the new model."""
+        return self.fraction == 1
+
+    @property
     def sample_steps(self) -> int:
         """See `Method`."""
         return 0 if self.fraction == 1 else 16 * self.every

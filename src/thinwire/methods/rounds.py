@@ -22,8 +22,8 @@ Pace: TypeAlias = Literal["equal", "speed"]
 LOCAL = local_model_traits(traffic="8·m·(P−1)/P / every", staleness="up to `every` local steps")
 """Of a method that ends each round with one all-reduce."""
 
-ELASTIC = replace(LOCAL, elastic=True)
-"""Of one that has nothing under way between two rounds."""
+ELASTIC = replace(LOCAL, elastic=True, agree_after_rounds=True)
+"""Of one that has equal models, and nothing under way, between two rounds."""
 
 
 @dataclass(frozen=True, kw_only=True)

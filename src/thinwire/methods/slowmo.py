@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar
 
@@ -48,7 +48,7 @@ class SlowMo(Method):
         year=2020,
         url="https://arxiv.org/abs/1910.00643",
     )
-    traits: ClassVar[Traits] = LOCAL
+    traits: ClassVar[Traits] = replace(LOCAL, agree_after_rounds=True)
     proposed: ClassVar[bool] = False  # its steps take as long as Local SGD's
 
     def __post_init__(self) -> None:

@@ -15,7 +15,7 @@ import torch
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._writes import watch_writes, weights_in
-from thinwire.methods import DiLoCo, FedAvg, LocalSGD, Method, SlowMo, SparseLoCo
+from thinwire.methods import Method
 
 _SAMPLE = 256
 """Values of the last layer by which a copy of the weights is recognised."""
@@ -37,17 +37,12 @@ def holds_shared_model(loop: Loop) -> bool:
     between_rounds = loop.stride is None or not (
         loop.method.paced or loop.steps % loop.method.period
     )
-    return between_rounds and _agrees_after_rounds(loop.method)
-
-
-def _agrees_after_rounds(method: Method) -> bool:
-    everyone = isinstance(method, FedAvg) and method.fraction == 1
-    return everyone or isinstance(method, DiLoCo | LocalSGD | SlowMo | SparseLoCo)
+    return between_rounds and loop.method.agrees_after_rounds
 
 
 def when_to_save(method: Method) -> str:
     """Advice: when a loop's weights are those of all ranks."""
-    rounds = f", or at multiples of {method.period} steps" if _agrees_after_rounds(method) else ""
+    rounds = f", or at multiples of {method.period} steps" if method.agrees_after_rounds else ""
     return f"For the model that all ranks share, save after tw.finish(){rounds}"
 
 

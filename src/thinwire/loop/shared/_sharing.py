@@ -29,10 +29,7 @@ from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._mean import Mean, Meetings, Moment, Weights, find_mean
-from thinwire.methods import DiLoCo, LocalSGD, SlowMo, SparseLoCo
 from thinwire.units import format_size
-
-_EQUAL_AFTER_ROUNDS = (DiLoCo, LocalSGD, SlowMo, SparseLoCo)
 
 _SMALL = 1 << 16
 """Bytes up to which a buffer is compared even if its sum hasn't changed."""
@@ -206,7 +203,7 @@ class Sharing:
         if mean.params and not (self._told_mean or self._ending or self._loop.comm.rank):
             self._told_mean = True
             size = format_size(sum(x.nbytes for x in mean.params.values()))
-            free = isinstance(method, _EQUAL_AFTER_ROUNDS) and steps % method.period
+            free = method.agrees_after_rounds and steps % method.period
             tell(
                 f"the ranks' models differ at step {steps}, so their mean is evaluated and saved. "
                 f"That takes an exchange of {size} each time"
@@ -298,7 +295,7 @@ class Sharing:
     def _alike(self) -> bool:
         """Whether the method has just made the ranks' parameters equal."""
         method = self._loop.method
-        ended = isinstance(method, _EQUAL_AFTER_ROUNDS) and not self._loop.steps % method.period
+        ended = method.agrees_after_rounds and not self._loop.steps % method.period
         if not (ended and self._in_step) or self._evaluating:
             return False
         return len(self._weights().params) == sum(len(loop.flat.params) for loop in self._loops)
