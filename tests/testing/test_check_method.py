@@ -97,3 +97,26 @@ def test_every_method_of_the_table_keeps_every_promise(name):
 def test_an_unknown_method_is_refused_by_name():
     with pytest.raises(InputError, match="gtopk"):
         list(check_method("gtpok"))
+
+
+@dataclass(frozen=True, kw_only=True)
+class EveryThird(Method):
+    traits: ClassVar[Traits] = Traits(traffic="", staleness="", agree_after_rounds=True)
+    declared: int = 3
+
+    @property
+    def period(self):
+        return self.declared
+
+    def worker(self, w):
+        for step, batch in enumerate(w.batches(), start=1):
+            w.apply(w.gradient(batch))
+            if step % 3 == 0:
+                w.all_reduce_(w.params).div_(w.size)
+
+
+def test_the_trait_of_equal_replicas_after_each_round_is_verified():
+    check = CHECKS["replicas are equal after each round, where the method says so"]
+    check(EveryThird())
+    with pytest.raises(AssertionError, match="after 2 steps the workers have different"):
+        check(EveryThird(declared=2))

@@ -106,8 +106,9 @@ def _run(
     lr: float = 0.1,
     uneven: bool = False,
     faults: FaultPlan | None = None,
+    on_gradient: Callable[[Worker], None] = lambda worker: None,
 ) -> _Trial:
-    """Train on a virtual cluster."""
+    """Train on a virtual cluster. `on_gradient` is called before a worker computes a gradient."""
     task = task or Moons()
     plan = _plan(method, size, steps, lr, uneven)
     stream = SampleStream(task.num_train, plan.seed)
@@ -119,7 +120,15 @@ def _run(
 
     def worker(comm: Comm) -> torch.Tensor:
         replica = Replica(task, plan, comm, log)
-        method.worker(Worker(comm, replica, stream))
+        w = Worker(comm, replica, stream)
+        gradient = w.gradient
+
+        def observed(*args: Any, **kwargs: Any) -> torch.Tensor:
+            on_gradient(w)
+            return gradient(*args, **kwargs)
+
+        w.gradient = observed
+        method.worker(w)
         return replica.params.clone()
 
     def server(comm: Comm) -> torch.Tensor:
@@ -171,6 +180,24 @@ def _replicas_agree(method: Method) -> None:
         assert len(set(ends)) == 1, (
             f"{size} workers end with different parameters ({', '.join(ends)}); if that is meant, "
             "say agree=False in its traits"
+        )
+
+
+def _replicas_agree_after_rounds(method: Method) -> None:
+    if not method.agrees_after_rounds:
+        return
+    digests: dict[int, set[str]] = {}
+
+    def note(w: Worker) -> None:
+        if not w.steps % method.period:
+            digests.setdefault(w.steps, set()).add(digest(w.params))
+
+    _run(method, min(3, _sizes(method)[-1]), steps=2 * method.period + 1, on_gradient=note)
+    for steps, distinct in digests.items():
+        assert len(distinct) == 1, (
+            f"after {steps} steps the workers have different parameters, but its traits say "
+            f"agree_after_rounds=True and its period is {method.period}; define `period` as the "
+            "steps of a round, or leave the trait out"
         )
 
 
@@ -253,6 +280,7 @@ CHECKS: Mapping[str, Callable[[Method], None]] = {
     "runs on 1 to 5 workers, equal and uneven": _runs_at_any_size,
     "two runs with one seed are the same in every number": _repeats,
     "replicas end equal, where the method says so": _replicas_agree,
+    "replicas are equal after each round, where the method says so": _replicas_agree_after_rounds,
     "bytes are those that sent_bytes declares, where it does": _sends_what_it_says,
     "global random state, grad mode and clock stay untouched": _leaves_the_world_alone,
     "a crashed peer is named": _names_a_crashed_peer,
