@@ -248,7 +248,7 @@ def test_a_trainer_resumes_on_every_host(monkeypatch):
 
     from thinwire.integrations.transformers import last_checkpoint
 
-    monkeypatch.setattr(_group, "_PIECE", 5000)
+    monkeypatch.setattr(_group, "PIECE", 5000)
     saving, unbroken = {"save_strategy": "steps", "save_steps": 3}, trained()
     trained(max_steps=6, **saving, output_dir="each", save_on_each_node=True)
     with said() as told:
@@ -370,7 +370,7 @@ def test_an_old_trainer_is_warned_of_its_broadcast():
 def test_lightning_resumes_from_rank_0s_file(monkeypatch):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    monkeypatch.setattr(_checkpoints, "_PIECE", 500)
+    monkeypatch.setattr(_checkpoints, "PIECE", 500)
     for resume in ("last", "saved/last.ckpt"):
         shutil.rmtree("saved", ignore_errors=True)
         fitted([ModelCheckpoint("saved", save_last=True)], max_steps=6)

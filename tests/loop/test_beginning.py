@@ -44,7 +44,7 @@ def disconnect_together(folder, comm, error):
 
 
 def started(rank, size, folder):
-    _equalize._PIECE, found = 16_000, []
+    _equalize.PIECE, found = 16_000, []
     for differs in (False, rank == 2):
         model, said = network(), io.StringIO()
         model[0].weight.data = (model[0].weight.data + differs).T.contiguous().T

@@ -22,7 +22,7 @@ from thinwire.loop.hooks._checkpoint_files import (
 )
 from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
 from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world
-from thinwire.loop.hooks._group import end_with_one_model, group_rank, share
+from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.hooks._wrappers import (
@@ -75,6 +75,7 @@ __all__ = [
     "ddp_in",
     "end_loops",
     "end_with_one_model",
+    "equalize_by_group",
     "gather_parts",
     "group_rank",
     "hook_of",

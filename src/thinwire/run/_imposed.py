@@ -22,13 +22,13 @@ from thinwire._base.advice import advise_flags
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_IGNORED
-from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop import ddp_hook, keep_frozen, log, rank
 from thinwire.loop.interface import (
     NO_OPTIMIZER,
     Unsuited,
     accept_fallback,
     check_world,
+    equalize_by_group,
     hook_of,
     open_hooks,
     optimizers_of,
@@ -186,13 +186,6 @@ def _watch_accelerators(module: Any) -> None:
     patch("accelerate.Accelerator.__init__", watched, on=module.Accelerator)
 
 
-def _gathered(own: torch.Tensor) -> torch.Tensor:
-    """Every rank's tensor, stacked on the host."""
-    parts = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-    dist.all_gather(parts, own)
-    return torch.stack(parts).cpu()
-
-
 def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
     """Build DDP, which begins by broadcasting rank 0's whole model."""
     if (earlier := hook_of(module)) is not None:
@@ -206,16 +199,7 @@ def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kw
 def _equalize_frozen(module: nn.Module) -> None:
     """Send the frozen weights that differ from rank 0's, and keep DDP from sending the others."""
     ignored = getattr(module, DDP_IGNORED, ())
-    frozen = [p for n, p in module.named_parameters() if not p.requires_grad and n not in ignored]
-    if not frozen or dist.get_world_size() == 1:
-        return
-    device = frozen[0].device
-    if (_gathered(torch.tensor([len(frozen)], device=device)) != len(frozen)).any():
-        return  # the models differ, as DDP is about to say
-    own = [int(fingerprint(param), 16) >> 1 for param in frozen]
-    digests = _gathered(torch.tensor(own, device=device))
-    for param, differs in zip(frozen, (digests != digests[0]).any(dim=0), strict=True):
-        if differs:
-            dist.broadcast(first := param.data.contiguous(), 0)
-            param.data.copy_(first)
-    keep_frozen(module)
+    frozen = {n: p for n, p in module.named_parameters() if not (p.requires_grad or n in ignored)}
+    if frozen and dist.get_world_size() > 1:
+        equalize_by_group(frozen, next(iter(frozen.values())).device)
+        keep_frozen(module)

@@ -30,13 +30,11 @@ from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder
 from thinwire.loop.hooks._group import share
 from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
+from thinwire.loop.shared._equalize import PIECE
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 
 KEY = "thinwire"
-
-_PIECE = 8 << 20
-"""Bytes of a rank's state that are under way at a time."""
 
 _loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 """By Accelerator, the folder of a checkpoint that no hook has read yet."""
@@ -91,9 +89,9 @@ def _gather(comm: Comm, sent: Part | None) -> list[Any]:
         torch.save(sent, streams[comm.rank])
     data = streams[comm.rank].getbuffer()
     sizes = Control(comm).share(len(data), "size of the part")
-    for start in range(0, max(sizes), _PIECE):
+    for start in range(0, max(sizes), PIECE):
         if start < len(data):
-            piece = torch.frombuffer(data[start : start + _PIECE], dtype=torch.uint8)
+            piece = torch.frombuffer(data[start : start + PIECE], dtype=torch.uint8)
             comm.post(0, Packet((piece,)), "part")
         for rank in range(comm.size) if comm.rank == 0 else ():
             if start < sizes[rank]:

@@ -18,14 +18,16 @@ from torch import nn
 
 from thinwire._base.observing import tell
 from thinwire._base.system.files import replace
-from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.loop.shared._equalize import (
+    PIECE,
+    PROGRESS_EVERY,
+    Channel,
+    equalize,
+    find_differing,
+    send_missing,
+    tensors_in,
+)
 from thinwire.units import format_size
-
-_PIECE = 8 << 20
-"""Bytes."""
-
-_PROGRESS_EVERY = 5.0
-"""Seconds."""
 
 
 def group_rank() -> int:
@@ -37,9 +39,9 @@ def share(value: Any) -> list[Any]:
     """Every rank's small value, by rank. All ranks call. Blocks."""
     if not _joined():
         return [value]
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, value)
-    return found
+    values: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
 
 
 def _joined() -> bool:
@@ -48,33 +50,37 @@ def _joined() -> bool:
 
 def _broadcast(piece: torch.Tensor, root: int) -> torch.Tensor:
     """The root's bytes, in main memory; the others give a tensor of that size."""
-    on_host = any(name in str(dist.get_backend()) for name in ("gloo", "mpi"))
+    on_host = any(name in str(dist.get_backend()) for name in ("gloo", "mpi", "thinwire"))
     piece = piece.to("cpu" if on_host else torch.accelerator.current_accelerator())
     dist.broadcast(piece, root)
     return piece.cpu()
+
+
+def _channel() -> Channel:
+    return Channel(group_rank(), lambda x, _: share(x), lambda x, _: x.copy_(_broadcast(x, 0)))
+
+
+def equalize_by_group(tensors: Mapping[str, torch.Tensor], device: torch.device) -> None:
+    """Give all ranks rank 0's tensors. NCCL sends them through `device`, which the script may not
+    have made its current one. All ranks call. Blocks."""
+    with torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext():
+        equalize(_channel(), tensors)
 
 
 def end_with_one_model(model: nn.Module) -> None:
     """Compare the trained parameters and the buffers after a trainer's last callback, and give
     ranks that differ rank 0's. All ranks call. Blocks."""
     params = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    named = (params | dict(model.named_buffers())).items()
-    tensors = {name: x.data for name, x in named if x.layout is torch.strided}
-    told = share({name: (x.nbytes, fingerprint(x)) for name, x in tensors.items()})
-    sized = [n for n in told[0] if len({each.get(n, (None,))[0] for each in told}) == 1]
-    differing = [name for name in sized if len({each[name] for each in told}) > 1]
-    if not group_rank() and (trained := [name for name in differing if name in params]):
+    missing = find_differing(_channel(), params | dict(model.named_buffers()))
+    trained = [name for name in tensors_in(missing) if name in params]
+    if trained and not group_rank():
         tell(
             f"after the last step, something gave the ranks different weights ({len(trained)} "
             f"tensors, first {trained[0]!r}), such as a best model that only one host has, or a "
             "moving average. All ranks end with rank 0's"
         )
     with torch.inference_mode(False):
-        for name in differing:
-            dense = tensors[name].clone(memory_format=torch.contiguous_format)
-            for piece in dense.view(-1).view(torch.uint8).split(_PIECE):
-                piece.copy_(_broadcast(piece, 0))
-            tensors[name].copy_(dense)
+        send_missing(_channel(), missing)
 
 
 def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[str]) -> None:
@@ -86,12 +92,12 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
         sizes: of the root's files, by their paths below the folder.
         lacking: the paths of those that this rank wants.
     """
-    told = share(lacking)
-    names = [name for name in sizes if any(name in each for each in told)]
+    wanted = share(lacking)
+    names = [name for name in sizes if any(name in files for files in wanted)]
     if not names:
         return
-    total, done, said = sum(sizes[name] for name in names), 0, time.monotonic()
-    speaks, ranks = group_rank() == 0, ", ".join(str(r) for r, each in enumerate(told) if each)
+    total, done, last_line = sum(sizes[name] for name in names), 0, time.monotonic()
+    speaks, ranks = group_rank() == 0, ", ".join(str(r) for r, x in enumerate(wanted) if x)
     if speaks:
         tell(
             f"rank {ranks} can't resume from {folder} as it is there, so rank {root} sends "
@@ -103,9 +109,9 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
                 files.enter_context(open(folder / name, "rb")) if group_rank() == root else None
             )
             write = files.enter_context(_writing(folder / name)) if name in lacking else None
-            for start in range(0, sizes[name], _PIECE):
+            for start in range(0, sizes[name], PIECE):
                 piece = torch.empty(
-                    min(_PIECE, sizes[name] - start), dtype=torch.uint8, device="cpu"
+                    min(PIECE, sizes[name] - start), dtype=torch.uint8, device="cpu"
                 )
                 if source is not None:
                     source.readinto(piece.numpy().data)
@@ -113,8 +119,8 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
                 if write is not None:
                     write(piece.numpy().data)
                 done += len(piece)
-                if speaks and time.monotonic() - said >= _PROGRESS_EVERY:
-                    said = time.monotonic()
+                if speaks and time.monotonic() - last_line >= PROGRESS_EVERY:
+                    last_line = time.monotonic()
                     tell(f"sent {format_size(done)} of {format_size(total)}")
     share(None)  # a rank may read what another rank of its host has written
 

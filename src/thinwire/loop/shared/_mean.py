@@ -21,9 +21,8 @@ from typing import Any, NamedTuple
 import torch
 
 from thinwire import collectives
-from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._control import Control
-from thinwire.loop.shared._equalize import equalize
+from thinwire.loop.shared._equalize import digests_of, equalize, summary_of
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 
@@ -52,7 +51,7 @@ class Weights:
     @functools.cached_property
     def marks(self) -> dict[str, str]:
         """The digest of each parameter."""
-        return {name: fingerprint(x) for name, x in self.params.items()}
+        return digests_of(self.params)
 
     @property
     def nbytes(self) -> int:
@@ -88,8 +87,7 @@ class Mean:
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
     Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
-    summary = torch.frombuffer(bytearray(repr(own.marks).encode()), dtype=torch.uint8)
-    mean = Mean(own, control.share(fingerprint(summary), "own"))
+    mean = Mean(own, control.share(summary_of(own.marks), "own"))
     equalize(control, own.buffers)
     if len(set(mean.of)) == 1:
         return mean

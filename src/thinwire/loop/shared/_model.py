@@ -15,13 +15,18 @@ from functools import partial
 import torch
 from torch import nn
 
-from thinwire.loop.core._control import Control
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running
-from thinwire.loop.shared._equalize import equalize, find_differing, named_weights
+from thinwire.loop.shared._equalize import (
+    channel_of,
+    equalize,
+    find_differing,
+    named_weights,
+    send_missing,
+    tensors_in,
+)
 from thinwire.loop.shared._mean import Weights, find_mean
 from thinwire.runtime.frozen import listed
-from thinwire.wire.packet import DTYPES
 
 
 def keep_one_model(loop: Loop) -> None:
@@ -44,13 +49,13 @@ def _start_alike(loop: Loop) -> None:
     missing = find_differing(loop.control, _trained([loop]))
     if not missing:
         return
-    _broadcast(loop.control, [x for group in missing.values() for x in group.values()])
+    send_missing(loop.control, missing)
     flat.pull()
     for name in loop.worker.models:
         getattr(loop.worker.state, name).copy_(flat.params_P.data)
     if loop.comm.rank == 0:
         ranks = ", ".join(map(str, sorted({rank for group in missing for rank in group})))
-        names = [name for group in missing.values() for name in group]
+        names = list(tensors_in(missing))
         warnings.warn(
             f"at the first step, rank {ranks} had other weights than rank 0 ({listed(names)}); all "
             "ranks have rank 0's now. Load weights before distribute(), or on every rank",
@@ -71,10 +76,10 @@ def shared_model(model: nn.Module, loops: Sequence[Loop]) -> Iterator[None]:
     rest = {name: x for name, x in named_weights(model) if name not in trained}
     with contextlib.ExitStack() as undo:
         with torch.inference_mode(False):
-            differing = _differing(control, rest)
-            for tensor in differing:
+            missing = find_differing(control, rest)
+            for tensor in tensors_in(missing).values():
                 undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
-            _broadcast(control, differing)
+            send_missing(channel_of(control, timed=False), missing)
             means = find_mean(control, Weights(dict(trained), {})).params
             # In other memory: a method may be reading the rank's own in the background.
             for name, mean in means.items():
@@ -95,10 +100,7 @@ def _end_alike(loop: Loop) -> None:
     if any(other.model is loop.model for other in running if other is not loop):
         return  # the model's last loop does the rest
     rest = {name: x for name, x in named_weights(loop.model) if not x.requires_grad}
-    if loop.comm.simulated:
-        _broadcast(loop.control, _differing(loop.control, rest))
-    else:  # in pieces and with progress, for a frozen teacher may be large
-        equalize(loop.control, rest)
+    equalize(channel_of(loop.control, timed=False), rest)
 
 
 def _trained(loops: Sequence[Loop]) -> dict[str, nn.Parameter]:
@@ -107,17 +109,3 @@ def _trained(loops: Sequence[Loop]) -> dict[str, nn.Parameter]:
         for index, loop in enumerate(loops)
         for layer, param in zip(loop.flat.layers, loop.flat.params, strict=True)
     }
-
-
-def _differing(control: Control, tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
-    return [x for group in find_differing(control, tensors).values() for x in group.values()]
-
-
-def _broadcast(control: Control, tensors: Sequence[torch.Tensor]) -> None:
-    """Give all ranks rank 0's values, with one message for each dtype. Blocks."""
-    for index, dtype in enumerate(DTYPES):
-        if group := [x for x in tensors if x.dtype == dtype]:
-            joined = torch.cat([x.reshape(-1).cpu() for x in group])
-            control.broadcast(joined, index)
-            for x, part in zip(group, joined.split([x.numel() for x in group]), strict=True):
-                x.copy_(part.view(x.shape))
