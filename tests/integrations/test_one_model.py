@@ -65,7 +65,6 @@ def test_what_rank_0_alone_saves_is_the_shared_model():
         torch.save(obj=script.ddp.state_dict(), f="d")
     tw.finish()
     assert one_model(script.model) == close_to(mean_after(11))
-    assert not hasattr(torch.save, "__wrapped__")
     if first:
         assert vector(torch.load("a")["net"]) == close_to(mean_after(3))
         assert sorted(vector(load_file("b"))) == close_to(sorted(mean_after(6)))

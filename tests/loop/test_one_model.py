@@ -15,7 +15,7 @@ from torch import nn
 import thinwire as tw
 from thinwire._base.flat import for_mean
 from thinwire.loop.core._running import running_loop
-from thinwire.loop.shared._local_files import LocalModelWarning
+from thinwire.loop.shared._sharing import LocalModelWarning
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -164,10 +164,10 @@ def test_weights_that_are_loaded_after_distribute_reach_the_server(found):
 
 def test_each_file_with_a_ranks_own_weights_is_named(found):
     for rank, each in enumerate(found):
-        files = [("step2", 2), ("step3", 3), ("part", 5), ("best", 5)]
-        for (file, number), text in zip(files, each["written"][0], strict=True):
-            assert f"{file} gets rank {rank}'s own weights of step {number}," in text
-            assert "at multiples of 4 steps" in text
+        files = ["step2 at step 2,", "step3 at step 3,", "part at step 5,", "best, and"]
+        for file, text in zip(files, each["written"][0], strict=True):
+            assert file in text
+            assert f"rank {rank} writes" in text
     told = found[0]["written"][1]
     assert [f"checkpoint of step {number} " in told for number in (2, 3, 4)] == [True, True, False]
 

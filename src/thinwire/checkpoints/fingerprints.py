@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 
 import torch
 
@@ -24,3 +25,24 @@ def fingerprint(tensor: torch.Tensor) -> str:
         for piece in tensor.data.contiguous().view(-1).view(torch.uint8).split(_PIECE):
             found.update(piece.cpu().numpy().data)
     return found.hexdigest()[:16]
+
+
+def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """A number for each dense tensor that changes with nearly every change of its shape or values.
+    It is computed on the tensor's device, and is much quicker than a fingerprint.
+
+    >>> len(set(checksums([torch.ones(2), torch.ones(2), torch.ones(2).nextafter(torch.zeros(2))])))
+    2
+    """
+    sums = [(tuple(x.shape), _sum_of_bits(x.data)) for x in tensors]
+    return [hash((shape, int(total))) for shape, total in sums]
+
+
+def _sum_of_bits(x: torch.Tensor) -> torch.Tensor | int:
+    if type(x) is not torch.Tensor or x.is_meta or x.is_quantized:
+        return 0
+    if x.itemsize >= 4:
+        return x.contiguous().view(-1).view(torch.int32).sum(dtype=torch.int32)
+    # Squared, because narrow values change by so few bits that plain sums would often be equal.
+    pieces = x.reshape(-1).view(torch.int16 if x.itemsize == 2 else torch.int8).split(_PIECE // 4)
+    return sum(piece.int().square().sum(dtype=torch.int32) for piece in pieces)

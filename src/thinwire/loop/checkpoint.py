@@ -33,7 +33,8 @@ from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
 from thinwire.loop.record._stats import own_grads
 from thinwire.loop.sharding import ShardedLoader
-from thinwire.loop.shared._local_files import holds_shared_model, when_to_save
+from thinwire.loop.shared._model import holds_shared_model
+from thinwire.loop.shared._sharing import when_to_save
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.frozen import listed, unwrapped
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
@@ -320,7 +321,7 @@ class _Training:
         if begun and own:
             self._say(
                 f"the checkpoint of step {steps} resumes every rank, but its model.pt is one "
-                f"rank's own model. {when_to_save(own[0].method)}"
+                f"rank's own model. For the model that all ranks share, {when_to_save(own[0])}"
             )
         return begun
 

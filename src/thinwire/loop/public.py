@@ -39,9 +39,7 @@ from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.loop.pacing import scheduled_steps
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
-from thinwire.loop.shared._files import end_last_watch
-from thinwire.loop.shared._local_files import watch_local_files
-from thinwire.loop.shared._model import keep_one_model
+from thinwire.loop.shared._own_loop import keep_one_model
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
 from thinwire.wire.rendezvous import place_from_environment
@@ -181,12 +179,7 @@ def distribute(
     if launch.role is not None:
         launch.role.distribute(model, optimizer, arguments)
     else:
-        end_last_watch()
-        for loop in begin_loops(model, _listed(optimizer), samples=samples, **arguments):
-            if loop.comm.size > 1:
-                keep_one_model(loop)
-                if not loop.method.traits.lockstep:
-                    watch_local_files(loop)
+        keep_one_model(begin_loops(model, _listed(optimizer), samples=samples, **arguments))
         launch.on_start(model)
     return Distributed(model, optimizer)
 

@@ -22,11 +22,10 @@ from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._running import running
 from thinwire.loop.data._checks import warn_of_unequal
 from thinwire.loop.data._loaders import Division, check_undivided, is_plain, made_generators
-from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.public import rank, size
 from thinwire.loop.record._journal import num_samples
 from thinwire.loop.sharding import ShardedLoader
-from thinwire.loop.shared._model import shared_model
+from thinwire.loop.shared._own_loop import shared_model
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_fingerprint
 
@@ -110,7 +109,7 @@ def evaluate(
             warn_of_unequal(marks)
         if isinstance(whole, DataLoader):  # once: from now on its caches differ by rank
             vars(whole)["_compared"] = True
-    with _one_model(model), _undisturbed(model, whole):
+    with shared_model(model), _undisturbed(model, whole):
         for batch in _seeded(_part(whole, *place), *place):
             values = measure(*batch) if isinstance(batch, list | tuple) else measure(batch)
             named = values if isinstance(values, Mapping) else {"": values}
@@ -202,17 +201,6 @@ def _seeded(batches: Iterable[Any], first: int, step: int) -> Iterator[Any]:
         if batch is end:
             return
         yield batch
-
-
-@contextlib.contextmanager
-def _one_model(model: nn.Module) -> Iterator[None]:
-    """Within, all ranks hold the same model, where they are connected."""
-    with contextlib.ExitStack() as undo:
-        if running and running[0].comm.size > 1:
-            for hook in open_hooks:
-                undo.enter_context(hook.shared())
-            undo.enter_context(shared_model(model, running))
-        yield
 
 
 class Values:

@@ -19,7 +19,7 @@ from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.loop.record._journal import Values
-from thinwire.loop.shared._files import watch_saving
+from thinwire.loop.shared._files import watch_files
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Alone, Method
 
@@ -90,7 +90,7 @@ class LoopHook(AbstractHook):
             self.undo.callback(refresh_scaled_steps, loop.optimizer)
         if self._ddp is not None:
             self.sharing = Sharing(self.model, self.loops, self.undo)
-            self.undo.callback(watch_saving(self.model, self.sharing, self.comm.rank))
+            self.undo.callback(watch_files(self.sharing))
             self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo)
 
     def mute_ddp(self) -> None:

@@ -1,10 +1,10 @@
 """The mean of the ranks' models, found together or at the wish of a single rank.
 
 Scripts evaluate and save on one rank while the others wait in a barrier, go on training or end.
-So each rank *offers* a copy of its weights wherever its script pauses between two steps, and a task
-beside the script answers with it:
+So each rank *publishes* a copy of its weights wherever its script pauses between two steps, and a
+task beside the script answers with it:
 
-    any rank ── ask ──► rank 0 ── call ──► every rank: wait until it has offered, or never will
+    any rank ─ request ─► rank 0 ─ call ─► every rank: wait until it has published, or never will
                                            all have: compare digests, average what differs
 
 Rank 0 calls one meeting at a time. The tasks touch only the copies, never the model or a GPU.
@@ -27,7 +27,7 @@ from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 
 _KEPT_BYTES = 256 << 20
-"""Older offers are dropped beyond this size; the newest is always kept."""
+"""Older copies are dropped beyond this size; the newest is always kept."""
 
 _PATIENCE = 30.0
 """Seconds, beside three steps' time, for which a rank's script may do nothing that thinwire sees
@@ -49,7 +49,7 @@ class Weights:
     buffers: dict[str, torch.Tensor]
 
     @functools.cached_property
-    def marks(self) -> dict[str, str]:
+    def digests(self) -> dict[str, str]:
         """The digest of each parameter."""
         return digests_of(self.params)
 
@@ -73,13 +73,13 @@ class Mean:
 
     Attributes:
         own: this rank's weights that it was found from; their buffers are rank 0's now.
-        of: a digest of each rank's weights.
+        sources: a digest of each rank's weights.
         params: the means of the parameters that differ, in main memory.
         unlike: names of parameters that differ but can't be averaged.
     """
 
     own: Weights
-    of: list[str]
+    sources: list[str]
     params: dict[str, torch.Tensor] = field(default_factory=dict)
     unlike: list[str] = field(default_factory=list)
 
@@ -87,18 +87,20 @@ class Mean:
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
     Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
-    mean = Mean(own, control.share(summary_of(own.marks), "own"))
+    mean = Mean(own, control.share(summary_of(own.digests), "own"))
     equalize(control, own.buffers)
-    if len(set(mean.of)) == 1:
+    if len(set(mean.sources)) == 1:
         return mean
-    told = control.share([own.marks, last is not None and last.of == mean.of], "own tensors")
-    if last is not None and all(unchanged for _, unchanged in told):
-        return Mean(own, mean.of, last.params, last.unlike)
+    reports = control.share(
+        [own.digests, last is not None and last.sources == mean.sources], "own tensors"
+    )
+    if last is not None and all(unchanged for _, unchanged in reports):
+        return Mean(own, mean.sources, last.params, last.unlike)
     differing = []
-    for name in dict.fromkeys(name for marks, _ in told for name in marks):
-        found = {marks.get(name) for marks, _ in told}
-        if len(found) > 1:
-            averaged = None not in found and own.params[name].is_floating_point()
+    for name in dict.fromkeys(name for digests, _ in reports for name in digests):
+        versions = {digests.get(name) for digests, _ in reports}
+        if len(versions) > 1:
+            averaged = None not in versions and own.params[name].is_floating_point()
             (differing if averaged else mean.unlike).append(name)
     if differing:
         tensors = [own.params[name] for name in differing]
@@ -111,7 +113,7 @@ def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     return mean
 
 
-class Meetings:
+class AveragingService:
     """Finds the mean when a single rank asks for it. On the real wire only.
 
     Args:
@@ -119,16 +121,16 @@ class Meetings:
 
     Attributes:
         last: the newest mean, however it was found.
-        collectives: of torch.distributed that the script has entered.
+        collectives: how many collectives the script has entered.
     """
 
     def __init__(self, comm: Comm):
         self.last: Mean | None = None
         self.collectives = 0
         self._comm = comm
-        self._offers: dict[Moment, Weights] = {}
-        self._called: Moment | None = None
-        self._asking: Moment | None = None
+        self._published: dict[Moment, Weights] = {}
+        self._meeting: Moment | None = None
+        self._requested: Moment | None = None
         self._answer: Mean | str | None = None
         self._passed = -1
         self._ended = False
@@ -140,33 +142,33 @@ class Meetings:
 
     def wanted(self, moment: Moment) -> bool:
         """Whether a meeting waits for this rank's weights of that moment."""
-        return self._called == moment and moment not in self._offers
+        return self._meeting == moment and moment not in self._published
 
-    def offer(self, moment: Moment, own: Weights) -> None:
+    def publish(self, moment: Moment, own: Weights) -> None:
         """Keep a copy in main memory for the other ranks."""
-        older = {at: each for at, each in self._offers.items() if at != moment}
+        older = {at: x for at, x in self._published.items() if at != moment}
         kept = list(older.items())[::-1][: _KEPT_BYTES // max(own.nbytes, 1)]
-        self._offers = dict([*kept[::-1], (moment, own)])
+        self._published = dict([*kept[::-1], (moment, own)])
 
     def begin_step(self, steps: int, period: int) -> None:
         """The weights after so many steps are about to change. No rank is two rounds behind."""
         if self._passed != steps:
             now = time.monotonic()
             self._passed, self._seen, self._step_time = steps, now, now - self._seen
-            kept = self._offers.items()
-            self._offers = {at: x for at, x in kept if 0 <= steps - at.steps <= 2 * period}
+            kept = self._published.items()
+            self._published = {at: x for at, x in kept if 0 <= steps - at.steps <= 2 * period}
             self.last = None
 
     def end(self) -> None:
-        """This rank offers nothing further."""
+        """This rank publishes nothing further."""
         self._ended = True
 
-    def ask(self, moment: Moment) -> Mean | str:
-        """The mean of all ranks' offers, this one's among them, or why there is none. Blocks."""
-        last, own = self.last, self._offers[moment]
-        if last is not None and last.own.marks == own.marks and not self._called:
+    def request(self, moment: Moment) -> Mean | str:
+        """The mean of all ranks' copies, this one's among them, or why there is none. Blocks."""
+        last, own = self.last, self._published[moment]
+        if last is not None and last.own.digests == own.digests and not self._meeting:
             return last
-        self._asking, self._answer = moment, None
+        self._requested, self._answer = moment, None
         try:
             self._send(["ask", self._comm.rank, *moment, self.collectives])
             self._comm.until(lambda: self._answer is not None or self._task.done)
@@ -175,7 +177,7 @@ class Meetings:
             assert self._answer is not None
             return self._answer
         finally:
-            self._asking = self._answer = None
+            self._requested = self._answer = None
 
     def stop(self) -> None:
         """End the task. All ranks call, once none can ask any more."""
@@ -208,28 +210,36 @@ class Meetings:
                 self._answer = answer
 
     def _meet(self, comm: Comm, moment: Moment, entered: int) -> Mean | str:
-        self._called, began = moment, time.monotonic()
+        self._meeting, began = moment, time.monotonic()
         try:
-            comm.until(lambda: moment in self._offers or bool(self._never(moment, entered, began)))
-            own = self._offers.get(moment)
-            reason = "" if own else self._never(moment, entered, began) or "has gone on training"
-            told = Control(comm).share(reason, "offered")
-            if own is None or any(told):
-                return next(f"rank {rank} {why}" for rank, why in enumerate(told) if why)
+            comm.until(
+                lambda: (
+                    moment in self._published or bool(self._why_unavailable(moment, entered, began))
+                )
+            )
+            own = self._published.get(moment)
+            reason = (
+                ""
+                if own
+                else self._why_unavailable(moment, entered, began) or "has gone on training"
+            )
+            reasons = Control(comm).share(reason, "offered")
+            if own is None or any(reasons):
+                return next(f"rank {rank} {why}" for rank, why in enumerate(reasons) if why)
             mean = find_mean(Control(comm), own, self.last)
             if self._passed < moment.steps:
                 self.last = mean
             return mean
         finally:
-            self._called = None
+            self._meeting = None
 
-    def _never(self, moment: Moment, entered: int, began: float) -> str:
-        """Why this rank won't offer the weights of a moment; "" while it still may."""
+    def _why_unavailable(self, moment: Moment, entered: int, began: float) -> str:
+        """Why this rank won't publish the weights of a moment; "" while it still may."""
         if self._passed >= moment.steps:
             return "has gone on training"
         if self._ended:
             return "has ended its training at another step"
-        if self._asking not in (None, moment):
+        if self._requested not in (None, moment):
             return "evaluates or saves at another step"
         if self.collectives > entered:
             return "waits in a collective of torch.distributed"

@@ -1,111 +1,155 @@
-"""One model on all ranks of an own loop: at the first step, in an evaluation, and at the end.
-
-Each of these compares digests tensor by tensor and sends only what differs. Trained parameters
-become the ranks' mean. Frozen parameters and buffers become rank 0's, since a mean of counters or
-of unrelated weights means nothing.
-"""
+"""The model that all ranks share: its parameters are swapped in, and its tensors are recognised."""
 
 from __future__ import annotations
 
 import contextlib
-import warnings
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import torch
 from torch import nn
 
+from thinwire.checkpoints.fingerprints import checksums, fingerprint
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._running import running
-from thinwire.loop.shared._equalize import (
-    channel_of,
-    equalize,
-    find_differing,
-    named_weights,
-    send_missing,
-    tensors_in,
-)
-from thinwire.loop.shared._mean import Weights, find_mean
-from thinwire.runtime.frozen import listed
+from thinwire.loop.shared._mean import Mean, Weights
+from thinwire.methods import Method
+
+_SMALL = 1 << 16
+"""Bytes up to which a buffer is compared even if its checksum hasn't changed."""
+
+_REMEMBERED = 200_000
+"""Versions of tensors that are recognised as shared."""
 
 
-def keep_one_model(loop: Loop) -> None:
-    """Have a loop of several ranks check its model at the first step and at the end."""
-    loop.decisions.before_first_step.append(partial(_start_alike, loop))
-    loop.after_last_step = _end_alike
+def always_equal(method: Method) -> bool:
+    """Whether a method leaves the same parameters on all ranks after every step."""
+    return method.traits.lockstep or (method.agrees_after_rounds and method.period == 1)
 
 
-def _start_alike(loop: Loop) -> None:
-    """Before the first step, follow weights that the script has loaded since `distribute`: give
-    rank 0's to the servers and to ranks that have others. All ranks call. Blocks."""
-    if loop.steps and not loop.method.traits.lockstep:
-        return  # each rank has resumed with its own model
-    flat = loop.flat
-    flat.pull()
-    for served in loop.body.served if not loop.steps else ():
-        served.params.copy_(flat.params_P.data)
-    if loop.comm.simulated:  # a meeting here would change the times that are simulated
-        return
-    missing = find_differing(loop.control, _trained([loop]))
-    if not missing:
-        return
-    send_missing(loop.control, missing)
-    flat.pull()
-    for name in loop.worker.models:
-        getattr(loop.worker.state, name).copy_(flat.params_P.data)
-    if loop.comm.rank == 0:
-        ranks = ", ".join(map(str, sorted({rank for group in missing for rank in group})))
-        names = list(tensors_in(missing))
-        warnings.warn(
-            f"at the first step, rank {ranks} had other weights than rank 0 ({listed(names)}); all "
-            "ranks have rank 0's now. Load weights before distribute(), or on every rank",
-            stacklevel=2,
-        )
+def holds_shared_model(loop: Loop) -> bool:
+    """Whether the method has left the same parameters on all ranks after the last step."""
+    method = loop.method
+    if loop.comm.size == 1 or method.traits.lockstep or not loop.steps:
+        return True
+    between_rounds = loop.stride is None or not (method.paced or loop.steps % method.period)
+    return between_rounds and method.agrees_after_rounds
 
 
-@contextlib.contextmanager
-def shared_model(model: nn.Module, loops: Sequence[Loop]) -> Iterator[None]:
-    """Within, all ranks hold the same model; afterwards each has its own again. Blocks.
+class Swap:
+    """Points parameters to other memory, since a method may be using their own in the background.
 
     Args:
-        model: any module, also one that no loop trains, such as a moving average.
-        loops: all that run. All ranks call.
+        params: the model's parameters, by name.
+        values: the new values of some of them.
     """
-    control, exchanged = loops[0].control, set(map(id, _trained(loops).values()))
-    trained = {name: p for name, p in model.named_parameters() if id(p) in exchanged}
-    rest = {name: x for name, x in named_weights(model) if name not in trained}
-    with contextlib.ExitStack() as undo:
+
+    def __init__(self, params: Mapping[str, nn.Parameter], values: Mapping[str, torch.Tensor]):
+        self.own = {name: (params[name], params[name].data) for name in values}
+        for name, (param, own) in self.own.items():
+            param.data = torch.empty_like(own).copy_(values[name])
+
+    def undo(self, keep: Iterable[str] = ()) -> None:
+        """Point to the own memory again. The parameters named in `keep` retain their values."""
+        for name in keep:
+            param, own = self.own[name]
+            if (param.dtype, param.device, param.shape) != (own.dtype, own.device, own.shape):
+                self.own[name] = param, own.to(param)  # the model was moved or cast, not trained
+            else:
+                own.copy_(param.data)
+        for param, own in self.own.values():
+            param.data = own
+
+
+class SharedModel:
+    """A rank's model, into which the mean of all ranks' models can be swapped.
+
+    Args:
+        module: the script's model, without wrappers.
+        loops: the loops that train it. They have just begun, so the ranks' models are equal.
+
+    Attributes:
+        shared: the checksums of the tensors that all ranks have shared at some time, oldest first.
+    """
+
+    def __init__(self, module: nn.Module, loops: Sequence[Loop]):
+        self.module, self._loops = module, loops
+        self.shared: OrderedDict[int, None] = OrderedDict()
+        self._swaps: list[tuple[Swap, dict[str, str]]] = []
+        untrained = self._untrained()
+        self._initial = dict(zip(untrained, checksums(untrained.values()), strict=True))
+        self.note_shared(self.trained)
+
+    @property
+    def trained(self) -> list[nn.Parameter]:
+        """The parameters that the loops exchange."""
+        return [param for loop in self._loops for param in loop.flat.params]
+
+    @property
+    def depth(self) -> int:
+        """How many means are swapped in, one over the other."""
+        return len(self._swaps)
+
+    def _untrained(self) -> dict[str, torch.Tensor]:
+        """Buffers and frozen parameters, without quantised parameters, which never change."""
+        trained, params = set(map(id, self.trained)), self.module.named_parameters()
+        plain = [
+            (n, p) for n, p in params if p.is_floating_point() and type(p.data) is torch.Tensor
+        ]
+        named = (*plain, *self.module.named_buffers())
+        return {n: x for n, x in named if id(x) not in trained and x.layout is torch.strided}
+
+    def weights(self) -> Weights:
+        """What may differ between the ranks: the trained parameters, and the tensors that the
+        script has changed, such as a teacher. Checksums find those sooner than digests would."""
+        untrained, trained = self._untrained(), set(map(id, self.trained))
+        sums = zip(untrained, checksums(untrained.values()), strict=True)
+        changed = {name for name, now in sums if self._initial.get(name) != now}
+        params, buffers = self.module.named_parameters(), self.module.named_buffers()
+        return Weights(
+            {n: p.data for n, p in params if id(p) in trained or n in changed},
+            {
+                n: x.data
+                for n, x in buffers
+                if n in changed or (n in untrained and x.nbytes <= _SMALL)
+            },
+        )
+
+    def note_shared(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Remember that all ranks have these values."""
+        for checksum in (*self._initial.values(), *checksums(tensors)):
+            self.shared[checksum] = None
+            self.shared.move_to_end(checksum)
+        while len(self.shared) > _REMEMBERED:
+            self.shared.popitem(last=False)
+
+    def swap_in(self, mean: Mean) -> None:
+        """Give the model the mean's parameters, and rank 0's buffers."""
+        params, buffers = dict(self.module.named_parameters()), dict(self.module.named_buffers())
         with torch.inference_mode(False):
-            missing = find_differing(control, rest)
-            for tensor in tensors_in(missing).values():
-                undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
-            send_missing(channel_of(control, timed=False), missing)
-            means = find_mean(control, Weights(dict(trained), {})).params
-            # In other memory: a method may be reading the rank's own in the background.
-            for name, mean in means.items():
-                undo.callback(setattr, trained[name], "data", trained[name].data)
-                trained[name].data = mean.to(trained[name], copy=True)
-        yield
+            swap = Swap(params, mean.params)
+            self._swaps.append((swap, {name: fingerprint(params[name]) for name in swap.own}))
+            for name, values in mean.own.buffers.items() if self._loops[0].comm.rank else ():
+                if name in buffers and buffers[name].shape == values.shape:
+                    buffers[name].data.copy_(values)
+        self.note_shared([*(params[name] for name in mean.own.params), *mean.own.buffers.values()])
 
+    def swap_out(self) -> bool:
+        """Undo the last `swap_in`. A parameter that the script has changed meanwhile keeps its new
+        values; returns whether there was one."""
+        swap, digests = self._swaps.pop()
+        changed = [name for name, (p, _) in swap.own.items() if fingerprint(p) != digests[name]]
+        with torch.inference_mode(False):
+            swap.undo(keep=changed)
+            for loop in () if self._swaps else self._loops:
+                loop.flat.pull()  # a checkpoint may have pulled the mean
+        return bool(changed)
 
-def _end_alike(loop: Loop) -> None:
-    """Leave the same model on all ranks, once the method has ended. All ranks call. Blocks.
-
-    Trainable parameters that no loop exchanges stay each rank's own, as a warning has said.
-    """
-    trained = _trained([loop])
-    for name, mean in find_mean(loop.control, Weights(dict(trained), {})).params.items():
-        trained[name].data.copy_(mean)
-    loop.flat.pull()
-    if any(other.model is loop.model for other in running if other is not loop):
-        return  # the model's last loop does the rest
-    rest = {name: x for name, x in named_weights(loop.model) if not x.requires_grad}
-    equalize(channel_of(loop.control, timed=False), rest)
-
-
-def _trained(loops: Sequence[Loop]) -> dict[str, nn.Parameter]:
-    return {
-        f"{index}: {layer.name}" if index else layer.name: param
-        for index, loop in enumerate(loops)
-        for layer, param in zip(loop.flat.layers, loop.flat.params, strict=True)
-    }
+    @contextlib.contextmanager
+    def own(self) -> Iterator[None]:
+        """Within, the parameters point to this rank's own memory."""
+        with contextlib.ExitStack() as undo:
+            for swap, _ in reversed(self._swaps):
+                for param, own in swap.own.values():
+                    undo.callback(setattr, param, "data", param.data)
+                    param.data = own
+            yield

@@ -1,9 +1,21 @@
-"""Shows a script the model that all ranks share, while each rank trains a model of its own.
+"""`Sharing`: when a script sees the model that all ranks share, while each rank trains its own.
 
-The mean lies in other memory, and the parameters point to it for a while. Inside `together()` that
-is on all ranks at once. Otherwise it begins when a rank evaluates the model, takes its state dict,
-writes it to a file or passes a barrier, and ends when that rank trains again. Digests decide what
-is averaged and what was changed meanwhile.
+                  together()
+      TOGETHER ◄──────────────►┐                       stepping()
+                               ├─── OWN ◄──────────────────────────────► STEPPING
+         SHOWN ◄──────────────►┘     │
+           ◄── a barrier, an evaluation, a state dict or a file
+           ──► the rank trains again │ before_end(), from any state
+                                     ▼
+                                   ENDED
+
+* OWN: the model has this rank's weights.
+* STEPPING: a trainer takes a step, which needs this rank's weights also in eval mode.
+* SHOWN: the mean is swapped in. One rank can get here alone, by a request to the others.
+* TOGETHER: the mean is swapped in on all ranks, until they leave a `with` block.
+* ENDED: the method does its last exchange, and `settle` leaves one model on all ranks.
+
+Digests decide what is averaged, and what the script has changed while it saw the mean.
 """
 
 from __future__ import annotations
@@ -12,7 +24,7 @@ import contextlib
 import functools
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from enum import Enum, auto
 from types import MethodType
 from typing import Any
 
@@ -23,212 +35,148 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import version
-from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
 from thinwire.loop.launch import current_launch
-from thinwire.loop.shared._mean import Mean, Meetings, Moment, Weights, find_mean
+from thinwire.loop.shared._mean import AveragingService, Mean, Moment, Weights, find_mean
+from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
 from thinwire.units import format_size
 
-_SMALL = 1 << 16
-"""Bytes up to which a buffer is compared even if its sum hasn't changed."""
+
+class LocalModelWarning(UserWarning):
+    """A script evaluates or writes one rank's weights, where the ranks' models differ."""
 
 
-@dataclass
-class _Swap:
-    """Parameters that point to the mean.
+class View(Enum):
+    """Which weights a script sees; the diagram is at the top of the file."""
 
-    Attributes:
-        own: by name, each such parameter with its own memory.
-        marks: the digest of every parameter as it was shown.
-        own_marks: the same before.
-    """
-
-    own_marks: dict[str, str]
-    marks: dict[str, str]
-    own: dict[str, tuple[nn.Parameter, torch.Tensor]] = field(default_factory=dict)
-
-    def undo(self) -> bool:
-        """Point to the own memory again. A parameter that was changed meanwhile keeps its new
-        values; returns whether there was one."""
-        changed = False
-        for name, (param, own) in self.own.items():
-            if fingerprint(param) != self.marks[name]:
-                changed = True
-                if (param.dtype, param.device, param.shape) != (own.dtype, own.device, own.shape):
-                    own = own.to(param)  # the model was moved or cast, not trained
-                else:
-                    own.copy_(param.data)
-            param.data = own
-        return changed
+    OWN, STEPPING, SHOWN, TOGETHER, ENDED = auto(), auto(), auto(), auto(), auto()
 
 
 class Sharing:
-    """The shared model of one hook.
+    """Swaps the shared model in and out for one training of two or more ranks.
 
     Args:
-        model: the module inside the wrappers.
-        loops: that train it, just begun, with two ranks or more.
-        undo: takes what is to be undone at the hook's end.
+        module: the script's model, without wrappers.
+        loops: the loops that train it, just begun.
+        undo: takes what is to be undone at the training's end.
 
     Attributes:
-        shared_marks: the digests of all parameters that were ever shown as shared.
-        gave_own: whether the script has taken a state dict of this rank's own weights.
+        state: see the diagram.
+        loop: the last of the loops, whose steps and connections count.
+        own: see `SharedModel.own`.
     """
 
-    def __init__(self, model: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
-        self._paused = self.gave_own = False
-        self._model, self._loops, self._loop = model, loops, loops[-1]
-        self._meetings = None if self._loop.comm.simulated else Meetings(self._loop.comm)
-        self._swaps: list[_Swap] = []
-        self._shown = contextlib.ExitStack()
-        self._depth, self._thread = 0, this_thread()
-        self._stepped = self._new_pass = self._evaluating = self._ending = False
-        self._told_mean = self._told_evaluation = self._trains = False
-        self._gradients: Any = None
+    def __init__(self, module: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
+        self.state, self.model = View.OWN, SharedModel(module, loops)
+        self.loop, self._loops, self.own = loops[-1], loops, self.model.own
+        hooked = self.loop.inside_ddp
+        served = hooked and not self.loop.comm.simulated
+        self._service = AveragingService(self.loop.comm) if served else None
+        self._thread = this_thread()
+        self._until_training = contextlib.ExitStack()
+        self._optimizer_mode = "train"
+        self._said: set[str] = set()
+        self._gradients: Any = None  # their versions at the forward pass of the step under way
         self._refusal: tuple[Moment, str] | None = None
-        self._used_at: dict[str, tuple[int, bool]] = {}
-        self._collectives = [0, 0]
-        self._final_at = -1
+        self._num_collectives = [0, 0]  # after the step before the last, and after the last
+        self._epoch_began = self._trains_in_train_mode = False
+        self._saved_at = -1  # the step whose mean the script has saved or changed
+        self._last_use: dict[str, tuple[int, bool]] = {}
         self._final: Weights | None = None
-        self.shared_marks: set[str] = set()
-        self._sums = {name: _sum(x) for name, x in self._untrained()}
         for loop in loops:
             loop.before_step.append(self._before_step)
-            loop.after_step.append(self._after_step)
-            if _has_modes(each := loop.optimizer):
-                for name in ("train", "eval"):
-                    switch = self._switching(each, name)
-                    undo.callback(substitute(f"schedulefree.Optimizer.{name}", switch, on=each))
-        undo.callback(add_forward_pre_hook(model, self._on_forward, prepend=True))
-        undo.callback(add_state_dict_hook(model, self._on_state_dict))
-        undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._on_pass))
+            loop.after_step.append(functools.partial(self._after_step, loop))
+            for mode in ("train", "eval") if hooked and _has_modes(loop.optimizer) else ():
+                switch = self._switching(loop.optimizer, mode)
+                target = f"schedulefree.Optimizer.{mode}"
+                undo.callback(substitute(target, switch, on=loop.optimizer))
+        if hooked:
+            undo.callback(add_forward_pre_hook(module, self._on_forward, prepend=True))
+            undo.callback(add_state_dict_hook(module, self._on_state_dict))
+        if served:
+            undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._on_epoch))
 
     @property
     def showing(self) -> bool:
         """Whether the parameters are the shared ones now."""
-        return bool(self._swaps)
-
-    @property
-    def _moment(self) -> Moment:
-        return Moment(self._loop.steps, self._evaluating)
+        return bool(self.model.depth)
 
     @property
     def local(self) -> bool:
         """Whether the ranks have taken steps of their own and go on, and the script is asking."""
-        apart = self._stepped and not (self._ending or self._loop.method.traits.lockstep)
-        return apart and this_thread() == self._thread
+        apart = self.loop.steps > 0 and not self.loop.method.traits.lockstep
+        return apart and self.state is not View.ENDED and this_thread() == self._thread
+
+    @property
+    def _moment(self) -> Moment:
+        return Moment(self.loop.steps, self._optimizer_mode == "eval")
 
     @property
     def _inside_step(self) -> bool:
         """Whether a backward pass is still to come, which needs the weights of its forward pass."""
-        return self._paused or inside_backward() or self._gradients == self._gradient_marks()
+        stepping = self.state is View.STEPPING or inside_backward()
+        return stepping or self._gradients == self._gradient_versions()
 
     @property
-    def _in_step(self) -> bool:
+    def _same_steps(self) -> bool:
         """Whether all ranks pass the same step numbers."""
-        method = self._loop.method
-        return method.traits.synchronous and (not method.paced or self._loop.stride is None)
+        method = self.loop.method
+        return method.traits.synchronous and (not method.paced or self.loop.stride is None)
 
-    # What may differ between the ranks.
+    def _gradient_versions(self) -> list[Any]:
+        """Changes with each backward pass."""
+        params = self.loop.flat.params
+        grads = (param.grad for param in (params[0], params[len(params) // 2], params[-1]))
+        return [None if grad is None else (id(grad), version(grad)) for grad in grads]
 
-    def _untrained(self) -> Iterator[tuple[str, torch.Tensor]]:
-        trained = {id(param) for loop in self._loops for param in loop.flat.params}
-        for name, x in (*self._model.named_parameters(), *self._model.named_buffers()):
-            if id(x) not in trained and x.layout is torch.strided:
-                yield name, x
+    def _ranks_agree(self) -> bool:
+        """Whether the method has just made the ranks' parameters equal."""
+        if not all(map(holds_shared_model, self._loops)) or self._optimizer_mode == "eval":
+            return False
+        return len(self.model.weights().params) == len(self.model.trained)
 
-    def _weights(self) -> Weights:
-        """The trained parameters, and the others that something has changed, as a teacher's
-        moving average does. Sums find those sooner than digests of a whole frozen model would."""
-        params, buffers, same = dict(self._model.named_parameters()), {}, set()
-        for name, x in self._untrained():
-            if name in params and not (x.is_floating_point() and type(x.data) is torch.Tensor):
-                same.add(name)  # quantised
-            elif (name in params or x.nbytes > _SMALL) and self._sums.get(name) == _sum(x):
-                same.add(name)
-            elif name not in params:
-                buffers[name] = x.data
-        return Weights({name: p.data for name, p in params.items() if name not in same}, buffers)
+    def _used_every_step(self, use: str) -> bool:
+        """Whether a use of the model came after the step before, too. What a script does after
+        every step, such as a moving average, must not cost an exchange each time."""
+        steps, (last, frequent) = self.loop.steps, self._last_use.get(use, (-2, False))
+        if last != steps:
+            self._last_use[use] = steps, (frequent := last == steps - 1)
+        return frequent
 
-    def _offer(self) -> None:
-        if self._meetings is not None and self.local and not self._swaps:
-            with torch.inference_mode(False):
-                self._meetings.offer(self._moment, self._weights().on_host())
+    # The transitions.
 
-    # Showing the mean.
+    @contextlib.contextmanager
+    def _within(self, state: View) -> Iterator[None]:
+        self.hide()
+        outer, depth, self.state = self.state, self.model.depth, state
+        try:
+            yield
+        finally:
+            self._swap_out(depth)
+            if self.state is not View.ENDED:
+                self.state = outer
+
+    def stepping(self) -> contextlib.AbstractContextManager[None]:
+        """Within, a trainer takes a step: the model is the rank's own, also in eval mode."""
+        return self._within(View.STEPPING)
 
     @contextlib.contextmanager
     def together(self) -> Iterator[None]:
         """Within, all ranks have one model. Entering again within compares the digests anew. All
         ranks enter. Blocks."""
-        self.hide()
-        self._offer()
-        self._push(self._find(self._weights()))
-        self._depth += 1
-        try:
+        with self._within(View.TOGETHER):
+            self._publish()
+            self._swap_in(self._find_mean(self.model.weights()))
             yield
-        finally:
-            self._depth -= 1
-            if self._swaps:
-                self._pop()
-
-    def _find(self, own: Weights) -> Mean:
-        with torch.inference_mode(False):
-            mean = find_mean(self._loop.control, own, self._meetings and self._meetings.last)
-        if self._meetings is not None and not (self._swaps or self._depth):
-            self._meetings.last = mean
-        return mean
-
-    def _push(self, mean: Mean) -> None:
-        swap = _Swap(mean.own.marks, dict(mean.own.marks))
-        self._swaps.append(swap)
-        params, buffers = dict(self._model.named_parameters()), dict(self._model.named_buffers())
-        with torch.inference_mode(False):
-            for name, values in mean.params.items():
-                # In other memory: a method may be writing the rank's own in the background.
-                param = params[name]
-                swap.own[name] = param, param.data
-                param.data = torch.empty_like(param.data).copy_(values)
-                swap.marks[name] = fingerprint(param)
-            for name, values in mean.own.buffers.items() if self._loop.comm.rank else ():
-                if name in buffers and buffers[name].shape == values.shape:
-                    buffers[name].data.copy_(values)
-        self.shared_marks.update(swap.marks.values())
-        self._tell_of(mean)
-
-    def _tell_of(self, mean: Mean) -> None:
-        method, steps = self._loop.method, self._loop.steps
-        if mean.params and not (self._told_mean or self._ending or self._loop.comm.rank):
-            self._told_mean = True
-            size = format_size(sum(x.nbytes for x in mean.params.values()))
-            free = method.agrees_after_rounds and steps % method.period
-            tell(
-                f"the ranks' models differ at step {steps}, so their mean is evaluated and saved. "
-                f"That takes an exchange of {size} each time"
-                + (f"; none at multiples of {method.period} steps" if free else "")
-            )
-        if mean.unlike and not self._loop.comm.rank:
-            _warn(
-                f"at step {steps} the ranks don't share one model: only some of them have changed "
-                f"{mean.unlike[0]!r}, which no optimizer trains. Change it on all ranks alike"
-            )
-
-    def _pop(self) -> None:
-        with torch.inference_mode(False):
-            if self._swaps.pop().undo() and not self._swaps:
-                self._final_at = self._loop.steps
-            for loop in () if self._swaps else self._loops:
-                loop.flat.pull()  # a checkpoint may have pulled the mean
 
     def _show(self, mean: Mean) -> None:
-        """Until this rank trains again."""
-        self._push(mean)
-        self._shown.callback(self._pop)
-        for loop in self._loops:  # which would take the mean's memory for a moved model
+        self._until_training.enter_context(self._within(View.SHOWN))
+        self._swap_in(mean)
+        for loop in self._loops:  # `zero_grad` would take the mean's memory for a moved model
             hiding = patch("torch.optim.Optimizer.zero_grad", self._hiding, on=loop.optimizer)
-            self._shown.callback(hiding)
+            self._until_training.callback(hiding)
 
     def _hiding(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.hide()
@@ -236,101 +184,85 @@ class Sharing:
 
     def hide(self) -> None:
         """Give this rank its own model back, unless it is inside `together()`."""
-        self._shown.close()
+        if self.state is View.SHOWN:
+            self._until_training.close()
 
-    @contextlib.contextmanager
-    def stepping(self) -> Iterator[None]:
-        """Within, a trainer takes a step: the model is the rank's own, also in eval mode."""
-        self.hide()
-        before, self._paused = self._paused, True
-        try:
-            yield
-        finally:
-            self._paused = before
+    def _swap_in(self, mean: Mean) -> None:
+        self.model.swap_in(mean)
+        self._report(mean)
 
-    @contextlib.contextmanager
-    def own(self) -> Iterator[None]:
-        """Within, the parameters point to this rank's own memory."""
-        with contextlib.ExitStack() as undo:
-            for swap in reversed(self._swaps):
-                for param, own in swap.own.values():
-                    undo.callback(setattr, param, "data", param.data)
-                    param.data = own
-            yield
+    def _swap_out(self, depth: int = 0) -> None:
+        while self.model.depth > depth:
+            if self.model.swap_out() and not self.showing:
+                self._saved_at = self.loop.steps
 
-    def _ask(self) -> str:
+    # Finding the mean.
+
+    def _publish(self) -> None:
+        if self._service is not None and self.local and not self.showing:
+            with torch.inference_mode(False):
+                self._service.publish(self._moment, self.model.weights().on_host())
+
+    def _find_mean(self, own: Weights) -> Mean:
+        with torch.inference_mode(False):
+            mean = find_mean(self.loop.control, own, self._service and self._service.last)
+        if self._service is not None and not self.showing:
+            self._service.last = mean
+        return mean
+
+    def _request(self) -> str:
         """Show the mean on this rank alone; returns why that can't be, or "". May block."""
-        if self._swaps:
+        if self.showing:
             return ""
         if self._refusal is not None and self._refusal[0] == self._moment:
             return self._refusal[1]
-        if self._meetings is None:
-            return "on the virtual cluster a single rank can't fetch the others' weights"
-        if not self._in_step:
+        if not self._same_steps:
             return "the ranks take their steps at different speeds"
+        if self._service is None:
+            return "a single rank can't fetch the others' weights here"
         if self._inside_step:
             return "a training step is under way"
-        self._offer()
-        answer = self._meetings.ask(self._moment)
+        self._publish()
+        answer = self._service.request(self._moment)
         if isinstance(answer, str):
             self._refusal = self._moment, answer
             return answer
         self._show(answer)
         return ""
 
-    def _gradient_marks(self) -> list[Any]:
-        """Changes with each backward pass."""
-        params = self._loop.flat.params
-        grads = (param.grad for param in (params[0], params[len(params) // 2], params[-1]))
-        return [None if grad is None else (id(grad), version(grad)) for grad in grads]
-
-    def _rarely(self, use: str) -> bool:
-        """Whether a use of the model didn't come after the step before, too. What a script does
-        after every step, such as a moving average, must not cost an exchange each time."""
-        steps, (last, rare) = self._loop.steps, self._used_at.get(use, (-2, True))
-        if last != steps:
-            self._used_at[use] = steps, (rare := last != steps - 1)
-        return rare
-
-    def _alike(self) -> bool:
-        """Whether the method has just made the ranks' parameters equal."""
-        method = self._loop.method
-        ended = method.agrees_after_rounds and not self._loop.steps % method.period
-        if not (ended and self._in_step) or self._evaluating:
-            return False
-        return len(self._weights().params) == sum(len(loop.flat.params) for loop in self._loops)
-
     # What the script does.
 
     def _before_step(self) -> None:
         self.hide()
-        if self._meetings is not None:
-            if self._meetings.wanted(self._moment) or (self._new_pass and not self._alike()):
-                self._offer()
-            self._meetings.begin_step(self._loop.steps, self._loop.method.period)
-        self._new_pass = False
+        if (service := self._service) is not None:
+            new_epoch, self._epoch_began = self._epoch_began, False
+            if service.wanted(self._moment) or (new_epoch and not self._ranks_agree()):
+                self._publish()
+            service.begin_step(self.loop.steps, self.loop.method.period)
 
-    def _after_step(self) -> None:
-        self._stepped, self._trains, self._gradients = True, self._gradients is not None, None
-        self._collectives = [self._collectives[1], 0]
+    def _after_step(self, loop: Loop) -> None:
+        self._trains_in_train_mode, self._gradients = self._gradients is not None, None
+        self._num_collectives = [self._num_collectives[1], 0]
+        if holds_shared_model(loop) and not always_equal(loop.method):
+            self.model.note_shared(loop.flat.params)
 
-    def _on_pass(self, plain: Callable[..., Any], loader: Any) -> Any:
+    def _on_epoch(self, plain: Callable[..., Any], loader: Any) -> Any:
         """Rank 0 may be saving the epoch that has just ended, while this rank goes on."""
-        self._new_pass = True
+        self._epoch_began = True
         return plain(loader)
 
-    def _on_forward(self, model: nn.Module, args: Any) -> None:
-        if model.training and torch.is_grad_enabled():
+    def _on_forward(self, module: nn.Module, args: Any) -> None:
+        if module.training and torch.is_grad_enabled():
             self.hide()
-            self._gradients = self._gradient_marks()
-        elif model.training or self._swaps or not self.local or self._inside_step:
+            self._gradients = self._gradient_versions()
+        elif module.training or self.showing or not self.local or self._inside_step:
             return
-        elif self._trains or not torch.is_grad_enabled():  # some scripts train in eval mode
-            rarely = self._rarely("forward")
-            reason = self._ask() if rarely else "it evaluates after every step"
-            if reason and not (self._told_evaluation or self._alike()):
-                self._told_evaluation = True
-                self._warn_of_own("evaluates its own model", reason)
+        elif self._trains_in_train_mode or not torch.is_grad_enabled():
+            frequent = self._used_every_step("forward")
+            reason = "it evaluates after every step" if frequent else self._request()
+            if reason and not ("evaluation" in self._said or self._ranks_agree()):
+                self._said.add("evaluation")
+                self.warn_of_own("evaluates its own model", reason)
 
     def _on_state_dict(self, *_: Any) -> None:
         if not asked_by_thinwire():
@@ -338,34 +270,41 @@ class Sharing:
 
     def before_saving(self, what: str) -> None:
         """Something is taken that belongs to the saved weights: show the mean now. May block."""
-        if not self.local or self._depth:
-            return
-        if self._rarely(what):
-            self._ask()
-        if self._swaps:
-            self._final_at = self._loop.steps
-        elif not self.gave_own:
-            self.gave_own = not self._alike()
+        asking = self.local and self.state is not View.TOGETHER
+        if asking and (not self._used_every_step(what) or self.showing):
+            self.show_for_file()
+
+    def show_for_file(self) -> str:
+        """Show the mean, since the model is being saved; returns why that can't be, or "". May
+        block."""
+        reason = self._request()
+        if self.state is View.SHOWN:
+            self._saved_at = self.loop.steps
+        elif reason and self.loop.method.paced and self._ranks_agree():
+            self.model.note_shared(self.model.trained)  # no step has said that its round ends
+            return ""
+        return reason
 
     def before_collective(self) -> None:
         """The script is about to wait for the other ranks, of which one may be saving."""
-        self._collectives[1] += 1
-        meetings, (before, now) = self._meetings, self._collectives
-        if meetings is not None:
+        self._num_collectives[1] += 1
+        service, (before, now) = self._service, self._num_collectives
+        if service is not None:
             # A collective that comes in every step must not cost a copy in every step.
-            if meetings.wanted(self._moment) or (now == before + 1 and not self._alike()):
-                self._offer()
-            meetings.collectives += 1
+            if service.wanted(self._moment) or (now == before + 1 and not self._ranks_agree()):
+                self._publish()
+            service.collectives += 1
 
     def after_barrier(self) -> None:
         """All ranks have passed a barrier, as scripts do before they save. Blocks."""
-        if self._loop.method.traits.lockstep or inside_backward():
+        if self.loop.method.traits.lockstep or inside_backward():
             return
-        free = self.local and self._in_step and not (self._depth or self._inside_step)
-        if all(self._loop.control.share(free and self._rarely("barrier"), "after a barrier")):
+        free = self.local and self._same_steps and self.state in (View.OWN, View.SHOWN)
+        free = free and not (self._inside_step or self._used_every_step("barrier"))
+        if all(self.loop.control.share(free, "after a barrier")):
             self.hide()
-            mean = self._find(self._weights())
-            self._offer()
+            mean = self._find_mean(self.model.weights())
+            self._publish()
             self._show(mean)
 
     def _switching(self, optimizer: Any, mode: str) -> Callable[..., Any]:
@@ -375,47 +314,50 @@ class Sharing:
 
         @functools.wraps(plain)
         def switch(_: Any, *args: Any, **kwargs: Any) -> Any:
-            if self._evaluating == (mode == "eval"):
+            if self._optimizer_mode == mode:
                 return plain(*args, **kwargs)
             self.hide()
-            self._offer()
-            depth = len(self._swaps)
-            while self._swaps:
-                self._pop()
-            result, self._evaluating = plain(*args, **kwargs), mode == "eval"
+            self._publish()
+            depth = self.model.depth
+            self._swap_out()
+            result, self._optimizer_mode = plain(*args, **kwargs), mode
             for _level in range(depth):  # inside `together()`, so on all ranks
-                self._push(self._find(self._weights()))
+                self._swap_in(self._find_mean(self.model.weights()))
             return result
 
         return MethodType(switch, optimizer)
 
-    # Files.
+    # Messages.
 
-    def own_marks(self) -> dict[str, str]:
-        """The digests of this rank's own parameters, of those that may differ between ranks."""
-        return self._swaps[0].own_marks if self._swaps else self._weights().marks
+    def _report(self, mean: Mean) -> None:
+        method, steps = self.loop.method, self.loop.steps
+        if self.loop.comm.rank:
+            return
+        if mean.params and "mean" not in self._said and self.state is not View.ENDED:
+            self._said.add("mean")
+            size = format_size(sum(x.nbytes for x in mean.params.values()))
+            free = method.agrees_after_rounds and steps % method.period
+            tell(
+                f"the ranks' models differ at step {steps}, so their mean is evaluated and saved. "
+                f"That takes an exchange of {size} each time"
+                + (f"; none at multiples of {method.period} steps" if free else "")
+            )
+        if mean.unlike:
+            warn(
+                f"at step {steps} the ranks don't share one model: only some of them have changed "
+                f"{mean.unlike[0]!r}, which no optimizer trains. Change it on all ranks alike"
+            )
 
-    def show_for_file(self, file: str) -> bool:
-        """Show the mean, since the model is being written, or else warn. May block.
-
-        Returns:
-            Whether the parameters are the shared ones now.
-        """
-        reason = self._ask()
-        if reason and not self._alike():
-            self._warn_of_own(f"writes its own model to {file}", reason)
-            return False
-        if not (reason or self._depth):
-            self._final_at = self._loop.steps
-        return True
-
-    def _warn_of_own(self, does: str, reason: str) -> None:
+    def warn_of_own(self, action: str, reason: str) -> None:
+        """Warn that the script uses this rank's own weights, and say how to get the shared ones."""
         remedy = "do it right after torch.distributed.barrier() or wait_for_everyone()"
-        if current_launch().method is None:
+        if not self.loop.inside_ddp:
+            remedy = when_to_save(self.loop)
+        elif current_launch().method is None:
             remedy += ", or on all ranks inside `with hook.shared():`"
-        _warn(
-            f"rank {self._loop.comm.rank} {does} at step {self._loop.steps}, because {reason}. "
-            f"Under {type(self._loop.method).__name__} it differs from the other ranks' models. "
+        warn(
+            f"rank {self.loop.comm.rank} {action} at step {self.loop.steps}, because {reason}. "
+            f"Under {type(self.loop.method).__name__} it differs from the other ranks' models. "
             f"For one model, {remedy}"
         )
 
@@ -424,48 +366,47 @@ class Sharing:
     def before_end(self, failed: bool) -> None:
         """The method is about to end. Rank 0 may still want to save the last step."""
         self.hide()
-        while self._swaps:
-            self._pop()
+        self._swap_out()
         if self.local and not failed:
             with torch.inference_mode(False):
-                self._final = self._weights().on_host()
-            if self._meetings is not None:
-                self._meetings.offer(self._moment, self._final)
-        self._final_at = self._final_at if self._final_at == self._loop.steps else -1
-        self._ending = True
-        if self._meetings is not None:
-            self._meetings.end()
+                self._final = self.model.weights().on_host()
+            if self._service is not None:
+                self._service.publish(self._moment, self._final)
+        self._saved_at = self._saved_at if self._saved_at == self.loop.steps else -1
+        self.state = View.ENDED
+        if self._service is not None:
+            self._service.end()
 
     def settle(self) -> None:
         """Leave one model on all ranks, after the method's last exchange. If the script has saved
         or changed the mean after its last step, that is the model. All ranks call. Blocks."""
-        control, final = self._loop.control, self._final
-        told = control.share([self._final_at >= 0, final is not None], "last save")
-        if self._meetings is not None:
-            self._meetings.stop()
-        pinned = any(saved for saved, _ in told) and all(kept for _, kept in told)
-        own = final if pinned and final is not None else self._weights()
-        mean = self._find(own)
-        self._tell_of(mean)
+        final, module = self._final, self.model.module
+        reports = self.loop.control.share([self._saved_at >= 0, final is not None], "last save")
+        if self._service is not None:
+            self._service.stop()
+        pinned = any(saved for saved, _ in reports) and all(kept for _, kept in reports)
+        own = final if pinned and final is not None else self.model.weights()
+        mean = self._find_mean(own)
+        self._report(mean)
         with torch.inference_mode(False):
-            tensors = dict([*self._model.named_parameters(), *self._model.named_buffers()])
+            tensors = dict([*module.named_parameters(), *module.named_buffers()])
             for name, values in (own.buffers | own.params | mean.params).items():
                 tensors[name].data.copy_(values)
             for loop in self._loops:
                 loop.flat.pull()
                 if _has_modes(loop.optimizer) and not loop.method.traits.lockstep:
                     self._average_state(loop.optimizer)
-        self._final = self._meetings = None
+        self._final = self._service = None
 
     def _average_state(self, optimizer: torch.optim.Optimizer) -> None:
         """Its `eval()` computes the weights from this state, also after the training."""
         state = {
             f"{key} of {name}": x
-            for name, param in self._model.named_parameters()
+            for name, param in self.model.module.named_parameters()
             for key, x in optimizer.state.get(param, {}).items()
             if isinstance(x, torch.Tensor) and x.shape == param.shape
         }
-        for name, values in find_mean(self._loop.control, Weights(state, {})).params.items():
+        for name, values in find_mean(self.loop.control, Weights(state, {})).params.items():
             state[name].copy_(values)
 
 
@@ -473,13 +414,12 @@ def _has_modes(optimizer: Any) -> bool:
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 
-def _sum(tensor: torch.Tensor) -> str:
-    """Changes with nearly every change of the values, and is quick on any device."""
-    if type(tensor.data) is not torch.Tensor or tensor.is_meta:
-        return ""
-    wide = torch.float32 if tensor.is_floating_point() and tensor.itemsize < 4 else None
-    return repr(tensor.data.sum(dtype=wide).item())
+def when_to_save(loop: Loop) -> str:
+    """Advice: when the weights of an own loop are those of all ranks."""
+    rounds = f", or at multiples of {loop.method.period} steps"
+    return f"save after tw.finish(){rounds if loop.method.agrees_after_rounds else ''}"
 
 
-def _warn(text: str) -> None:
-    warnings.warn(f"thinwire: {text}", stacklevel=2)
+def warn(text: str) -> None:
+    """Give a `LocalModelWarning`, each time: a script may write one file again and again."""
+    warnings.warn_explicit(f"thinwire: {text}", LocalModelWarning, __file__, 0)

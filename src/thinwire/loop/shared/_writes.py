@@ -87,3 +87,10 @@ def with_tensors(content: Any, new: Mapping[int, torch.Tensor]) -> Any:
 
 def _of_optimizer(content: Any) -> bool:
     return isinstance(content, Mapping) and "param_groups" in content and "state" in content
+
+
+def has_method_state(content: Any) -> bool:
+    """Whether nested containers hold what `tw.state_dict()` has returned."""
+    if isinstance(content, Mapping):
+        return "shared_rng" in content or any(map(has_method_state, content.values()))
+    return isinstance(content, list | tuple) and any(map(has_method_state, content))
