@@ -48,12 +48,12 @@ class AbstractHook(ABC):
     """What `ddp_hook` returns.
 
     Attributes:
-        loops: that run the method, one for each optimizer; none where it works on buckets.
+        loops: the loops that run the method, one per optimizer; none if it works on buckets.
         model: the module inside the wrappers.
         length: steps of the whole training, where the method works on buckets; 0 if unknown.
         comm: this rank's endpoint; its `meter` counts what is sent.
         before_training: called before each training forward pass of a script's own loop.
-        undo: closed with the hook.
+        undo: takes what is to be undone when the hook closes.
     """
 
     comm: LoopComm
@@ -146,7 +146,7 @@ class AbstractHook(ABC):
         return {**about, "weights": self.digests(), "state": state}
 
     def digests(self) -> list[str]:
-        """Of each trained parameter as it is now."""
+        """Return the digest of each trained parameter as it is now."""
         return [fingerprint(p) for p in self.model.parameters() if p.requires_grad]
 
     def resume(self, parts: Mapping[int, Part], steps: int = 0) -> None:
@@ -155,7 +155,7 @@ class AbstractHook(ABC):
 
         Args:
             parts: what this rank has found in the checkpoint, by the rank that saved it.
-            steps: done, by the framework's count; used where there is no state.
+            steps: the steps done by the framework's count, used where there is no state.
 
         Raises:
             InputError: a later version wrote the state.
@@ -166,15 +166,15 @@ class AbstractHook(ABC):
         first = parts[min(parts)] if parts else None
         if self.loops and self.loops[0].chooser is not None:
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
-            if all(found := control.share(saved, "saved method")):
-                self.loops[0].adopt(*found[0])
+            if all(choices := control.share(saved, "saved method")):
+                self.loops[0].adopt(*choices[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size
-        told = control.share([next(self._objections(first), ""), whole], "resume")
-        problem = next((text for text, _ in told if text), "")
+        reports = control.share([next(self._objections(first), ""), whole], "resume")
+        problem = next((text for text, _ in reports if text), "")
         if problem or first is None:
             self._restore(None, None, steps)
             self._warn(f"{problem}: the method restarts from the loaded weights")
-        elif all(whole for _, whole in told):
+        elif all(whole for _, whole in reports):
             self._restore(parts[rank]["state"], first["state"], steps)
         else:
             self._restore(None, first["state"], steps)

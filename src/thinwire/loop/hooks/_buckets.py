@@ -144,16 +144,16 @@ def _send(ddp, bucket):  # without annotations, which DDP would read as objects
     hook = _hook_of[model]
     if hook in open_hooks:
         return hook.send(bucket)
-    return _plainly(model.process_group, bucket.buffer())
+    return _all_reduce_mean(model.process_group, bucket.buffer())
 
 
-def _plainly(group: Any, buffer: torch.Tensor) -> Any:
+def _all_reduce_mean(group: Any, buffer: torch.Tensor) -> Any:
     work = group.allreduce(buffer.div_(group.size()))
     return work.get_future().then(lambda done: done.value()[0])
 
 
-class _Joined(torch.futures.Future[torch.Tensor]):
-    """Of a task on the virtual cluster, which goes on while somebody waits for it."""
+class _TaskFuture(torch.futures.Future[torch.Tensor]):
+    """The future of a task on the virtual cluster, which runs while somebody waits for it."""
 
     task: Task
 
@@ -181,7 +181,7 @@ class DDPHook(AbstractHook):
         super().__init__(method, nn.Module() if model is None else model, ddp, options)
         self.comm = comm
         self.journal: Journal | None = None
-        self._memories = _Memories()
+        self._memories = _ErrorMemories()
         self._step = 0
         self._pending: list[Future] = []
         self._writes: list[Callable[[], object]] = []
@@ -211,17 +211,17 @@ class DDPHook(AbstractHook):
         if self._error is not None:
             raise self._error
         # A rank without data left, inside DDP's join(), exchanges and waits outside such a pass.
-        passing = inside_backward() and not self.comm.simulated
+        in_backward = inside_backward() and not self.comm.simulated
         if bucket.index() == 0:
             self._settle_step()
             self._step += 1
             self.comm.step = self._step
             if self.journal is not None:
                 self.journal.stepped(self._step)
-            if passing:
+            if in_backward:
                 # Before DDP's own, which would take what came of a failed exchange for a gradient.
                 queue_callback(self._finish_step)
-        future: Future = _Joined() if self.comm.simulated else torch.futures.Future()
+        future: Future = _TaskFuture() if self.comm.simulated else torch.futures.Future()
         buffer = bucket.buffer()
         exchange = self._prepare(bucket, buffer)
         writes_here = on_accelerator(buffer) and not self.comm.simulated
@@ -240,9 +240,9 @@ class DDPHook(AbstractHook):
                 future.set_result(buffer)
 
         task = self.comm.start(program, f"ddp/{self._step}/{bucket.index()}")
-        if isinstance(future, _Joined):
+        if isinstance(future, _TaskFuture):
             future.task = task
-        elif passing or writes_here:
+        elif in_backward or writes_here:
             self._pending.append(future)
         if writes_here and bucket.is_last():  # with a static graph DDP reads before any callback
             self._write_back()
@@ -312,7 +312,7 @@ class DDPHook(AbstractHook):
         grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
         used = grads[0].new_tensor([param.grad is not None for param in params])
         vector = torch.cat([*(grad.reshape(-1) for grad in grads), used])
-        means = _plainly(self._ddp.process_group, vector).wait()
+        means = _all_reduce_mean(self._ddp.process_group, vector).wait()
         *parts, used = means.split([*(grad.numel() for grad in grads), len(params)])
         for param, grad, part, anywhere in zip(params, grads, parts, used.tolist(), strict=True):
             param.grad = grad.copy_(part.view(grad.shape)) if anywhere else None
@@ -339,7 +339,7 @@ class DDPHook(AbstractHook):
 
     def _restore(self, own: Any, first: Any, steps: int) -> None:
         self._settle_step()
-        self._step, self._memories = first[0]["steps"] if first else steps, _Memories()
+        self._step, self._memories = first[0]["steps"] if first else steps, _ErrorMemories()
         for name, param in self.model.named_parameters():
             if own and name in own[0]["own"]:
                 self._memories.of_param[id(param)] = own[0]["own"][name]
@@ -354,7 +354,7 @@ class DDPHook(AbstractHook):
         disconnect(self.comm, error)
 
 
-class _Memories:
+class _ErrorMemories:
     """The error memory of each bucket. DDP deals its parameters out anew after the first step."""
 
     def __init__(self) -> None:

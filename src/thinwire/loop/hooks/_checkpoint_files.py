@@ -54,24 +54,24 @@ def complete_folder(folder: Path, usable: Callable[[Mapping[str, int]], bool] = 
     """Give each rank the files of a checkpoint that it lacks. All ranks call. Blocks.
 
     Args:
-        folder: of the checkpoint on this host; it need not exist.
+        folder: the checkpoint's folder on this host; it need not exist.
         usable: whether a rank with these readable files could resume.
 
     Returns:
         Whether any rank could.
     """
     own = readable_files(folder)
-    told = share(own)
-    common = [[name for name in each if not _OF_ONE_RANK.fullmatch(name)] for each in told]
-    able = [rank for rank, each in enumerate(told) if usable(each)]
+    listings = share(own)
+    common = [[name for name in files if not _OF_ONE_RANK.fullmatch(name)] for files in listings]
+    able = [rank for rank, files in enumerate(listings) if usable(files)]
     if not able:
         return False
     root = max(able, key=lambda rank: len(common[rank]))
     lacking = [name for name in common[root] if name not in own]
     # Without a state of its own, a rank takes what is equal on all ranks from rank 0's.
-    if part_name(0) in told[root] and not {part_name(0), part_name(group_rank())} & own.keys():
-        lacking.append(part_name(0))
-    send_files(folder, root, told[root], lacking)
+    if (first := part_name(0)) in listings[root] and not {first, part_name(group_rank())} & {*own}:
+        lacking.append(first)
+    send_files(folder, root, listings[root], lacking)
     return True
 
 
@@ -79,20 +79,20 @@ def complete_file(path: str | None) -> str | None:
     """Give the ranks that lack it a checkpoint that is one file. All ranks call. Blocks.
 
     Args:
-        path: that this rank was told to resume from; None if it has found none.
+        path: the file that this rank was told to resume from; None if it has found none.
 
     Returns:
         The path to resume from.
     """
     size = Path(path).stat().st_size if path and is_complete(Path(path)) else 0
-    told = share((path, size))
-    root = next((rank for rank, (_, size) in enumerate(told) if size), None)
+    files = share((path, size))
+    root = next((rank for rank, (_, size) in enumerate(files) if size), None)
     if root is None:  # such as an address on the web
         return path
-    theirs = Path(told[root][0])
+    theirs = Path(files[root][0])
     if size and path:
         own, lacking = Path(path), []
     else:
         own, lacking = Path(path or theirs).with_name(theirs.name), [theirs.name]
-    send_files(own.parent, root, {theirs.name: told[root][1]}, lacking)
+    send_files(own.parent, root, {theirs.name: files[root][1]}, lacking)
     return str(own)

@@ -31,8 +31,8 @@ from thinwire.loop.hooks._group import share
 from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._equalize import PIECE
+from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
-from thinwire.wire.packet import Packet
 
 KEY = "thinwire"
 
@@ -87,23 +87,14 @@ def _gather(comm: Comm, sent: Part | None) -> list[Any]:
     streams = [io.BytesIO() for _ in range(comm.size)]
     if comm.rank:
         torch.save(sent, streams[comm.rank])
-    data = streams[comm.rank].getbuffer()
-    sizes = Control(comm).share(len(data), "size of the part")
-    for start in range(0, max(sizes), PIECE):
-        if start < len(data):
-            piece = torch.frombuffer(data[start : start + PIECE], dtype=torch.uint8)
-            comm.post(0, Packet((piece,)), "part")
-        for rank in range(comm.size) if comm.rank == 0 else ():
-            if start < sizes[rank]:
-                packet = comm.wait(rank, "part").packet
-                assert packet is not None
-                streams[rank].write(packet.buffers[0].numpy().data)
+    data = streams[comm.rank].getbuffer() if comm.rank else b""
+    for start in range(0, max(Control(comm).share(len(data), "size of the part")), PIECE):
+        for rank, piece in enumerate(gather(comm, data[start : start + PIECE], "part")):
+            streams[rank].write(piece)
         Control(comm).share(None, "piece of the part")  # or all of it would queue for a slow link
-    if comm.rank:
-        return []
     for stream in streams:
         stream.seek(0)
-    return [None, *(torch.load(stream, weights_only=True) for stream in streams[1:])]
+    return [] if comm.rank else [None, *(torch.load(x, weights_only=True) for x in streams[1:])]
 
 
 def watch_loads(accelerator: Any) -> None:
@@ -128,9 +119,9 @@ class ScriptCheckpoints:
     """Carries a hook's state in the checkpoints of a script that owns its loop.
 
     Args:
-        hook: whose state.
+        hook: the hook whose state is carried.
         wrapped: the model as Accelerate, Fabric or the script has wrapped it.
-        optimizers: of the model; at least one.
+        optimizers: the model's optimizers, at least one.
     """
 
     def __init__(self, hook: AbstractHook, wrapped: nn.Module, optimizers: Sequence[Optimizer]):

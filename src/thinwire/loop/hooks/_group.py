@@ -89,7 +89,7 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
     Args:
         folder: where this rank has or wants the files.
         root: the rank that has them.
-        sizes: of the root's files, by their paths below the folder.
+        sizes: the size of each of the root's files, by its path below the folder.
         lacking: the paths of those that this rank wants.
     """
     wanted = share(lacking)
