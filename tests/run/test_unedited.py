@@ -196,11 +196,11 @@ net.equal = nn.Parameter(torch.ones(1000), requires_grad=False)
 net.own = nn.Parameter(torch.full((3,), rank + 1.0), requires_grad=False)
 sizes = []
 plain, coalesced = torch.distributed.broadcast, torch.distributed._broadcast_coalesced
-torch.distributed.broadcast = lambda x, *a: (sizes.append(x.numel()), plain(x, *a))
+torch.distributed.broadcast = lambda x, *a: (sizes.append(x.nbytes), plain(x, *a))
 torch.distributed._broadcast_coalesced = lambda group, xs, *a: (
-    sizes.extend(x.numel() for x in xs), coalesced(group, xs, *a))
+    sizes.extend(x.nbytes for x in xs), coalesced(group, xs, *a))
 """
-    check = "assert net.own.tolist() == [1, 1, 1] and sorted(sizes) == [3, 8, 64], sizes\n"
+    check = "assert net.own.tolist() == [1, 1, 1] and sorted(sizes) == [12, 32, 256], sizes\n"
     trained(tmp_path, frozen + WRAP + check + "train(model, optimizer)" + SAVE, LOCAL)
 
 
