@@ -349,6 +349,44 @@ def test_a_trainer_goes_by_speed(tmp_path):
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 
+class NotingRows(torch.utils.data.Dataset):
+    """Writes down each read, and whether a worker made it."""
+
+    def __init__(self, file):
+        self.file = file
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        with open(self.file, "a", encoding="utf-8") as file:
+            print(index, torch.utils.data.get_worker_info() is not None, file=file)
+        return ROWS[index]
+
+
+@pytest.mark.parametrize(("workers", "persistent"), [(0, False), (2, False), (1, True)])
+def test_by_speed_each_batch_is_loaded_once_by_the_workers(
+    workers, persistent, tmp_path, monkeypatch
+):
+    clock = itertools.count(step=100 + 200 * tw.rank())
+    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
+    trainer = trainer_for(
+        "localsgd", tmp_path, {"pace": "speed"}, max_steps=2 * STEPS, eval_strategy="no",
+        save_strategy="no", dataloader_num_workers=workers, include_num_input_tokens_seen="all",
+        dataloader_persistent_workers=persistent,
+        dataloader_multiprocessing_context="fork" if workers else None,
+    )  # fmt: skip
+    trainer.train_dataset, trainer.model.main_input_name = NotingRows(tmp_path / "reads"), "x"
+    trainer.train()
+    fast, slow = all_gathered(trainer.model.seen)
+    assert sorted(fast + slow) == sorted(2 * X[:, 0].tolist())
+    # The first round of four steps is equal, and in each later one the fast rank takes 6 of 8.
+    assert (len(fast), len(slow)) == (28 * PASSES * BATCH, 12 * PASSES * BATCH)
+    reads = (tmp_path / "reads").read_text(encoding="utf-8").splitlines()
+    assert sorted(reads) == sorted(2 * [f"{index} {workers > 0}" for index in range(len(ROWS))])
+    assert trainer.state.num_input_tokens_seen == 2 * X.numel()
+
+
 @pytest.mark.support("Frameworks", "the Trainer: `load_best_model_at_end`", "works")
 def test_a_trainer_ends_with_its_best_model(tmp_path):
     from safetensors.torch import load_file

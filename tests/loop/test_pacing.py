@@ -63,6 +63,31 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
     assert "after step 8 the ranks' learning rates differ" in error
 
 
+def loading_in_bursts(rank, size):
+    """Steps take 1 s on both ranks. Rank 1 waits 8 s for every fourth batch."""
+    seconds = [0.0]
+    clock, plain = itertools.count(), pacing.LoadingClock
+    pacing.Pacer._busy = lambda pacer: next(clock)
+    pacing.LoadingClock = lambda now: plain(lambda: seconds[0])
+
+    def collate(indices):
+        seconds[0] += 8 * rank * (indices[0] % 4 == 1)
+
+    batches = iter(torch.utils.data.DataLoader(range(99), collate_fn=collate))
+    model, optimizer = pair()
+    with tw.distribute(model, optimizer, method="localsgd", every=4, pace="speed"):
+        return [
+            len([step(model, optimizer) for _ in zip(steps, batches, strict=False)])
+            for steps in tw.rounds(8)
+        ]
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_loading_counts_as_a_part_of_a_step_also_in_bursts():
+    assert run_processes(loading_in_bursts, 2) == [[4, 6], [4, 2]]
+
+
 def scheduled(rank, size, frozen):
     clock = itertools.count(step=1 + 2 * rank)
     pacing.Pacer._busy = lambda pacer: next(clock)

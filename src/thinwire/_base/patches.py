@@ -91,6 +91,12 @@ register(
     Row("torch.GradScaler", "scale step update", "to handle overflows on all ranks alike"),
     Row("torch.GradScaler", "_unscale_grads_", "to see a GradScaler's overflows", "warn"),
     Row("torch.Tensor", "backward", "to read the loss"),
+    Row(
+        "torch.utils.data.dataloader._BaseDataLoaderIter",
+        "__next__",
+        "to count loading as a part of a step, where the ranks' speeds are measured",
+        "warn",
+    ),
     Row("torch.optim.lr_scheduler.LRScheduler", "step", "to follow steps by speed"),
     Row("torch", "save", "to check which model a file holds"),
     Row("safetensors.torch", "save save_file", "to check which model a file holds"),

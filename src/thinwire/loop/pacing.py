@@ -15,6 +15,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
 from thinwire.loop.core._settings import settings_of
+from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.hooks._wrappers import alive, unwrapped
 from thinwire.loop.launch import current_launch
@@ -98,7 +99,12 @@ class Pacer:
         self._first = loops[0]
         self._equal = [1.0] * self._first.comm.size
         self._speeds: Sequence[float] = ()
+        self._planned: Sequence[float] = ()  # speeds that were fixed early for the next round
         self._seconds: list[float] = []
+        self._loaded_for = 0.0  # seconds of this round's steps in which a loader was awaited
+        self._loading = LoadingClock(self._first.comm.now)
+        self._in_round = contextlib.ExitStack()
+        self._first.stops.append(self._in_round.close)
         self._before: dict[int, tuple[int, int]] = {}
 
     def begin_round(self) -> tuple[int, Sequence[int]]:
@@ -107,19 +113,36 @@ class Pacer:
             loop.follow_changes()
         first, size = self._first, len(self._equal)
         self._speeds = self._speeds or (first.chooser.speeds if first.chooser else ())
-        speeds = self._speeds or self._equal
+        speeds, self._planned = self._planned or self._speeds or self._equal, ()
         if first.method.paced:
             self._restart(speeds)
             length = first.worker.ahead[0]
         else:
-            length = min(max(first.steps, _FIRST_ROUND), _LONGEST_ROUND)
-            length = int(min(length, self._steps - first.steps))
+            length = self._free_length(first.steps)
         counts = split_batch(length * size, speeds, size)
         for loop in self.loops:
             stride = length / counts[first.comm.rank]
             loop.body.place = Place(loop.steps, stride, until=loop.steps + length)
         self.in_round, self._began = True, first.comm.now()
+        self._in_round.enter_context(self._loading.start())
         return length, counts
+
+    def plan_next_round(self, length: int) -> Sequence[int]:
+        """Divide the next round now, so that its data can be loaded ahead. All ranks call.
+
+        Args:
+            length: the length of the round that has just begun, which isn't the first.
+
+        Returns:
+            Each rank's expected number of steps in the next round.
+        """
+        first, size, self._planned = self._first, len(self._equal), self._speeds
+        length = length if first.method.paced else self._free_length(first.steps + length)
+        return split_batch(length * size, self._planned, size)
+
+    def _free_length(self, done: int) -> int:
+        """The length of a round, for a method that has no rounds of its own."""
+        return int(min(max(done, _FIRST_ROUND), _LONGEST_ROUND, self._steps - done))
 
     def tries(self, done: int) -> Iterator[None]:
         """Yield until the caller has taken a step, after which `done` of the plan's are done."""
@@ -127,9 +150,10 @@ class Pacer:
         for loop in self.loops:
             loop.stride = done - loop.steps
         for _ in range(_TRIES):
-            began, before = self._busy(), first.worker.steps
+            began, before, loaded = self._busy(), first.worker.steps, self._loading.steady
             self._before = {id(x): (x.worker.steps, x.decisions.skipped) for x in self.loops}
             yield
+            self._loaded_for += self._loading.steady - loaded
             if len({loop.worker.steps for loop in self.loops}) > 1:
                 raise InputError("steps by speed need all optimizers to step, or to skip, together")
             if first.worker.steps != before:
@@ -146,6 +170,7 @@ class Pacer:
 
     def leave_round(self) -> None:
         """Let all ranks count alike again, for checkpoints and for the end."""
+        self._in_round.close()
         self.in_round, paced = False, self._first.method.paced
         if paced:
             self._restart(self._equal)
@@ -167,18 +192,20 @@ class Pacer:
         speeds = [1 / max(each, 1e-9) for each, _ in told]
         if self._speeds and self._first.method.paced:
             speeds = list(map(_steadied, self._speeds, speeds))
-        self._speeds, self._seconds = speeds, []
+        self._speeds, self._seconds, self._loaded_for = speeds, [], 0.0
 
     def _step_time(self) -> float:
         """Seconds of one of this rank's steps in the round that has just ended."""
         if self._first.method.paced:
-            return statistics.median(self._seconds)
+            return statistics.median(self._seconds) + self._loaded_for / len(self._seconds)
         # A rank exchanges with the server by itself, so its link is part of its speed.
         return (self._first.comm.now() - self._began) / len(self._seconds)
 
     def _busy(self) -> float:
+        """A clock that stands still while this rank waits for other ranks or for a loader."""
         meters = {id(loop.comm.meter): loop.comm.meter for loop in self.loops}
-        return self._first.comm.now() - sum(meter.waited for meter in meters.values())
+        waited = sum(meter.waited for meter in meters.values())
+        return self._first.comm.now() - waited - self._loading.total
 
     def _restart(self, speeds: Sequence[float]) -> None:
         """Have the method divide its next round by these speeds."""

@@ -4,11 +4,15 @@ A step of the Trainer stays what it is under DDP: one batch for each rank, and o
 scheduler. So logs, evaluations, checkpoints and epochs come alike on all ranks. But its batches are
 dealt out by speed: a rank takes an optimizer step for each one that it gets, which may be none or
 several. Every sample is still trained on once an epoch.
+
+The Trainer's loader would load one batch a step on every rank. So it rests, and a loader with the
+same settings loads what this rank is dealt. Its workers must know that ahead, so where there are
+workers each round is dealt out one round early.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -19,6 +23,7 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
+from thinwire.integrations.transformers._loading import BatchQueue
 from thinwire.loop.interface import LoopHook, Pacer
 
 
@@ -56,10 +61,8 @@ class _RecordingSampler:
         self.indices: list[list[int]] = []
 
     def __iter__(self) -> Iterator[list[int]]:
-        self.indices = []
-        for indices in self._batches:
-            self.indices.append(indices)
-            yield indices
+        self.indices = [list(indices) for indices in self._batches]
+        return map(list, self.indices)  # copies, because Accelerate fills the last one up
 
     def __len__(self) -> int:
         return len(self._batches)
@@ -84,9 +87,14 @@ class PacedTrainer:
         self._pacer = Pacer(hook.loops)
         self._sampler = _RecordingSampler(shard.batch_sampler)
         self._assignment: list[int] = []
+        self._upcoming: list[int] = []  # the expected assignment of the next round
         self._fetched: list[Any] = []
         self._epoch: Any = None
-        self._position = 0
+        self._position = self._rounds = 0
+        self._first_number = 0  # of this epoch's batches; the numbers go on through the epochs
+        self._queue, self._new_epoch = BatchQueue(loader), True
+        self._deals_early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
+        hook.undo.callback(self._queue.stop_workers)
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
         self._get_batches = trainer.get_batch_samples
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
@@ -100,6 +108,8 @@ class PacedTrainer:
         if self._active or not self._loop.method.follows_speed:
             return
         trainer, self._active = self._trainer, True
+        if isinstance(self._epoch, Generator):
+            self._epoch.close()  # its workers end
         clip, step = "accelerate.Accelerator.clip_grad_norm_", "torch.optim.Optimizer.step"
         self._undo.callback(wrap_step(trainer, self._train))
         self._undo.callback(substitute(clip, lambda *_, **__: self._norm, on=trainer.accelerator))
@@ -118,10 +128,33 @@ class PacedTrainer:
             done = self._trainer.state.global_step % steps_per_epoch(args, self._loader)
             self._epoch = epoch
             self._position = done * passes if resumes and not args.ignore_data_skip else 0
+            if self._active:
+                self._begin_epoch()
         else:
             self._position += len(self._fetched)
+        if self._active:  # the Trainer reads its inputs only to count tokens and operations
+            nothing = {self._main_input: torch.zeros(0, dtype=torch.long)}
+            self._fetched = [dict(nothing) for _ in range(num_batches)]
+            return self._fetched, None
         self._fetched, num_items = self._get_batches(epoch, num_batches, device)
         return self._fetched, num_items
+
+    @property
+    def _main_input(self) -> str:
+        return getattr(self._trainer.model, "main_input_name", "input_ids")
+
+    def _begin_epoch(self) -> None:
+        """Draw the epoch's order as the Trainer's loader would. All ranks call. Blocks."""
+        from accelerate.utils import synchronize_rng_states
+
+        loader, size = self._loader, self._loop.comm.size
+        if loader.rng_types is not None:
+            synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
+        self._first_number += len(self._sampler.indices) + size
+        iter(self._sampler)
+        if not loader.persistent_workers:
+            self._queue.stop_workers()
+        self._new_epoch = True
 
     def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
         """In the Trainer's last pass of a step, train on this rank's share of all batches."""
@@ -129,23 +162,57 @@ class PacedTrainer:
         if not trainer.accelerator.sync_gradients:
             return torch.zeros_like(self._loss)
         done = trainer.state.global_step + 1
-        ranks = self._assignment or deal(self._pacer.begin_round()[1])
-        self._assignment = ranks[comm.size :]
-        for owner in (i for i, rank in enumerate(ranks[: comm.size]) if rank == comm.rank):
-            batches = self._fetched if owner == comm.rank else self._batches_of(owner)
+        if self._new_epoch or not self._assignment:
+            self._assignment = self._assignment or self._deal_round()
+            self._request_batches()
+        ranks, self._assignment = self._assignment[: comm.size], self._assignment[comm.size :]
+        trained = []
+        for column in (column for column, rank in enumerate(ranks) if rank == comm.rank):
+            batches: list[Any] = []
             for _try in self._pacer.tries(done):
+                batches = batches or list(map(self._queue.take, self._batches_at(0, column)))
                 self._local_step(backward, model, batches)
+            trained += batches
+        self._count_inputs(trained)
         self._loop.runner.steps = done
         if not self._assignment:
             self._pacer.end_round()
         return self._loss
 
-    def _batches_of(self, rank: int) -> list[Any]:
-        batches, size, loader = self._sampler.indices, self._loop.comm.size, self._loader
+    def _deal_round(self) -> list[int]:
+        """Begin a round, and return the rank for each of its batches."""
+        length, counts = self._pacer.begin_round()
+        self._rounds += 1
+        early = self._deals_early and self._rounds > 1  # the first round measures the speeds
+        self._upcoming = deal(self._pacer.plan_next_round(length)) if early else []
+        return deal(counts)
+
+    def _batches_at(self, steps_ahead: int, column: int) -> dict[int, list[int]]:
+        """The indices of the batches that rank `column` gets in a step under DDP, by number."""
+        passes, order = self._trainer.args.gradient_accumulation_steps, self._sampler.indices
+        size = self._loop.comm.size
+        first = self._position + steps_ahead * passes
+        rows = range(first, min(first + passes, len(self._loader)))
+        number = self._first_number + first * size + column * len(rows)
         # Accelerate fills an epoch's last step up from its beginning, too.
-        rows = range(self._position, self._position + len(self._fetched))
-        indices = [batches[(row * size + rank) % len(batches)] for row in rows]
-        return [loader.collate_fn([loader.dataset[i] for i in batch]) for batch in indices]
+        return dict(enumerate((order[(row * size + column) % len(order)] for row in rows), number))
+
+    def _request_batches(self) -> None:
+        """Have all batches loaded that this rank is known to get in this epoch."""
+        state, comm = self._trainer.state, self._loop.comm
+        ranks = [*self._assignment, *self._upcoming]
+        self._new_epoch = False
+        for slot, rank in enumerate(ranks[: (state.max_steps - state.global_step) * comm.size]):
+            if rank == comm.rank:
+                for number, indices in self._batches_at(*divmod(slot, comm.size)).items():
+                    self._queue.request(number, indices)
+
+    def _count_inputs(self, batches: list[Any]) -> None:
+        """Show the Trainer the tokens that this rank has trained on, as those of its last pass."""
+        for key in (self._main_input, "attention_mask"):
+            values = [batch.get(key) if isinstance(batch, Mapping) else None for batch in batches]
+            if values and all(isinstance(value, torch.Tensor) for value in values):
+                self._fetched[-1][key] = torch.cat([value.flatten() for value in values])
 
     def _local_step(self, backward: Any, model: Any, batches: list[Any]) -> None:
         trainer = self._trainer

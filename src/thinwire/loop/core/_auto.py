@@ -19,8 +19,10 @@ import torch
 from thinwire import collectives
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
+from thinwire._base.patching import Patch
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
+from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.pacing import scheduled_steps
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, build_method, load_method
@@ -71,6 +73,9 @@ class Chooser:
         self._apart = self._checked = self._in_step = False
         self._stepped: set[Loop] = set()
         self._times: list[float] = []
+        self._loading, self._loaded_at = LoadingClock(self._comm.now), []
+        self._stop_loading = self._loading.start() if self.pending else Patch()
+        self._first.stops.append(self._stop_loading)
         self._began = self._busy()
         self._links: tuple[float, float, float, float] | None = None
         self._weights: float | None = None
@@ -116,11 +121,14 @@ class Chooser:
         if not self.pending or len(self._stepped) < len(self._loops):
             return
         self._times.append((now := self._busy()) - self._began)
+        self._loaded_at.append(self._loading.steady)
         self._began, self._in_step, self._checked, self._stepped = now, False, False, set()
         if len(self._times) < TIMED_STEPS:
             return
         # The median of the last five ignores up to four slow steps of warm-up.
-        if found := self._survey(statistics.median(self._times[-5:])):
+        loading = (self._loaded_at[-1] - self._loaded_at[-6]) / 5
+        self._stop_loading()
+        if found := self._survey(statistics.median(self._times[-5:]) + loading):
             self._choose(*found)
 
     def leave(self) -> None:
@@ -223,10 +231,10 @@ class Chooser:
         return scheduled_steps(first)
 
     def _busy(self) -> float:
-        """A clock that stands still while this rank waits for others."""
+        """A clock that stands still while this rank waits for other ranks or for a loader."""
         self._first.wait_for_device()
         meters = {id(loop.comm.meter): loop.comm.meter for loop in self._loops}
-        return self._comm.now() - sum(meter.waited for meter in meters.values())
+        return self._comm.now() - sum(x.waited for x in meters.values()) - self._loading.total
 
     def _say(self, text: str) -> None:
         if self._comm.rank == 0 and not isinstance(self._comm, RemoteComm):

@@ -1,0 +1,40 @@
+"""Measures how long a script waits for its DataLoaders."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from thinwire._base.patching import Patch, patch
+
+
+class LoadingClock:
+    """Sums the time in which loaders give no batch. Workers deliver in bursts, so a median of whole
+    steps would miss that time.
+
+    Args:
+        now: the clock.
+
+    Attributes:
+        total: all seconds so far.
+        steady: the same without each pass's first batch, for which the workers had to start.
+    """
+
+    def __init__(self, now: Callable[[], float]):
+        self.total = self.steady = 0.0
+        self._now, self._inside = now, False
+
+    def start(self) -> Patch:
+        """Measure until the result is undone."""
+        return patch("torch.utils.data.dataloader._BaseDataLoaderIter.__next__", self._next)
+
+    def _next(self, plain: Callable[..., Any], iterator: Any) -> Any:
+        if self._inside:  # a dataset that reads from another loader
+            return plain(iterator)
+        began, running, self._inside = self._now(), vars(iterator).get("_num_yielded", 1), True
+        try:
+            return plain(iterator)
+        finally:
+            seconds, self._inside = self._now() - began, False
+            self.total += seconds
+            self.steady += seconds if running else 0.0
