@@ -104,6 +104,7 @@ LOCAL = {
     "a collective before backward": ({"waits": "before backward"}, [0, 1, 2, 3, 4, None, 6, 7]),
     "a collective after backward": ({"waits": "after backward"}, [0, 1, 2, 3, 4, None, 6, 7]),
     "no collective": ({"waits": "never"}, AT_THE_END),
+    "hook.shared": ({"waits": "in shared"}, AT_THE_END),
     "an own loop": ({"own_loop": True}, AT_THE_END),
     "tw.save": ({"own_loop": True, "waits": "in save", "bad": (7,)}, [*range(7), None]),
     "tw.total": ({"own_loop": True, "waits": "in total"}, AT_THE_END),

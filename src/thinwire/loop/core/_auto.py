@@ -69,6 +69,7 @@ class Chooser:
         )
         self.speeds: Sequence[float] = ()
         self.shown_every: Sequence[int] = ()
+        self.gathered_every: Sequence[int] = ()
         self._gather = self._first.control.gather("auto")
         self._apart = self._checked = self._in_step = False
         self._stepped: set[Loop] = set()
@@ -188,11 +189,11 @@ class Chooser:
             self._weights = size_of_weights(first.model)
         rate = max(peak_rate(loop.optimizer) for loop in self._loops)
         own = [seconds, _spare_memory(), self._length(), self.pacing_hint, rate, self._weights]
-        told = self._gather.share([*own, list(self.shown_every)])
+        told = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
         if len(told) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, rates, weights, shown = zip(*told, strict=True)
+        times, spare, lengths, hints, rates, weights, shown, gathered = zip(*told, strict=True)
         numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
         comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
         if self._links is None:
@@ -220,6 +221,7 @@ class Chooser:
             inside=self._links[3],
             varying=not comm.simulated,
             shown_every=tuple(shown[0]),
+            gathered_every=tuple(gathered[0]),
         )
         return situation, min(spare) / numel
 

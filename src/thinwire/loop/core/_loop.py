@@ -80,12 +80,14 @@ class Choosing(Protocol):
         pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
         speeds: each rank's steps a second, as timed for the choice; empty if there was none.
         shown_every: steps between the script's evaluations, and between its checkpoints.
+        gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
     """
 
     pending: bool
     pacing_hint: str
     speeds: Sequence[float]
     shown_every: Sequence[int]
+    gathered_every: Sequence[int]
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""

@@ -35,6 +35,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import version
+from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
@@ -168,6 +169,7 @@ class Sharing:
         ranks enter. Blocks."""
         with self._within(View.TOGETHER):
             self._publish()
+            catch_up()
             self._swap_in(self._find_mean(self.model.weights()))
             yield
 
