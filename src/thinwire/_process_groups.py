@@ -82,11 +82,18 @@ def _seconds(timeout: timedelta | None) -> float:
 
 def _open_store(call: _Call, given: dict[str, Any]) -> Any:
     from thinwire.wire.process_group import reaching_store
+    from thinwire.wire.store import store_client
 
     place = given["hostname"], given["port"], given["rank"], given["world_size"]
     with reaching_store(*place, _seconds(given["timeout"])) as address:
         given["hostname"] = address
-        return call()
+        try:
+            return call()
+        except RuntimeError as error:
+            # torch asks for libuv whenever it calls a launcher's store, and Windows has none.
+            if "without libuv" not in str(error) or given.get("use_libuv"):
+                raise
+        return store_client(address, given["port"], given["timeout"], given["world_size"])
 
 
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:

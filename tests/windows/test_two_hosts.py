@@ -16,6 +16,22 @@ import hashlib
 trained = b"".join(p.detach().numpy().tobytes() for p in model.parameters() if p.requires_grad)
 print("RESULT", before, after, hashlib.sha256(trained).hexdigest())
 """
+DDP = """
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+model, data = torch.nn.parallel.DistributedDataParallel(model), torch.arange(8.0)[:, None]
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+for x in DataLoader(data, sampler=DistributedSampler(data), num_workers=1):
+    optimizer.zero_grad()
+    model(x).sum().backward()
+    optimizer.step()
+print("RESULT", model.module.weight.item())
+torch.distributed.destroy_process_group()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -60,19 +76,26 @@ def prepare(folder, page, name, more=""):
     return [name, "My texts\\Büch.txt" if folder.name == "Windows" else "My texts/Büch.txt"]
 
 
-def run_on_both(start, first, command, hub, folder):
+def run_on_both(start, first, command, hub=""):
     other = "Linux" if first == "Windows" else "Windows"
-    variables = {"HF_HUB_CACHE": hub, "XDG_CACHE_HOME": str(folder / "cache")}
-    host = start(first, "-m", "thinwire", "run", "--hosts", 2, *command, **variables)
+    host = start(first, "-m", "thinwire", "run", "--hosts", 2, *command, HF_HUB_CACHE=hub)
     invitation = host.wait_for(r"thinwire join (\S+)")[1]
-    joiner = start(other, "-m", "thinwire", "join", invitation, "--yes", **variables)
+    joiner = start(other, "-m", "thinwire", "join", invitation, "--yes", HF_HUB_CACHE=hub)
     return joiner.finish(), host.finish()
+
+
+def test_a_plain_ddp_script_for_linux_trains_on_both(start, tmp_path):
+    (tmp_path / "Windows").mkdir()
+    (tmp_path / "Windows/train.py").write_text(DDP)
+    outputs = run_on_both(start, "Windows", ["--method", "ssgd", ".\\train.py"])
+    assert [re.search(r"RESULT (\S+)", text)[1] for text in outputs] == ["-14.0"] * 2
+    assert ["without workers" in text for text in outputs] == [False, True]
 
 
 @pytest.mark.parametrize("first", ["Linux", "Windows"])
 def test_the_first_tutorial_ends_with_one_adapter(first, start, tutorial_hub, tmp_path):
     command = prepare(tmp_path / first, "two_machines.md", "finetune_plain.py", REPORT)
-    outputs = run_on_both(start, first, command, tutorial_hub, tmp_path)
+    outputs = run_on_both(start, first, command, tutorial_hub)
     joiner, host = (re.search(r"RESULT (\S+) (\S+) (\w+)", text).groups() for text in outputs)
     print(f"{first} first:", host, "joiner:", joiner)
     assert joiner == host
@@ -88,7 +111,7 @@ def test_a_split_with_a_stage_on_each_system_gives_the_adapter_of_one_process(
     command = prepare(tmp_path / "Windows", "large_model.md", "finetune_split.py")
     alone = prepare(tmp_path / "alone", "large_model.md", "finetune_split.py")
     reference = start("Linux", *alone, folder="alone", HF_HUB_CACHE=tiny_hub)
-    assert "is split over 2 ranks" in run_on_both(start, "Windows", command, tiny_hub, tmp_path)[1]
+    assert "is split over 2 ranks" in run_on_both(start, "Windows", command, tiny_hub)[1]
     reference.finish()
     split, whole = (
         load_file(tmp_path / folder / "adapter/adapter_model.safetensors")

@@ -13,6 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from thinwire._base.files import write_whole
+from thinwire._base.system.names import unstorable
 from thinwire.errors import InputError
 from thinwire.report.record import Scores
 from thinwire.report.scores import share
@@ -31,14 +32,14 @@ _INDEX = "clients.json"
 def folder_names(clients: Iterable[str]) -> dict[str, str]:
     """A folder's name for each client. They differ even where the file system ignores case.
 
-    >>> folder_names(["client 1", "../North", "north"])
-    {'client 1': 'client_1', '../North': 'North', 'north': 'north-2'}
+    >>> folder_names(["client 1", "../North", "north", "aux"])
+    {'client 1': 'client_1', '../North': 'North', 'north': 'north-2', 'aux': 'aux-2'}
     """
     names, taken = {}, set[str]()
     for client in clients:
         name = stem = re.sub(r"\W+", "_", client).strip("_")[:50] or "client"
         count = 1
-        while name.casefold() in taken:
+        while name.casefold() in taken or unstorable([name]):
             name = f"{stem}-{(count := count + 1)}"
         taken.add(name.casefold())
         names[client] = name

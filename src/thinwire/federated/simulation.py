@@ -149,7 +149,7 @@ def simulate(
     terms = summed.terms_of(settings, len(parts), "simulated")
     if terms.budget and (local or not isinstance(workload, _HasExamples)):
         raise InputError(summed.NEEDS_HEAD)
-    with tempfile.TemporaryDirectory(prefix="thinwire-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as scratch:
         simulation = _Simulation(
             workload=workload,
             parts=indices,

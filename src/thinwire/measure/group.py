@@ -297,7 +297,8 @@ def start_processes(count: int, arguments: Sequence[str], farewell: float = 0.0)
 
 def _wait_for_exit(children: Sequence[subprocess.Popen[bytes]]) -> int:
     """Wait for rank 0, and briefly for the others."""
-    code = children[0].wait()
+    while (code := children[0].poll()) is None:
+        time.sleep(0.05)  # on Windows, Ctrl-C doesn't end a wait for a process
     until = time.monotonic() + _EXIT_WAIT
     for child in children[1:]:
         try:

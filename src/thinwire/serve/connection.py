@@ -30,6 +30,7 @@ import msgspec
 import numpy as np
 import torch
 
+from thinwire._base.system.sockets import receive_interruptibly
 from thinwire.errors import InputError
 from thinwire.serve.protocol import AnyMessage, ProtocolError, Refusal, RefusedError, printable
 from thinwire.wire.packet import Packet, header_nbytes
@@ -144,7 +145,7 @@ class Connection:
         while first == _ALIVE:
             try:
                 self._set_timeout()
-                first = self.socket.recv(1)
+                first = receive_interruptibly(self.socket, 1)
             except TimeoutError:
                 raise TimeoutError(f"no message for {self.timeout:g} s") from None
         if not first:

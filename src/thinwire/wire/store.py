@@ -16,7 +16,7 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._place import Place, torchrun_endpoint
 
-__all__ = ["NO_WAY", "await_store", "host_store", "open_store", "reachable_master"]
+__all__ = ["NO_WAY", "await_store", "host_store", "open_store", "reachable_master", "store_client"]
 
 logger = logging.getLogger("thinwire.wire")
 
@@ -68,7 +68,7 @@ def master_by_endpoint(place: Place) -> str:
         return ""
     key, until = f"thinwire/master/{place.port}", time.monotonic() + _AGENT_ANSWERS
     with contextlib.suppress(OSError, RuntimeError):
-        store = TCPStore(*endpoint, timeout=timedelta(seconds=10), wait_for_workers=False)
+        store = store_client(*endpoint, timedelta(seconds=10))
         source = source_address(endpoint[0])
         if place.rank == 0 and not is_loopback(source):
             store.set(key, source)
@@ -121,12 +121,7 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
             if key not in _hosted:
                 _hosted[key] = host_store(master, place.port, everywhere=_is_alias(place, master))
             return _hosted[key]
-        return TCPStore(
-            master,
-            place.port,
-            timeout=timedelta(seconds=min(_TIMEOUT, left)),
-            wait_for_workers=False,
-        )
+        return store_client(master, place.port, timedelta(seconds=min(_TIMEOUT, left)))
     except RuntimeError as error:
         reason = str(error).splitlines()[0]
         if hosts:
@@ -139,6 +134,13 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
             f"rank {place.rank}: what answers at {where} is not this run's rendezvous store "
             f"({reason})"
         ) from error
+
+
+def store_client(master: str, port: int, timeout: timedelta, size: int | None = None) -> TCPStore:
+    """A connection to the store that another process hosts. Blocks."""
+    return TCPStore(
+        master, port, size, timeout=timeout, wait_for_workers=False, use_libuv=HAS_LIBUV
+    )
 
 
 def host_store(master: str, port: int = 0, *, everywhere: bool = False, at: str = "") -> TCPStore:

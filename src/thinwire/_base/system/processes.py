@@ -94,15 +94,21 @@ def run_again_for_scripts() -> int | None:
 
     A script that runs in this process is to read its text as the other hosts do, and Python chooses
     the default encoding at its start. Returns None where this process can go on: on other systems,
-    and where PYTHONUTF8 is set.
+    and where PYTHONUTF8 is set. A second Ctrl-C kills the command.
     """
     if not kind.WINDOWS or sys.flags.utf8_mode or os.environ.get("PYTHONUTF8"):
         return None
     env = {**_WINDOWS_DEFAULTS, **os.environ, "PYTHONUTF8": "1"}
     job = _Job([sys.executable, *sys.orig_argv[1:]], {"env": env}, own_group=False)
-    for number in (signal.SIGINT, *ENDINGS):  # the console tells the other process too
-        signal.signal(number, signal.SIG_IGN)
-    code = job.process.wait()
+    signals: list[int] = []
+    for number in (signal.SIGINT, *ENDINGS):
+        signal.signal(number, lambda number, _: signals.append(number))
+    while (code := job.process.poll()) is None:
+        # The console tells the other process too, but that may be in a wait that can't hear it.
+        if len(signals) > 1:
+            job.kill()
+            return 130
+        time.sleep(0.1)
     return code - (1 << 32) if code >= 1 << 31 else code  # `sys.exit` takes a signed number
 
 

@@ -8,9 +8,11 @@ import math
 import socket
 import struct
 import sys
+import time
 from collections.abc import Sequence
 
 from thinwire._base.system import kind
+from thinwire._base.system.signals import interruptible
 
 UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETRESET)
 """The errors of a connection whose other host no longer answers."""
@@ -111,6 +113,21 @@ def send_some(sock: socket.socket, pieces: Sequence[bytes | memoryview]) -> int:
     if kind.WINDOWS:
         return sock.send(memoryview(pieces[0])[:_AT_ONCE])
     return sock.send(pieces[0]) if len(pieces) == 1 else sock.sendmsg(pieces)
+
+
+def receive_interruptibly(sock: socket.socket, size: int) -> bytes:
+    """`recv` of a socket with a timeout, which Ctrl-C ends on Windows too. Blocks."""
+    if not kind.WINDOWS:
+        return sock.recv(size)
+    until = time.monotonic() + (timeout := sock.gettimeout() or 0.0)
+    try:
+        while (left := until - time.monotonic()) > 0:
+            sock.settimeout(interruptible(left))
+            with contextlib.suppress(TimeoutError):
+                return sock.recv(size)
+        raise TimeoutError("timed out")
+    finally:
+        sock.settimeout(timeout)
 
 
 def receive_some(sock: socket.socket, buffers: Sequence[memoryview]) -> int:
