@@ -146,6 +146,19 @@ def test_a_yaml_file_names_files_and_gets_the_joiners_paths(project, encoding):
     assert "not sent (the run's output): out/old.bin" in bundle.remarks
 
 
+def test_llama_factorys_data_sets_are_found_by_their_names(project):
+    catalogue = {name: {"file_name": f"{name}.json"} for name in "abc"} | {"hub": {"url": "x"}}
+    project({"data/dataset_info.json": json.dumps(catalogue), "t.py": ""})
+    project({f"data/{name}.json": "[]" for name in "abc"} | {"a.yaml": "dataset: a, hub,b"})
+    names = ["a.yaml", "data/a.json", "data/b.json", "data/dataset_info.json", "t.py"]
+    assert sent(make_bundle(["t.py", "a.yaml"])) == names
+
+
+def test_an_output_file_inside_a_sent_folder_stays_here(project):
+    project({"t.py": "", "d/in.txt": "", "d/out.txt": ""})
+    assert sent(make_bundle(["t.py", "d", "--out", "d/out.txt"])) == ["d/in.txt", "t.py"]
+
+
 def test_settings_in_json_name_files_but_records_do_not(project):
     folder = project({"t.py": "", "a.txt": "", "b.txt": "", "rows.json": '[{"text": "b.txt"}]'})
     project({"args.json": json.dumps({"train_file": f"{folder}/a.txt"}, indent="\t")})
@@ -192,6 +205,7 @@ def risky(project):
     links |= {"to_outside_folder": "../docs", "data/b.txt": "a.txt", "data/broken": "gone"}
     for name, target in links.items():
         (folder / name).symlink_to(target)
+    (folder / "data" / os.fsdecode(b"caf\xe9")).touch()
     os.mkfifo(folder / "data/pipe")
     return folder
 
@@ -199,7 +213,7 @@ def risky(project):
 @pytest.mark.parametrize("path", NEVER)
 def test_some_things_are_never_sent(risky, path):
     bundle = make_bundle(["t.py", "--data", path], out=Path("record"))
-    assert sent(bundle) == ["t.py"]
+    assert (sent(bundle), bundle.command[-1]) == (["t.py"], path)
     assert bundle.remarks[0].startswith(f"not sent ({NEVER[path]}): ")
     with pytest.raises(InputError, match=f"never sent .{NEVER[path]}"):
         make_bundle(["t.py"], [path], Path("record"))

@@ -217,6 +217,12 @@ def test_a_missing_package_is_named_with_its_command_before_anything_is_written(
     assert exchange.written() == []
 
 
+def test_no_command_fetches_a_package_from_an_index_that_the_first_host_has_from_source(exchange):
+    with pytest.raises(InputError, match="install my-lab from the same source as on a") as raised:
+        exchange(bundle_of({}, [Package("my-lab", "0.1", "my_lab", True, from_source=True)]))
+    assert "pip" not in str(raised.value)
+
+
 def test_unlike_and_optional_packages_are_named_on_both_hosts(exchange):
     packages = [Package("absent", "1", "absent", False), Package("pytest", "0.1", "pytest", True)]
     exchange(bundle_of({"t.py": b"1"}, [*packages, *packages_of({"yaml": True})]))

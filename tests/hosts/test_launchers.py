@@ -78,8 +78,20 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, num_cores() // 5)))
     assert {rank["OMP_NUM_THREADS"] for rank in ranks} == {threads}
     assert "  book.txt  5 B" in a.output
-    assert f"port {ranks[2]['THINWIRE_PORTS'].partition('-')[0]}\n" in b.output
     assert sorted(path.name for path in c.folder.iterdir()) == ["mine.py", "rank3", "rank4"]
+
+
+def test_a_checkpoint_that_the_first_host_has_removed_is_not_resumed_from_a_joiner(pc):
+    a, b = pc("a"), pc("b")
+    a.write({"t.py": RANK, "out/checkpoint-4/w": "", "../far/last.ckpt": ""})
+    b.join(a.host("t.py")).ends_with(0)
+    kept = ["out/checkpoint-4", "elsewhere/up1/far/last.ckpt", "logs"]
+    removed = ["out/checkpoint-8", "old/0001-step-5-ab12", "elsewhere/up1/far/best.ckpt"]
+    for name in kept + removed:
+        (b.received / name).mkdir(parents=True)
+    b.join(a.host("t.py")).ends_with(0, "no longer has")
+    assert [name for name in kept + removed if (b.received / name).exists()] == kept
+    assert all((b.received / ".set-aside" / name).exists() for name in removed)
 
 
 def knock(invitation, data):

@@ -4,6 +4,7 @@ import importlib.util
 import re
 import signal
 import socket
+import time
 
 import home_network
 import psutil
@@ -191,17 +192,29 @@ def test_the_two_commands_end_with_a_model_and_a_report(pc, frameworks, kind):
 @needs_namespaces
 @pytest.mark.parametrize("behind_nat", ["joiner", "first"])
 @pytest.mark.support("Machines and networks", "`run --hosts` with NAT and a firewall", "works")
-def test_the_named_ports_are_enough_with_either_host_behind_nat(pc, behind_nat):
+def test_the_named_ports_are_enough_behind_nat_and_a_cut_link_may_return(pc, behind_nat):
     with home_network.HomeNetwork() as network:
         outside = pc("outside", torch=True, prefix=network.outside)
         inside = pc("inside", torch=True, prefix=network.inside)
         a, b = (outside, inside) if behind_nat == "joiner" else (inside, outside)
         a.write(PLAIN)
         options = ["--address", home_network.ROUTER] * (a is inside)
-        invitation = a.host(*options, "--method", "ssgd", "t.py", "data/target.txt", listen=None)
+        invitation = a.host(
+            *options, "--method", "ssgd", "t.py", "data/target.txt", "pause", listen=None
+        )
         assert "must let in TCP ports 29600-29601\n" in a.output
         (network.firewall if a is outside else network.forward)("29600-29601")
-        b.join(invitation)
+        b.join(invitation).wait_for("paused")
+        a.wait_for("paused")
+        network.carry(behind_nat == "first")
+        for folder in (a.folder, b.received):
+            (folder / "go").touch()
+        if behind_nat == "joiner":  # for longer than a run under torchrun survives
+            for machine in (a, b):
+                machine.wait_for("has been silent for 10 s")
+            time.sleep(12)
+            network.carry(True)
+            a.wait_for("inside is back after")
         both_end_with(a, b, "model.pt")
     assert "bias 3.0 thinwire" in b.output
     assert (a.folder / "model.pt").read_bytes() == (b.received / "model.pt").read_bytes()

@@ -15,12 +15,15 @@ from pathlib import Path
 import yaml
 
 from thinwire._base.files import read_text
+from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.hosts._imports import Imports
+from thinwire.hosts._listing import some
 from thinwire.hosts._messages import File, Package
 from thinwire.hosts._packages import packages_of
-from thinwire.hosts._selection import Selection, is_written_by_training
+from thinwire.hosts._selection import Selection, is_text, is_written_by_training
 from thinwire.run.program import Program
+from thinwire.units import format_size
 
 _OUTPUT = re.compile(
     r"(.*_)?(out|output|dirpath|(out|output|save|log)_?(path|file)"
@@ -28,6 +31,8 @@ _OUTPUT = re.compile(
     r"_?(dir|directory|folder))|o"
 )
 """The names of options and keys whose values a run writes to."""
+
+_SLOW_BYTES, _SLOW_FILES = 10**9, 20_000
 
 _MAX_SETTINGS = {".yaml": 1 << 20, ".yml": 1 << 20, ".json": 1 << 16}
 """Bytes up to which a file is read as settings. A larger one is data."""
@@ -75,6 +80,8 @@ def make_bundle(
         InputError: the program or something of `send` may not be sent, a file can't be read, or
             there is too much.
     """
+    if odd := [word for word in command if not is_text(word)]:
+        raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
     try:
         collector = _Collector(Selection(Path.cwd()), files)
         return collector.collect(command, options, send, out)
@@ -113,6 +120,8 @@ class _Collector:
         for path in self._imports.files:
             selection.add(path)
         names = sorted(selection.files)
+        if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
+            tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
         sources = [self._settings.get(selection.files[n]) or selection.files[n] for n in names]
         return Bundle(
             command=rewritten,
@@ -179,6 +188,8 @@ class _Collector:
             return text
         selection = self._selection
         path = selection.absolute(text)
+        if key.strip("-=") in ("dataset", "eval_dataset"):
+            self._take(self._catalogued(text))
         if _is_output(key):
             selection.add_output(path)
             return (
@@ -186,7 +197,8 @@ class _Collector:
             )
         if paths := [path] if _is_data(path) else self._matches(path):
             self._take(paths)
-            return self._translated(text, path)
+            # What is not sent, such as a model in ~/.cache, may be at the same place on the joiner.
+            return text if all(map(selection.is_private, paths)) else self._translated(text, path)
         if beside is not None and _is_data(neighbour := selection.absolute(text, beside)):
             self._take([neighbour])
         elif "," in text:
@@ -211,6 +223,20 @@ class _Collector:
             return []
         names = glob.glob(str(rest), root_dir=fixed, recursive=True)
         return [fixed / name for name in sorted(names) if _is_data(fixed / name)]
+
+    def _catalogued(self, names: str) -> list[Path]:
+        """LLaMA-Factory finds the files of its data sets in a catalogue, by their names."""
+        catalogue = self._root / "data" / "dataset_info.json"
+        with contextlib.suppress(OSError, ValueError, AttributeError, TypeError):
+            entries = json.loads(catalogue.read_bytes())
+            named = [entries[name] for name in map(str.strip, names.split(",")) if name in entries]
+            files = [
+                self._selection.absolute(x.get("file_name", catalogue.name), catalogue.parent)
+                for x in named
+            ]
+            self._settings.setdefault(catalogue, None)  # it also names all other data sets
+            return [catalogue, *filter(_is_data, files)] if named else []
+        return []
 
     def _take(self, paths: Sequence[Path]) -> None:
         for path in paths:
@@ -256,21 +282,22 @@ class _Collector:
         by_reason: dict[str, list[str]] = {}
         for path, reason in selection.left_out.items():
             by_reason.setdefault(reason, []).append(self._shown(path))
-        remarks = [f"not sent ({reason}): {_some(paths)}" for reason, paths in by_reason.items()]
-        sent = set(selection.files.values())
-        sent |= {folder for file in sent for folder in file.parents}
+        remarks = [f"not sent ({reason}): {some(paths)}" for reason, paths in by_reason.items()]
+        folders = {name.rpartition("/")[0] for name in selection.files}
+        sent = {*selection.files, *folders}
+        sent |= {parent.as_posix() for folder in folders for parent in Path(folder).parents}
         mentioned = [
             text
             for text in self._imports.texts
             if re.fullmatch(r"[^\0\n]*\w[^\0\n]*", text)
             and _is_data(path := selection.absolute(text))
-            and path not in sent
+            and selection.name_of(path) not in sent
             and not selection.why_not(path)
             and not is_written_by_training(path)
         ]
         if mentioned:
             remarks.append(
-                f"not sent (named only inside the code; --send adds it): {_some(mentioned)}"
+                f"not sent (named only inside the code; --send adds it): {some(mentioned)}"
             )
         return remarks
 
@@ -314,7 +341,3 @@ def _described(name: str, source: Path | bytes) -> File:
     with source.open("rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
         return File(name, stream.tell(), digest)
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")

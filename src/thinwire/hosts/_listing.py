@@ -48,3 +48,8 @@ def listing(files: Sequence[File]) -> list[str]:
         + (total(groups[name]) if name.endswith("/") else format_size(groups[name][0].size))
         for name, shown in names.items()
     ]
+
+
+def some(names: Sequence[str]) -> str:
+    """The first few names, and the number of the others."""
+    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")

@@ -34,12 +34,20 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Package(msgspec.Struct, frozen=True):
-    """A distribution on the first host, a module of it, and whether the program surely needs it."""
+    """A distribution on the first host.
+
+    Attributes:
+        module: a top-level module that it brings.
+        required: whether the program can't start without it.
+        from_source: whether it was installed from a folder or an address. A package of that name in
+            an index may be somebody else's.
+    """
 
     name: _Line
     version: _Line
     module: _Line
     required: bool
+    from_source: bool = False
 
 
 class _Message(msgspec.Struct, tag=True, kw_only=True, frozen=True):
@@ -81,10 +89,17 @@ class Wanted(_Message, kw_only=True, frozen=True):
 
 
 class Ready(_Message, kw_only=True, frozen=True):
-    """The joiner has the files, and will start so many ranks. Hosts of one machine share cores."""
+    """The joiner has the files.
+
+    Attributes:
+        processes: the number of ranks that it will start.
+        machine: equal for hosts that run on one machine, and so share its cores.
+        checkpoints: those that earlier runs have left in the joiner's folder.
+    """
 
     processes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PROCESSES)]
     machine: _Line
+    checkpoints: list[_Line] = []
 
 
 class Start(_Message, kw_only=True, frozen=True):
@@ -96,6 +111,7 @@ class Start(_Message, kw_only=True, frozen=True):
         processes: each host's number of ranks.
         machines: each host's `Ready.machine`.
         silence: the seconds of silence after which the run ends.
+        removed: the positions in `Ready.checkpoints` of those that the first host no longer has.
     """
 
     host: _Count
@@ -103,6 +119,7 @@ class Start(_Message, kw_only=True, frozen=True):
     processes: list[int]
     machines: list[str]
     silence: float
+    removed: list[_Count]
 
 
 class Note(_Message, kw_only=True, frozen=True):

@@ -48,7 +48,7 @@ def packages_of(modules: Mapping[str, bool]) -> list[Package]:
             continue
         name = module if _version(module) else next(iter(_owners().get(module, ())), module)
         if version := _version(name):
-            packages[name] = Package(name, version, module, required)
+            packages[name] = Package(name, version, module, required, _is_from_source(name))
     return sorted(filter(_is_plain, packages.values()), key=lambda package: package.name.lower())
 
 
@@ -69,7 +69,7 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
     """
     if strange := [package for package in packages if not _is_plain(package)]:
         raise InputError(f"{first} names a package that can't be one: {strange[0]!r}")
-    differences, pins, fatal = [], [], False
+    differences, pins, sources, fatal = [], [], [], False
     for package in packages:
         version = _version(package.name)
         if not version and not _is_importable(package.module):
@@ -79,14 +79,24 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
             differences.append(f"{package.name} is {version}, not {package.version}")
         else:
             continue
-        pins.append(f"{package.name}=={package.version}")
-    if not pins:
+        if package.from_source:
+            sources.append(f"install {package.name} from the same source as on {first}")
+        else:
+            pins.append(f"{package.name}=={package.version}")
+    if not differences:
         return ""
-    command = command_line([sys.executable, "-m", "pip", "install", *pins])
+    commands = [command_line([sys.executable, "-m", "pip", "install", *pins])] if pins else []
+    steps = "".join(f"\n  {step}" for step in (*commands, *sources))
     text = f"{own}'s packages differ from {first}'s: {'; '.join(differences)}."
     if fatal:
-        raise InputError(f"{text} Run this on {own}, and join again:\n  {command}")
-    return f"{text} The run starts all the same. To match them, run this on {own}:\n  {command}"
+        raise InputError(f"{text} Run this on {own}, and join again:{steps}")
+    return f"{text} The run starts all the same. To match them, run this on {own}:{steps}"
+
+
+def _is_from_source(name: str) -> bool:
+    distribution = metadata.distribution(name)
+    by_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
+    return not by_conda and distribution.read_text("direct_url.json") is not None
 
 
 def _version(name: str) -> str:

@@ -33,11 +33,11 @@ def open_listener(listen: Address | None, only: str | None) -> Listener:
     return Listener(Address(only or "0.0.0.0", _BLOCKS[-1]), "--listen")
 
 
-def rank_ports(port: int, processes: int, chosen: Address | None = None) -> range | None:
-    """The ports after a launcher's, or those of THINWIRE_PORTS. With `--listen` at port 0, any."""
+def rank_ports(port: int | None, processes: int) -> range | None:
+    """Those of THINWIRE_PORTS, or else the ones after a launcher's fixed port. None means any."""
     if os.environ.get(PORTS, "").strip():
         return open_ports()
-    if (chosen is not None and not chosen.port) or port + processes >= 1 << 16:
+    if port is None or port + processes >= 1 << 16:
         return None
     return range(port + 1, port + 1 + processes)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterator
 from pathlib import Path
 
 from thinwire.errors import InputError
@@ -17,6 +16,7 @@ MAX_BYTES = 50 * 10**9
 _ELSEWHERE = "elsewhere"
 """The joiner's folder for what lies outside the first host's working folder."""
 
+_OUTPUT = "the run's output"
 _GENERATED = ("__pycache__", "node_modules")
 
 
@@ -29,6 +29,7 @@ class Selection:
     Attributes:
         files: each file, by the joiner's name for it.
         left_out: what was asked for or met in a folder and is not sent, each with the reason.
+        size: the bytes of all files.
         outputs: the folders and files that the run writes.
     """
 
@@ -38,7 +39,7 @@ class Selection:
         self.left_out: dict[Path, str] = {}
         self.outputs: list[Path] = []
         self._real_root, self._home = root.resolve(), Path.home().resolve()
-        self._size = 0
+        self.size = 0
 
     def absolute(self, text: str | Path, folder: Path | None = None) -> Path:
         """A path as a user has written it, with links left as they are."""
@@ -66,6 +67,13 @@ class Selection:
         levels = len(self.root.parts) - len(shared.parts)
         return Path(_ELSEWHERE, f"up{levels}", path.relative_to(shared)).as_posix()
 
+    def path_of(self, name: str) -> Path:
+        """The path here that has this name on the joiner."""
+        if outside := re.fullmatch(rf"{_ELSEWHERE}/(?:up(\d\d?)|([A-Za-z]))/(.*)", name):
+            levels, drive, name = outside.groups()
+            return Path(f"{drive}:/", name) if drive else self.absolute("../" * int(levels) + name)
+        return self.root / name
+
     def add(self, path: Path) -> str:
         """Take a file, or a folder with all in it. Returns why not, or nothing.
 
@@ -75,12 +83,15 @@ class Selection:
         if reason := self.why_not(path):
             self.left_out[path] = reason
             return reason
-        for file in self._walk(path, self._bounds(path), ()):
-            if (name := self.name_of(file)) not in self.files:
-                self.files[name] = file
-                self._size += file.stat().st_size
-                self._check_limits(path)
+        if path.is_dir():
+            self._add_folder(path, self._bounds(path), ())
+        else:
+            self._add_file(self.name_of(path), path)
         return ""
+
+    def is_private(self, path: Path) -> bool:
+        """Whether a path is never sent, and is not the run's own output."""
+        return self.why_not(path) not in ("", _OUTPUT)
 
     def why_not(self, path: Path, bounds: list[Path] | None = None) -> str:
         """Why a path is never sent; empty if it may be.
@@ -99,7 +110,9 @@ class Selection:
         if not any(map(real.is_relative_to, bounds or self._bounds(path))):
             return "a link that leads outside"
         if any(map(real.is_relative_to, self.outputs)):
-            return "the run's output"
+            return _OUTPUT
+        if not is_text(str(path)):
+            return "its name is not valid text"
         if real.is_dir():
             installed = (real / "pyvenv.cfg").exists() or (real / "conda-meta").exists()
             return "a Python environment" if installed else ""
@@ -111,31 +124,46 @@ class Selection:
             return [self._real_root]
         return [self._real_root, named.parent.resolve() / named.name]
 
-    def _walk(self, path: Path, bounds: list[Path], above: tuple[Path, ...]) -> Iterator[Path]:
-        if not path.is_dir():
-            yield path
+    def _add_folder(self, folder: Path, bounds: list[Path], above: tuple[Path, ...]) -> None:
+        if (real := folder.resolve()) in above:
+            self.left_out[folder] = "a link to a folder above it"
             return
-        if (real := path.resolve()) in above:
-            self.left_out[path] = "a link to a folder above it"
-            return
-        for child in sorted(path.iterdir()):
-            if child.name in _GENERATED:
+        prefix = f"{self.name_of(folder)}/".removeprefix("./")
+        outputs = {output.name for output in self.outputs if output.parent == real}
+        for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+            name, path = entry.name, folder / entry.name
+            if name in _GENERATED:
                 continue
-            # Another run's folder may hold a server's keys.
-            is_run = (child / "record.jsonl").is_file()
-            is_run |= bool(re.fullmatch(r"checkpoint-\d+", child.name))
-            if reason := self.why_not(child, bounds) or "an earlier run's output" * is_run:
-                self.left_out[child] = reason
+            # `why_not` would take a minute for the files of a large data set.
+            is_plain = (
+                entry.is_file(follow_symlinks=False) and name not in outputs and is_text(name)
+            )
+            if is_plain and not _hides(name, entry.stat()):
+                self._add_file(prefix + name, path)
+            elif reason := self.why_not(path, bounds):
+                self.left_out[path] = reason
+            elif re.fullmatch(r"checkpoint-\d+", name) or (path / "record.jsonl").is_file():
+                self.left_out[path] = "an earlier run's output"  # which may hold a server's keys
+            elif entry.is_dir():
+                self._add_folder(path, bounds, (*above, real))
             else:
-                yield from self._walk(child, bounds, (*above, real))
+                self._add_file(prefix + name, path)
 
-    def _check_limits(self, path: Path) -> None:
-        if len(self.files) > MAX_FILES or self._size > MAX_BYTES:
+    def _add_file(self, name: str, path: Path) -> None:
+        if name not in self.files:
+            self.files[name] = path
+            self.size += path.stat().st_size
+        if len(self.files) > MAX_FILES or self.size > MAX_BYTES:
             raise InputError(
                 f"with {path}, there is too much to send: the limits are {MAX_FILES:,} files and "
                 f"{format_size(MAX_BYTES)}. Copy the files to each machine by other means, give "
                 "--no-send here, and name the script there: thinwire join INVITATION SCRIPT ARGS"
             )
+
+
+def is_text(name: str) -> bool:
+    """False for a name with bytes that the system's encoding doesn't know."""
+    return not re.search("[\ud800-\udfff]", name)
 
 
 def is_written_by_training(folder: Path) -> bool:
@@ -149,7 +177,11 @@ def _is_hidden(path: Path, root: Path) -> bool:
     for part in (path, *path.parents):
         if root.is_relative_to(part) or part == part.parent:
             break
-        attributes = getattr(os.lstat(part), "st_file_attributes", 0) if part.exists() else 0
-        if part.name.startswith(".") or attributes & stat.FILE_ATTRIBUTE_HIDDEN:
+        if _hides(part.name, os.lstat(part) if part.exists() else None):
             return True
     return False
+
+
+def _hides(name: str, status: os.stat_result | None) -> bool:
+    attributes = getattr(status, "st_file_attributes", 0)
+    return name.startswith(".") or bool(attributes & stat.FILE_ATTRIBUTE_HIDDEN)

@@ -15,6 +15,7 @@ from typing import Any
 from thinwire._base.system.sockets import FIREWALL_NOTE, keep_alive
 from thinwire.hosts._bundle import Bundle, make_bundle
 from thinwire.hosts._channel import PATIENCE, Channel, EndedError
+from thinwire.hosts._leftovers import removed_here
 from thinwire.hosts._listing import counted
 from thinwire.hosts._messages import Note, Ready, Start
 from thinwire.hosts._ports import describe_ports, open_listener, rank_ports
@@ -99,7 +100,7 @@ def host_run(request: Hosting) -> None:
         stack.callback(listener.close)
         lobby = _Lobby(request, bundle, name, keys, listener)
         stack.callback(lobby.close)
-        ports = rank_ports(listener.address.port, processes, chosen=listen)
+        ports = rank_ports(None if listen and not listen.port else listener.address.port, processes)
         with telling(lobby.channels, name):
             if request.hosts > 1:
                 invitation = Invitation.to(listener.address, keys, request.addresses)
@@ -269,18 +270,17 @@ class _Lobby:
 
     def _start(self, channels: list[Channel], own: Ready) -> Start:
         request, self._started = self._request, True
+        hosts = [own, *(self._ready[channel] for channel in channels)]
         starts = [
             Start(
                 host=host,
                 names=[self._name, *(channel.peer for channel in channels)],
-                processes=[
-                    own.processes,
-                    *(self._ready[channel].processes for channel in channels),
-                ],
-                machines=[own.machine, *(self._ready[channel].machine for channel in channels)],
+                processes=[other.processes for other in hosts],
+                machines=[other.machine for other in hosts],
                 silence=request.silence,
+                removed=removed_here(ready.checkpoints),
             )
-            for host in range(request.hosts)
+            for host, ready in enumerate(hosts)
         ]
         for channel, start in zip(channels, starts[1:], strict=True):
             channel.send(start)

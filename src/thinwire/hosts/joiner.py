@@ -13,6 +13,8 @@ from functools import partial
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import RendezvousError
 from thinwire.hosts._channel import PATIENCE, Channel
+from thinwire.hosts._leftovers import SET_ASIDE, checkpoints_below, set_aside
+from thinwire.hosts._listing import some
 from thinwire.hosts._messages import Note, Ready, Start
 from thinwire.hosts._ports import open_listener, rank_ports, span
 from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes, lasting
@@ -67,9 +69,16 @@ def join_run(request: Joining) -> None:
             say(TRUST)
             folder, command = fetch(channel, name, request.script, request.yes, say)
             processes = count_processes(request.processes)
-            channel.send(Ready(processes=processes, machine=host_id()))
+            old = [] if request.script else list(checkpoints_below(folder))
+            channel.send(Ready(processes=processes, machine=host_id(), checkpoints=old))
             start = _await_start(channel)
         with telling(lambda: [channel], start.names[start.host]):
+            if removed := [name for index, name in enumerate(old) if index in start.removed]:
+                set_aside(folder, removed)
+                say(
+                    f"{start.names[0]} no longer has {some(removed)}, so this machine's copy was "
+                    f"moved to {folder / SET_ASIDE}"
+                )
             say(describe_start(start))
             keep_alive(channel.socket, lasting(start.silence))
             tunnel = open_tunnel(partial(call, invitation, address, Purpose.STORE, start.silence))
@@ -124,9 +133,9 @@ def _await_start(channel: Channel) -> Start:
 
 
 def _ports(start: Start, processes: int, stack: contextlib.ExitStack) -> range | None:
-    """Ranks call those of earlier hosts, so the last host's need no port that a firewall knows."""
-    if start.host == len(start.names) - 1:
-        return rank_ports(1 << 16, processes)
+    """Ranks call earlier hosts, so only a host before another machine needs fixed ports."""
+    if set(start.machines[start.host :]) == {start.machines[start.host]}:
+        return rank_ports(None, processes)
     block = open_listener(None, None)  # only held, so that no other run here takes these ports
     stack.callback(block.close)
     if ports := rank_ports(block.address.port, processes):
