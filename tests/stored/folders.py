@@ -1,11 +1,12 @@
-"""Stores the folders that a version leaves under frameworks, `serve`, `fed` and `skin`.
+"""Stores the folders that a version leaves under frameworks, a split, `serve`, `fed` and `skin`.
 
 Each training is stopped early and stored. A copy is then resumed, and where it ends is stored too.
 test_folders.py resumes with today's version. From the root of the version that is to be kept, here
-2bff574:
+7f12194, with the names of the trainings to store:
 
-    PYTHONPATH=$PWD/src python .../tests/stored/samples.py .../tests/stored/2bff574
-    PYTHONPATH=$PWD/src python .../tests/stored/folders.py .../tests/stored/2bff574
+    export PYTHONPATH=$PWD/src:.../tests/helpers:.../tests/stored
+    python .../tests/stored/samples.py .../tests/stored/7f12194
+    python .../tests/stored/folders.py .../tests/stored/7f12194 split streaming_keep ...
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import tarfile
 import tempfile
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -148,11 +150,87 @@ def host(rank: int, size: int, folder: Path, resume: bool) -> dict[str, list[flo
     return ends
 
 
-def frameworks(resume: bool):
-    """The final weights of each framework and method, on two hosts."""
+def on_two_hosts(program, resume: bool):
     common = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "stored"}
     env_of = [common | {"GROUP_RANK": str(rank), "OMP_NUM_THREADS": "1"} for rank in range(2)]
-    return run_processes(host, 2, Path.cwd(), resume, env_of=env_of, deadline=600)
+    return run_processes(program, 2, Path.cwd(), resume, env_of=env_of, deadline=600)
+
+
+def frameworks(resume: bool):
+    """The final weights of each framework and method, on two hosts."""
+    return on_two_hosts(host, resume)
+
+
+def keeping_host(rank: int, size: int, folder: Path, resume: bool) -> dict[str, list[float]]:
+    ends = {}
+    for bits in (4, 32):
+        model, checkpoints = Net(), folder / f"{bits} bits"
+        optimizer = model.sgd()
+        settings = {"every": 4, "fragments": 2, "delay": 1, "merge": "keep", "bits": bits}
+        with tw.distribute(model, optimizer, method="streaming", **settings):
+            start = tw.load(checkpoints).steps
+            assert start == STOP * resume
+            for step in range(start, STEPS):
+                optimizer.zero_grad()
+                model(**batch(step))["loss"].backward()
+                optimizer.step()
+                if step + 1 == STOP:
+                    tw.save(checkpoints)
+        ends[f"{bits} bits"] = weights(model.state_dict())
+    return ends
+
+
+def streaming_keep(resume: bool):
+    """A checkpoint with a fragment under way, and with what rounding has left unsent."""
+    return on_two_hosts(keeping_host, resume)
+
+
+# Split models.
+
+TOKENS = torch.randint(32, (16, 6), generator=torch.Generator().manual_seed(0))
+
+
+def split_host(rank: int, size: int, folder: Path, resume: bool) -> dict[str, list[float]]:
+    import peft
+    import transformers
+
+    os.chdir(folder)
+    warnings.simplefilter("ignore")
+    ends = {}
+    for kind in ("lora", "full"):
+        model = tw.split_pretrained("base", cuts=[1], bits="exact")
+        if kind == "lora":
+            torch.manual_seed(0)
+            adapters = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"])
+            model = peft.get_peft_model(model, adapters)
+        args = transformers.TrainingArguments(
+            kind, use_cpu=True, max_steps=3, save_steps=2, per_device_train_batch_size=2,
+            gradient_accumulation_steps=2, learning_rate=0.01, adam_epsilon=1e-3,
+            disable_tqdm=True, report_to="none",
+        )  # fmt: skip
+        rows = [{"input_ids": row, "labels": row} for row in TOKENS]
+        trainer = transformers.Trainer(model, args, train_dataset=rows)
+        with patch.object(trainer, "training_step", wraps=trainer.training_step) as batches:
+            trainer.train(resume)
+        assert batches.call_count == (2 if resume else 6)
+        own = {k: p.detach() for k, p in model.named_parameters() if not p.is_meta}
+        ends[kind] = weights({k: p for k, p in own.items() if kind == "full" or "lora" in k})
+    return ends
+
+
+def split(resume: bool):
+    """The Trainer's checkpoints of adapters and of all weights, and each rank's final weights."""
+    if not resume:
+        from transformers import LlamaConfig, LlamaForCausalLM
+
+        torch.manual_seed(0)
+        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
+        config = LlamaConfig(vocab_size=128, num_hidden_layers=2, attention_dropout=0.2, **sizes)
+        LlamaForCausalLM(config).save_pretrained("base")
+    ends = on_two_hosts(split_host, resume)
+    for last in Path().glob("*/checkpoint-3"):
+        shutil.rmtree(last)
+    return ends
 
 
 # Served scripts. The first worker dies after twelve steps.
@@ -343,6 +421,123 @@ def fed_deployed(resume: bool):
     return saved_weights("runs/fed-server/model/model.safetensors")
 
 
+@contextlib.contextmanager
+def private_state():
+    """Ledgers lie in this folder, their secret is all zeros, and no feature is cached."""
+    zeros = SimpleNamespace(token_hex=lambda size: "00" * size)
+    with (
+        tempfile.TemporaryDirectory() as cache,
+        patch.dict(os.environ, XDG_STATE_HOME="state", XDG_CACHE_HOME=cache),
+        patch("thinwire.federated.privacy.ledger.secrets", zeros, create=True),
+    ):
+        yield
+
+
+def ledger(resume: bool):
+    """Three sites have made a secure sum, and one of the two noised sums of a budget.
+
+    They give the noised sum the same noise again, and refuse what their history forbids.
+    """
+    from thinwire.federated.privacy import head
+    from thinwire.federated.privacy.budget import Budget
+    from thinwire.federated.privacy.gate import Field, Gate
+    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.masks import FixedPoint
+    from thinwire.federated.privacy.refusals import RefusalError
+    from thinwire.federated.privacy.sums import Event, Sums, TooFewSitesError
+    from thinwire.federated.privacy.terms import Limits, Terms
+
+    steps = {"add": {"x": Field("numbers", summed=FixedPoint(32, 2.0**-23))}, "sum": head.FIELDS}
+    values = dict.fromkeys(("x", "sum"), torch.arange(4.0)) | {"subject": "these"}
+
+    def total(names: str, run: str = "", question: int = 0) -> list[float] | str:
+        def gather(requests, deadline=None):
+            for name, request in requests.items():
+                try:
+                    yield Event(
+                        name, gates[name].answer(request, lambda _: steps, lambda _: values)
+                    )
+                except RefusalError as error:
+                    yield Event(name, problem=error.kind)
+
+        limits = Limits(epsilon=3.5 if run else None)
+        gates = {n: Gate(n, [f"{n}.png"], limits, Ledger(ledger_file(n))) for n in names}
+        budget = Budget(epsilon=3, delta=1e-5, releases=2, run=run) if run else None
+        sums = Sums(SimpleNamespace(gather=gather), Terms(secure=not run, budget=budget), steps, 1)
+        request = {"step": "sum" if run else "add", "arguments": {"question": question}}
+        try:
+            [summed] = sums.total("it", lambda *_: request, list(names)).values.values()
+        except TooFewSitesError:
+            return "refused"
+        return summed.tolist()
+
+    for name in "abc":
+        Path(f"{name}.png").write_text(f"the image of {name}")
+    with private_state():
+        ends = {"spent": Ledger(ledger_file("a")).spent(1e-5)} if resume else {}
+        if resume:
+            ends["with fewer sites"] = total("ab")
+            ends["another run"] = total("abc", "second")
+        ends["secure"] = total("abc")
+        ends["noised"] = total("abc", "first")
+        if resume:
+            ends["the last of the budget"] = total("abc", "first", 1)
+            ends["beyond the budget"] = total("abc", "first", 2)
+    return ends
+
+
+def fed_private(resume: bool):
+    """A server and two sites with `--secure --epsilon 3`, stopped after the first of two rounds."""
+    import local_sites
+    import pytest
+
+    from thinwire.federated.flower import trees
+    from thinwire.federated.flower.rounds import Coordinator, Site
+    from thinwire.federated.flower.sites import Sites
+    from thinwire.federated.privacy.gate import Gate
+    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.terms import Limits
+    from thinwire.vision import read_images
+
+    def start(name: str):
+        images = read_images(Path("data", name))
+        gate = Gate(name, [r.path for r in images], Limits(epsilon=3), Ledger(ledger_file(name)))
+        return Site(images, Path(name), "cpu", None, lambda _: None, gate)
+
+    def num_sums() -> int:
+        return sum(request["step"] == "sum" for _, request, _ in link.tapped) // 2
+
+    class Link(local_sites.LocalLink):
+        def post(self, message):
+            # Between sums: another processor would round a repeated one otherwise, and pay twice.
+            request = trees.from_bytes(message.data)[1] or {}
+            if request.get("step") == "sum" and num_sums() == 6:
+                raise local_sites.Killed
+            return super().post(message)
+
+    if not resume:
+        draw_sites()
+    model = {"model": "small", "size": 8, "frozen": True}
+    with private_state(), pytest.MonkeyPatch.context() as monkeypatch:
+        local_sites.use_local_messages(monkeypatch)
+        local_sites.use_fixed_noise(monkeypatch)
+        link = Link(start, ["north", "south"])
+        server = Coordinator(Path("run"), None, model, dict(rounds=2, secure=True, epsilon=3), 2)
+        sites = Sites(link, "vision", lambda _: None, 100, 30, server.terms)
+        sites.wait_for(2)
+        with contextlib.suppress(local_sites.Killed):
+            server.run(sites)
+        spent = [Ledger(ledger_file(name)).spent(1e-5) for name in ("north", "south")]
+    if not resume:
+        return None
+    from safetensors.torch import load_file
+
+    head = {
+        k: x for k, x in load_file("run/model/model.safetensors").items() if x.shape[:1] == (3,)
+    }
+    return {"sums": num_sums(), "spent": spent, "head": weights(head)}
+
+
 def draw_lesions() -> None:
     from PIL import Image, ImageDraw
 
@@ -395,7 +590,35 @@ def skin(resume: bool):
     return ends
 
 
-TRAININGS = (frameworks, served_loop, served_trainer, fed_simulation, fed_deployed, skin)
+def skin_models(resume: bool):
+    """What a plain and a private model predict. Neither has a detector, whose weights are large."""
+    from thinwire.skin.model import load_model
+    from thinwire.skin.settings import members_of
+    from thinwire.skin.training import train
+    from thinwire.vision import read_images
+
+    kinds, ends = {"plain": {}, "private": {"epsilon": 50}}, {}
+    with private_state():
+        if not resume:
+            draw_lesions()
+            rows = [row.split(",")[:3] for row in Path("data/labels.csv").read_text().split()]
+            Path("data/labels.csv").write_text("\n".join(map(",".join, rows)))
+            members = members_of(None, [f"{tiny_transformer()}@32"])
+            for name, privacy in kinds.items():
+                train(read_images("data"), Path(name), members, **privacy)
+            shutil.rmtree("dino")
+            for i in range(4, 60):
+                Path(f"data/{i}.png").unlink()
+        for name in kinds:
+            answers = load_model(Path(name)).predict([Path(f"data/{i}.png") for i in range(4)])
+            ends[name] = [answer["probabilities"]["nevus"] for answer in answers]
+    return ends
+
+
+TRAININGS = (
+    *(frameworks, streaming_keep, split, served_loop, served_trainer),
+    *(fed_simulation, fed_deployed, fed_private, ledger, skin, skin_models),
+)
 
 
 def pack(source: Path, target: Path) -> None:

@@ -1,4 +1,4 @@
-"""The folders that 2bff574 left under frameworks, `serve`, `fed` and `skin` lead where they did."""
+"""The checkpoints, folders and ledgers that earlier versions left lead where they did."""
 
 import importlib.util
 import json
@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-OLD = Path(__file__).with_name("2bff574")
+HERE = Path(__file__).parent
+both_versions = pytest.mark.parametrize("version", ["2bff574", "7f12194"])
 
-_spec = importlib.util.spec_from_file_location("stored_folders", OLD.with_name("folders.py"))
+_spec = importlib.util.spec_from_file_location("stored_folders", HERE / "folders.py")
 folders = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(folders)
 
@@ -20,12 +21,13 @@ pytestmark = pytest.mark.slow
 def resumed(tmp_path, monkeypatch):
     """Gives where a stored training ends today, and where it ended then."""
 
-    def resume(train):
+    def resume(train, version):
+        old = HERE / version
         monkeypatch.chdir(tmp_path)
         # Not the features that another test, or an earlier run, has computed.
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-        folders.unpack(OLD / f"{train.__name__}.tar.xz", tmp_path)
-        return train(True), json.loads((OLD / f"{train.__name__}.json").read_text())
+        folders.unpack(old / f"{train.__name__}.tar.xz", tmp_path)
+        return train(True), json.loads((old / f"{train.__name__}.json").read_text())
 
     return resume
 
@@ -34,34 +36,66 @@ def close(values):
     """Other processors round differently."""
     if isinstance(values, dict):
         return {name: close(each) for name, each in values.items()}
-    return pytest.approx(values, rel=1e-4, abs=1e-6)
+    return values if isinstance(values, str) else pytest.approx(values, rel=1e-4, abs=1e-6)
 
 
 @pytest.mark.distributed
-def test_checkpoints_of_trainer_lightning_and_accelerate_resume(resumed, frameworks):
-    now, then = resumed(folders.frameworks)
+@both_versions
+def test_checkpoints_of_trainer_lightning_and_accelerate_resume(resumed, version, frameworks):
+    now, then = resumed(folders.frameworks, version)
+    assert now == [close(rank) for rank in then]
+
+
+@pytest.mark.distributed
+def test_checkpoints_of_a_split_resume_with_their_dropout(resumed, frameworks):
+    now, then = resumed(folders.split, "7f12194")
+    assert now == [close(rank) for rank in then]
+
+
+@pytest.mark.distributed
+def test_streaming_resumes_with_what_it_had_kept(resumed):
+    now, then = resumed(folders.streaming_keep, "7f12194")
     assert now == [close(rank) for rank in then]
 
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("train", [folders.served_loop, folders.served_trainer])
 def test_a_served_script_resumes(train, resumed, frameworks):
-    now, then = resumed(train)
+    now, then = resumed(train, "2bff574")
     assert now == close(then)
 
 
-def test_a_stopped_fed_train_resumes_and_its_models_predict_the_same(resumed):
-    now, then = resumed(folders.fed_simulation)
+@both_versions
+def test_a_stopped_fed_train_resumes_and_its_models_predict_the_same(resumed, version):
+    now, then = resumed(folders.fed_simulation, version)
     assert now == close(then)
+
+
+def test_a_private_run_resumes_and_its_sites_spend_what_was_left(resumed):
+    now, then = resumed(folders.fed_private, "7f12194")
+    assert now == close(then)
+    assert (now["sums"], now["spent"]) == (1, pytest.approx([3, 3], rel=0.002))
+
+
+def test_a_ledger_repeats_its_noise_and_refuses_what_it_refused(resumed):
+    now, then = resumed(folders.ledger, "7f12194")
+    assert now == close(then)
+    refused = [name for name, outcome in now.items() if outcome == "refused"]
+    assert refused == ["with fewer sites", "another run", "beyond the budget"]
 
 
 @pytest.mark.distributed
 def test_a_fed_server_and_its_sites_resume_with_their_keys(resumed):
-    now, then = resumed(folders.fed_deployed)
+    now, then = resumed(folders.fed_deployed, "2bff574")
     assert now == close(then)
 
 
 @pytest.mark.filterwarnings("ignore:.*The run resumes from")  # it was stopped while saving
 def test_a_skin_model_predicts_the_same_and_a_stopped_fine_tuning_resumes(resumed):
-    now, then = resumed(folders.skin)
+    now, then = resumed(folders.skin, "2bff574")
+    assert now == close(then)
+
+
+def test_a_plain_and_a_private_skin_model_predict_the_same(resumed):
+    now, then = resumed(folders.skin_models, "7f12194")
     assert now == close(then)

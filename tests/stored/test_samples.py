@@ -29,7 +29,7 @@ samples = sys.modules[_spec.name] = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(samples)
 
 
-@pytest.fixture(scope="module", params=["9a843c7", "2bff574"])
+@pytest.fixture(scope="module", params=["9a843c7", "2bff574", "7f12194"])
 def old(request):
     return Path(__file__).with_name(request.param)
 
@@ -86,7 +86,7 @@ def test_every_verb_has_the_flags_that_it_had(old):
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_checkpoints_of_loops_and_tasks_lead_where_they_did(old, runs, ends):
-    resumed = samples.on_two_ranks(runs, True, same_base=old.name == "2bff574")
+    resumed = samples.on_two_ranks(runs, True, same_base=old.name != "9a843c7")
     first, second = ends["trainings"]
     for name in [name for name in first if name.startswith("loop")]:
         # Each rank used to end with statistics of its own. Now all end with rank 0's.
