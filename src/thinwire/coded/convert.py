@@ -9,9 +9,11 @@ from typing import Any, Unpack
 import torch
 from torch import nn
 
+from thinwire._base.torch_internals import HOOK_TABLES
+from thinwire.coded._check import FirstBatchCheck, do_nothing
 from thinwire.coded._weights import CodeOptions
 from thinwire.coded.int8 import CodedInt8Linear
-from thinwire.coded.layer import CodedConv1D, CodedConv2d, CodedLinear, Update
+from thinwire.coded.layer import AbstractCodedLayer, CodedConv1D, CodedConv2d, CodedLinear, Update
 from thinwire.coded.master import Master
 from thinwire.coded.table import MIN_BLOCK
 from thinwire.errors import InputError
@@ -27,6 +29,7 @@ def code_layers(
     k: int,
     smallest: int = LARGE,
     update: Update = "workers",
+    check: bool = True,
     **options: Unpack[CodeOptions],
 ) -> list[str]:
     """Replace every large linear layer and `nn.Conv2d` by a coded layer with the same weights.
@@ -36,13 +39,18 @@ def code_layers(
     with other than zeros, and layers that share their weights, as a language model's output layer
     does with its embedding. The master announces the latter.
 
+    The model's first call with gradients raises an `InputError` unless the coded layers give the
+    outputs and gradients of plain ones on that batch.
+
     Args:
         model: to be changed. Call it before the optimizer is made.
         master: whose workers get the layers.
         k: answers that suffice.
         smallest: number of weights from which on a layer is large.
-        update: of `CodedLinear`.
-        options: likewise.
+        update: see `CodedLinear`.
+        check: whether to check the first batch. That takes two more passes, on two copies of the
+            model in the master's memory.
+        options: see `CodedLinear`.
 
     Returns:
         The names of the layers that were replaced.
@@ -64,6 +72,8 @@ def code_layers(
         master.announce(f"{name} shares its weights with another layer and stays with the master")
     with torch.random.fork_rng(devices=[]):
         made = {name: _coded(each, master, update, k=k, **options) for name, each in found.items()}
+    if check:
+        FirstBatchCheck(model, master, made)
     return _replace(model, made)
 
 
@@ -117,11 +127,13 @@ def _as_linear(layer: Any) -> nn.Linear:
 def _is_ordinary(layer: nn.Module) -> bool:
     if isinstance(layer, nn.Conv2d) and (layer.groups > 1 or layer.padding_mode != "zeros"):
         return False
+    if "forward" in vars(layer):  # a coded layer would not compute what that one does
+        return False
     weight = layer.weight  # no parameter where a hook computes it, as pruning does
     return isinstance(weight, nn.Parameter) and min(weight.shape[:2]) >= 2 * MIN_BLOCK
 
 
-def _coded(layer: Any, master: Master, update: Update, **options: Any) -> nn.Module:
+def _coded(layer: Any, master: Master, update: Update, **options: Any) -> AbstractCodedLayer:
     weight = layer.weight
     options |= {"dtype": weight.dtype, "update": update if weight.requires_grad else "master"}
     if _is_conv1d(layer):
@@ -141,17 +153,24 @@ def _coded(layer: Any, master: Master, update: Update, **options: Any) -> nn.Mod
 
 def _replace(model: nn.Module, layers: Mapping[str, nn.Module]) -> list[str]:
     for name, layer in layers.items():
+        _share_hooks(model.get_submodule(name), layer)
         parent, _, last = name.rpartition(".")
         setattr(model.get_submodule(parent), last, layer)
     # In evaluation torch's Transformers read their layers' weights for a fused kernel, and don't
     # call the layers. A hook turns that off.
     for module in model.modules():
         if isinstance(module, nn.TransformerEncoderLayer):
-            module.register_forward_pre_hook(_do_nothing)
+            module.register_forward_pre_hook(do_nothing)
         elif isinstance(module, nn.TransformerEncoder):
             module.use_nested_tensor = False
     return list(layers)
 
 
-def _do_nothing(*_: object) -> None:
-    """Unlike a lambda, it can be pickled."""
+def _share_hooks(plain: nn.Module, coded: nn.Module) -> None:
+    """The hooks around the plain layer's passes run for the coded one, and their handles work."""
+    names = [name for name in HOOK_TABLES if "state_dict" not in name] + ["_is_full_backward_hook"]
+    vars(coded).update({name: value for name, value in vars(plain).items() if name in names})
+
+
+_do_nothing = do_nothing
+"""The name by which pickled models of version 0.4.0 and earlier refer to that hook."""

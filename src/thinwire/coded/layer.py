@@ -54,30 +54,42 @@ class AbstractCodedLayer(nn.Module):
         """For `print(model)`."""
         return f"{self.coded.inputs}, {self.coded.outputs}, {self.coded.by_row}"
 
+    def for_copy(self, plain: nn.Module) -> Self:
+        """This layer with the parameters of a plain copy of it, which get its gradients."""
+        layer = object.__new__(type(self))
+        own = {"_parameters": vars(plain)["_parameters"]}
+        vars(layer).update(vars(self) | own, _send_changed_weight=self._send_changed_weight)
+        return layer
+
+    def _send_changed_weight(self) -> None:
+        weight, coded = self.weight, self.coded
+        if isinstance(weight, RemoteWeight):
+            if weight.coded is not coded:
+                refuse("weights that two layers share")
+        # Compared, since not all that changes a parameter leaves a trace (`weight.data`).
+        elif coded.updates or not (coded.backup and coded.backup[0].equal(weight.cpu())):
+            coded.load(weight, keep=True)
+
     def _output(self, x: torch.Tensor) -> torch.Tensor:
         """For an input of (samples, channels, ...)."""
         master, coded = self._master, self.coded
         master.prepare()
-        # Compared, since not all that changes a parameter leaves a trace (`weight.data`).
+        self._send_changed_weight()
         weight = self.weight
         remote = isinstance(weight, RemoteWeight)
-        if remote and weight.coded is not coded:
-            refuse("weights that two layers share")
-        if not remote and (
-            coded.updates or not (coded.backup and coded.backup[0].equal(weight.cpu()))
-        ):
-            coded.load(weight, keep=True)
         learns, number = torch.is_grad_enabled(), next(master.call_numbers)
         kept = learns and remote and weight.requires_grad
-        x = x.to(coded.dtype)
-        sent = x.detach().clone()
+        x = x.to(coded.dtype, copy=True)  # the model may go on to change its own in place
+        sent = x.detach()
         coded.post([Request.FORWARD, number, kept], sent)
         product = coded.wait_product(coded.by_row, "forward pass").to(x)
         if learns:
             product.requires_grad_()
             product.register_post_accumulate_grad_hook(partial(master.check, number))
             backward = partial(self._backward, number, sent, x.requires_grad, weight.requires_grad)
-            master.calls.append(Call(number, x, product, backward, kept))
+            master.calls.append(
+                Call(number, x, product, backward, kept, None if remote else weight)
+            )
         if self.bias is None:
             return product.clone()
         return product + self.bias.view(-1, *[1] * (x.dim() - 2))

@@ -13,6 +13,7 @@ import torch
 
 from thinwire.coded._messages import Request
 from thinwire.coded._operators import LayerOperator
+from thinwire.coded._parts import summing_parts
 from thinwire.coded._pool import Pool, Status
 from thinwire.coded._remote import Remote, RemoteWeight
 from thinwire.coded._weights import CodedWeights, CodeOptions
@@ -31,6 +32,7 @@ class Call:
         product: what came back, a leaf of the graph; its gradient is the error.
         backward: from the error and `workers_update` to the input's error, if that is wanted.
         workers_update: whether the workers keep the input for an update.
+        weight: the layer's weight, if the master updates it.
         stale: whether `zero_grad` came since; the next forward pass then drops it.
     """
 
@@ -39,6 +41,7 @@ class Call:
     product: torch.Tensor
     backward: Callable[[torch.Tensor, bool], torch.Tensor | None]
     workers_update: bool
+    weight: torch.Tensor | None = None
     stale: bool = False
 
 
@@ -212,20 +215,25 @@ class Master:
                 "backward pass. Adam and other rules that are not linear in the gradient would "
                 "break the code: for those, make the layers with update='master'"
             )
+        roots = [x for call in self.calls for x in (call.x, call.weight) if x is not None]
         self._running = True
         try:
-            # Parts of the graph that lead round a layer are needed again for what goes through it.
-            loss.backward(retain_graph=bool(self.calls))
-            for call in reversed(self.calls):
-                error = call.product.grad
-                if error is None:
-                    continue  # of another loss
-                self.calls.remove(call)
-                before = call.backward(error, call.workers_update)
-                if before is not None:
-                    call.x.backward(before, retain_graph=bool(self.calls))
+            with summing_parts([loss, *roots]):
+                self._backward_in_parts(loss)
         finally:
             self._running = False
+
+    def _backward_in_parts(self, loss: torch.Tensor) -> None:
+        # Parts of the graph that lead round a layer are needed again for what goes through it.
+        loss.backward(retain_graph=bool(self.calls))
+        for call in reversed(self.calls):
+            error = call.product.grad
+            if error is None:
+                continue  # of another loss
+            self.calls.remove(call)
+            before = call.backward(error, call.workers_update)
+            if before is not None:
+                call.x.backward(before, retain_graph=bool(self.calls))
 
     def check(self, number: int, _: torch.Tensor) -> None:
         """Called when a gradient has come to a coded layer's product.
@@ -310,6 +318,11 @@ class Master:
 
     def prepare(self) -> None:
         """Called before each forward pass. Between steps it renews backups and repairs."""
+        if self._running:
+            raise InputError(
+                "a coded layer was called during the backward pass, as activation checkpointing "
+                "does: turn checkpointing off for the parts of the model that have coded layers"
+            )
         self.calls[:] = [call for call in self.calls if not call.stale]
         if self._within_step:
             return
