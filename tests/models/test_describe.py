@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.errors import InputError
+from thinwire.measure.steps import model_subject
 from thinwire.models import ModelTable, describe
 from thinwire.models.bert import Bert
 from thinwire.tasks.models import digits_cnn
@@ -238,6 +239,37 @@ def test_a_model_made_by_a_function(tmp_path, monkeypatch):
             describe("shop:fed", image=8)
     finally:
         sys.modules.pop("shop", None)
+
+
+@pytest.mark.parametrize("batch", [1, 4, 32])
+@pytest.mark.parametrize(
+    ("made", "macs"),
+    [
+        ("nn.Linear(8, 8), torch.zeros(4, 8)", 64),
+        ("nn.Linear(8, 8), dict(input=torch.zeros(4, 5, 8))", 5 * 64),
+        ("nn.RNN(8, 8), torch.zeros(5, 4, 8)", 5 * 128),
+        ("Listed(8, 8), ([torch.zeros(3, 8)] * 4,)", 3 * 64),
+    ],
+)
+def test_inputs_of_a_fixed_size_are_counted_by_their_own_samples(
+    tmp_path, monkeypatch, made, macs, batch
+):
+    (tmp_path / "fixed.py").write_text(
+        "import torch\nfrom torch import nn\n"
+        "class Listed(nn.Linear):\n"
+        "    def forward(self, images):\n        return super().forward(torch.stack(images))\n"
+        f"def make():\n    return {made}\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    try:
+        table, timed = describe("fixed:make", batch=batch), model_subject("fixed:make", batch)
+        model, inputs = sys.modules["fixed"].make()
+    finally:
+        sys.modules.pop("fixed", None)
+    assert (table.batch, table.macs, table.forward_flops) == (batch, macs, 2 * macs * batch)
+    assert (timed.batch, timed.flops) == (4, 3 * 2 * macs * 4)
+    given = describe(model, inputs=inputs)
+    assert (given.batch, given.macs) == (4, macs)
 
 
 class Tapered(nn.Module):

@@ -16,7 +16,7 @@ from thinwire.bench.mode import Mode
 from thinwire.bench.work import Ready, Work
 from thinwire.errors import InputError
 from thinwire.models import describe
-from thinwire.models._subject import Sizes, runnable
+from thinwire.models._subject import Sizes, count_samples, runnable, subject_of
 
 BATCH = 8
 
@@ -110,26 +110,20 @@ def own_model(
     sizes = Sizes(BATCH if batch is None else batch, sequence, image)
     torch.manual_seed(0)
     model, args, kwargs = runnable(name, sizes)
-    samples = _samples(model, _tensors((args, kwargs)), sizes.batch)
+    samples = count_samples(model, (*args, *kwargs.values())) or sizes.batch
     if batch is not None and samples != batch:
         raise InputError(
             f"batch = {batch} has no effect: {name} returns inputs of {samples} samples. Give the "
             "function a parameter `batch`, or leave the option out"
         )
     try:
-        table = describe(name, batch=sizes.batch, sequence=sequence, image=image)
+        counted = subject_of(name, sizes).batch
+        table = describe(name, batch=counted, sequence=sequence, image=image)
         forward, backward = table.forward_flops, table.backward_flops
     except InputError:  # a forward pass that looks at values can be timed, but not counted
         forward = backward = 0
     return OwnModel(name=name, model=model, args=args, kwargs=kwargs, samples=samples,
                     forward_flops=forward, backward_flops=backward)  # fmt: skip
-
-
-def _samples(model: nn.Module, inputs: list[Tensor], default: int) -> int:
-    """The length of the first input, unless the model's first layer takes the time first."""
-    first = next((each for each in model.modules() if [*each.parameters(recurse=False)]), None)
-    shape = next((x.shape for x in inputs if x.dim()), (default,))
-    return shape[1 if len(shape) == 3 and getattr(first, "batch_first", True) is False else 0]
 
 
 def _tensors(tree: Any) -> list[Tensor]:

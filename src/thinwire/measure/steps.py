@@ -19,7 +19,7 @@ from thinwire.measure.clock import Clock, clock_of, waited_for_cores
 from thinwire.measure.results import Computing, drift_of, spread_of
 from thinwire.methods import build_method
 from thinwire.models import describe
-from thinwire.models._subject import Sizes, runnable
+from thinwire.models._subject import Sizes, runnable, subject_of
 from thinwire.planner.workload import model_of
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.table import import_named
@@ -58,6 +58,7 @@ class Subject:
 
 def model_subject(model: str, batch: int) -> Subject:
     """A model as `thinwire model` names it. The sum of its squared outputs stands in for a loss."""
+    batch = subject_of(model, Sizes(batch)).batch  # a function's own inputs may have another
 
     def build() -> _Built:
         torch.manual_seed(0)

@@ -10,7 +10,7 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import torch
@@ -67,7 +67,10 @@ class Sizes:
 
 @dataclass(frozen=True)
 class Subject:
-    """A model on the meta device in training mode, and inputs of `batch` samples."""
+    """A model on the meta device in training mode, and inputs of `batch` samples.
+
+    That is not the batch that was asked for if a function returns inputs of a fixed size.
+    """
 
     name: str
     model: nn.Module
@@ -89,16 +92,36 @@ def subject_of(model: str | nn.Module, sizes: Sizes, inputs: Any = None) -> Subj
     if isinstance(model, nn.Module):
         name = type(model).__name__
         return _with_inputs(name, model, sizes, inputs, f"module {name}")
-    name, made, sizes, given, source = _build(model, sizes, _on_meta)
-    return _with_inputs(name, made, sizes, given if inputs is None else inputs, source)
+    name, made, built, given, source = _build(model, sizes, _on_meta)
+    if inputs is not None:
+        return _with_inputs(name, made, sizes, inputs, source)
+    return _with_inputs(name, made, built, given, source)
+
+
+def count_samples(model: nn.Module | None, inputs: Any) -> int:
+    """The length of the first input, unless the model's first layer takes the time first.
+
+    A list of tensors in the first place has a sample in each, as torchvision's detectors take their
+    images. Returns 0 if no input has a length.
+    """
+    args, kwargs = _arguments(inputs)
+    values = [*args, *kwargs.values()]
+    if values and isinstance(values[0], list) and all(map(torch.is_tensor, values[0])):
+        return len(values[0])
+    modules = model.modules() if model is not None else ()
+    first = next((module for module in modules if [*module.parameters(recurse=False)]), None)
+    shape = next((x.shape for x in tree_leaves(values) if torch.is_tensor(x) and x.dim()), (0,))
+    return shape[1 if len(shape) == 3 and getattr(first, "batch_first", True) is False else 0]
 
 
 def _build(model: str, sizes: Sizes, make: Make) -> tuple[str, nn.Module, Sizes, Any, str]:
     """A named model's title, module, sizes, own inputs (or None) and source."""
     if ":" in model and "/" not in model:
-        made, given = _call(model, sizes.batch, make)
+        made, given, takes_batch = _call(model, sizes.batch, make)
         if given is not None:
             sizes.refuse("the inputs are given", "sequence", "image")
+            if not takes_batch:
+                sizes = replace(sizes, batch=count_samples(made, given) or 1)
         return model, made, sizes, given, f"what {model} returns"
     name = model.strip().lower().replace("_", "-")
     if own := _own(model):
@@ -267,8 +290,8 @@ def _torchvision(name: str, make: Make) -> tuple[nn.Module, int]:
     return made, image if isinstance(image, int) else image[0]
 
 
-def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any]:
-    """What `module:function` makes: a model, or a model and its inputs."""
+def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any, bool]:
+    """The model that `module:function` makes, its inputs or None, and whether it takes `batch`."""
     module_name, _, name = spec.partition(":")
     make = getattr(import_user_module("model", spec, module_name), name, None)
     if not callable(make):
@@ -289,7 +312,7 @@ def _call(spec: str, batch: int, build: Make) -> tuple[nn.Module, Any]:
             f"model = {spec!r}: {name} returned {type(made).__name__}; allowed: a torch module, or "
             "a module and its inputs (a tensor, a tuple, or a dict)"
         )
-    return model, inputs
+    return model, inputs, bool(given)
 
 
 def _with_inputs(name: str, model: nn.Module, sizes: Sizes, inputs: Any, source: str) -> Subject:

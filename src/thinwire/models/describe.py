@@ -16,11 +16,13 @@ if TYPE_CHECKING:
 
 __all__ = ["count_model", "describe"]
 
+_BATCH = 32
+
 
 def describe(
     model: str | nn.Module,
     *,
-    batch: int = 32,
+    batch: int | None = None,
     sequence: int | None = None,
     image: int | None = None,
     inputs: Any = None,
@@ -40,8 +42,10 @@ def describe(
         model: a name in `PUBLISHED` or `SHAPES`; a Hugging Face "owner/name" or folder, which like
             the latter may end in "+lora16"; a torchvision model; "module:function",
             which returns a torch module or a module and its inputs, and is given `batch` if it has
-            a parameter of that name; or a torch module, which is left alone.
-        batch: samples of a step, 1 or more; where inputs are given, how many samples they hold.
+            a parameter of that name; or a torch module, which is left alone. The inputs of a
+            function without that parameter are counted as they are, and scaled to `batch`.
+        batch: samples of a step, 1 or more; where `inputs` are given, how many samples they hold.
+            Default: the length of the first of `inputs`, or else 32.
         sequence: length of token or vector sequences, 1 or more. Default: as published, or 64.
         image: height and width of images, 1 or more. Default: as published, or 224.
         inputs: a tensor, a tuple of positional arguments or a dict of named ones, on any device,
@@ -57,18 +61,19 @@ def describe(
     """
     if isinstance(model, str):
         name = model.strip().lower().replace("_", "-")
+        size = _BATCH if batch is None else batch
         if name in PUBLISHED and inputs is loss is sequence is image is None:
-            return published_table(name).at_batch(batch)
+            return published_table(name).at_batch(size)
         usual = sequence is None or (type(sequence) is int and sequence > 0)
         if split_lora(name)[0] in SHAPES and usual and inputs is loss is image is None:
-            return language_table(name, sequence or SEQUENCE).at_batch(batch)
+            return language_table(name, sequence or SEQUENCE).at_batch(size)
     return count_model(model, batch=batch, sequence=sequence, image=image, inputs=inputs, loss=loss)
 
 
 def count_model(
     model: str | nn.Module,
     *,
-    batch: int = 32,
+    batch: int | None = None,
     sequence: int | None = None,
     image: int | None = None,
     inputs: Any = None,
@@ -76,10 +81,13 @@ def count_model(
 ) -> ModelTable:
     """As `describe`, but always counted, never read from a shipped table."""
     from thinwire.models._count import count
-    from thinwire.models._subject import Sizes, subject_of
+    from thinwire.models._subject import Sizes, count_samples, subject_of
 
+    if batch is None:
+        module = None if isinstance(model, str) else model
+        batch = _BATCH if inputs is None else count_samples(module, inputs) or 1
     subject = subject_of(model, Sizes(batch, sequence, image), inputs)
     try:
-        return count(subject, loss)
+        return count(subject, loss).at_batch(batch)
     except InputError as error:
         raise InputError(f"model {subject.name}: {error}") from error
