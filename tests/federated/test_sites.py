@@ -18,6 +18,7 @@ from thinwire.federated.flower.rounds import Coordinator, Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.privacy.gate import Gate
+from thinwire.federated.privacy.head import Examples, PrivateHead
 from thinwire.federated.privacy.ledger import Ledger
 from thinwire.federated.privacy.terms import Limits
 from thinwire.federated.study import train_images
@@ -206,6 +207,30 @@ def test_within_a_budget_only_noised_sums_leave_and_kills_cost_nothing(deploy, t
         spent = Ledger(tmp_path / "run" / f"{name}.ledger").spent(1e-5)
         assert spent == pytest.approx(run.results["privacy"]["epsilon"])
     assert "Left out to keep the budget" in (run.folder / "report.html").read_text()
+
+
+def test_shared_noise_is_sized_for_the_fewest_sites_that_a_sum_may_have(deploy, monkeypatch):
+    """Of three sites one dies, and the sums of the other two still have all the noise."""
+    learnt = []
+    # With exact sums of 0 and draws of 1, a total is the sum of the sites' deviations.
+    monkeypatch.setattr(
+        "thinwire.federated.privacy.gate.gaussian", lambda _, count: torch.ones(count).double()
+    )
+    monkeypatch.setattr(Examples, "answer", lambda *a, real=Examples.answer, **k: 0 * real(*a, **k))
+
+    def learn(self, total, deviation, real=PrivateHead.learn):
+        learnt.append((float(total.mean()), deviation))
+        real(self, torch.ones_like(total), deviation)
+
+    monkeypatch.setattr(PrivateHead, "learn", learn)
+    options = {"model": HEAD, "epsilon": 3, "secure": True, "min_sites": 2}
+    results = deploy("run", once("south", "sum", "die", 7), **options).results
+    assert results["sites"]["south"]["rounds"] == [1]
+    assert results["privacy"]["noise_shared_by"] == 2
+    needed = results["privacy"]["noise_multiplier"]
+    for (summed_deviations, deviation), num_sites in ((learnt[0], 3), (learnt[-1], 2)):
+        assert summed_deviations / num_sites == pytest.approx(needed / 2**0.5, rel=1e-3)
+        assert deviation == pytest.approx(needed * (num_sites / 2) ** 0.5)
 
 
 def test_a_simulated_budget_learns_and_resumes(data, tmp_path, monkeypatch):
