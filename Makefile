@@ -23,17 +23,25 @@ NOT_BENCHMARKS := benchmarks/_%.py $(addprefix benchmarks/,netns.py relay.py fin
 BENCHMARKS := $(filter-out $(NOT_BENCHMARKS),$(wildcard benchmarks/*.py))
 # With bytecode kept: else each of the processes that tests start compiles the package again.
 # Without DNS: torch's store looks up the name of every client, and waits seconds for a lost answer.
-PYTEST := RES_OPTIONS=attempts:0 PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+TEST_ENV := RES_OPTIONS=attempts:0 PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1
+PYTEST := $(TEST_ENV) $(BIN)/python -m pytest
 # tests/conftest.py says how many that is.
 SHARED := -n auto --maxprocesses 8 --dist worksteal
 # Frameworks take seconds to import, and their callbacks have no doctests.
 DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/serve/trainer.py
+# `make test-oldest` takes the floors of pyproject.toml, or else VERSIONS and the newest of the rest.
+VERSIONS ?=
+OTHER_VENV ?= build/$(if $(VERSIONS),versions,oldest)
+UV_PIP := $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
+# The tutorials are the README's three jobs.
+VERSION_TESTS ?= tests/test_docs.py tests/split tests/integrations tests/run/test_unedited.py \
+	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install compare test test-windows unit lint check format docs figures bench clean
+.PHONY: help install compare test test-oldest test-windows unit lint check format docs figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 18
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 21
 
 install: $(RUNTIME) ## the library and .venv/bin/thinwire, without development tools
 
@@ -42,6 +50,13 @@ compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--
 
 test: $(READY) ## everything that must pass: all tests, doctests, the code in README and docs
 	$(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
+
+test-oldest: ## tutorials, frameworks and splits on the oldest versions allowed; VERSIONS="torch==2.11.*" for others
+	test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }
+	$(UV_PIP) --upgrade --resolution $(if $(VERSIONS),highest,lowest-direct) -r pyproject.toml \
+		--extra dev --extra frameworks --extra federated $(foreach version,$(VERSIONS),'$(version)')
+	$(UV_PIP) --no-deps -e .
+	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest -r fEs $(VERSION_TESTS) $(ARGS)
 
 test-windows: $(READY) ## Windows' Python under Wine, alone and with Linux; sets up 3 GB in build/wine
 	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs tests/windows $(ARGS)
