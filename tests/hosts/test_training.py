@@ -169,6 +169,7 @@ def test_a_trainer_is_interrupted_and_the_same_run_resumes_it(pc, frameworks):
     a.ends_with(1, "b was stopped by Ctrl-C")
     b.ends_with(130)
     assert survivors(processes) == []
+    assert not re.search("Traceback|SIGTERM|SystemExit", a.output + b.output)
     new = a.host("tune.py", "llama")
     assert new != old
     b.join(new)

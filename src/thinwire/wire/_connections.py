@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -14,6 +13,7 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, dial
 from thinwire.wire._channel import tune
 from thinwire.wire._generation import Card, Notes
+from thinwire.wire._place import is_invited
 from thinwire.wire.handshake import admit, prove
 
 _SLICE = 0.25
@@ -26,7 +26,7 @@ _DIALLING = 8.0
 FIREWALL = (
     "a firewall, or the wrong interface? MASTER_PORT and the ports at which the processes listen "
     f"must be open between the hosts ({PORTS}=29600-29631 chooses them); {HOW_TO_CHOOSE}"
-    if "THINWIRE_HOSTS" not in os.environ
+    if not is_invited()
     else "a firewall must let in all the ports that the launchers have named"
 )
 

@@ -71,6 +71,11 @@ def place_from_environment() -> Place | None:
     )
 
 
+def is_invited() -> bool:
+    """Whether `run --hosts` or `join` has started this rank. They say themselves why a run ends."""
+    return "THINWIRE_HOSTS" in os.environ
+
+
 def torchrun_endpoint() -> tuple[str, int] | None:
     """Host and port of the `--rdzv-endpoint` of the torchrun that started this process, if it has
     one. torchrun doesn't pass it on, so it is read from torchrun's command line."""

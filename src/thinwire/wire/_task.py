@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from thinwire._base.fibers import FiberExit, refuse_in_backward
 from thinwire._base.phases import Phases
 from thinwire.errors import DeadlineError, PeerDiedError
 from thinwire.wire._loop import Waiter
+from thinwire.wire._place import is_invited
 from thinwire.wire._stop import GRACE, StopHandler
 from thinwire.wire._transport import Transport
 from thinwire.wire.base import Comm, Task, Work
@@ -60,6 +62,8 @@ class Run:
 
     def stopped_error(self) -> BaseException:
         """What ends a process that was told to stop."""
+        if is_invited():
+            return SystemExit(128 + signal.SIGTERM)
         transport = self.transport
         me = f"rank {transport.rank}, step {transport.endpoints[transport.rank].step}"
         if transport.loss is not None:

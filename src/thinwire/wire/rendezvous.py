@@ -36,7 +36,7 @@ from thinwire.wire._address import (
 from thinwire.wire._connections import Contact, connect_all
 from thinwire.wire._generation import Generation, Notes, own_card
 from thinwire.wire._late_join import LateJoin
-from thinwire.wire._place import Place, place_from_environment
+from thinwire.wire._place import Place, is_invited, place_from_environment
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = ["Meeting", "Place", "meet", "open_store", "place_from_environment", "reachable_master"]
@@ -401,7 +401,7 @@ class _Rendezvous:
         """Where the run spans hosts, who would listen on loopback takes the address from which it
         reaches another host: Debian gives a host's own name the address 127.0.1.1."""
         local = [card for card in cards if is_loopback(card.address)]
-        invited = "THINWIRE_HOSTS" in os.environ  # its launchers have met at these addresses
+        invited = is_invited()  # its launchers have met at these addresses
         if not local or invited or all(card.host == cards[0].host for card in cards):
             return cards, listener
         away = {

@@ -28,6 +28,7 @@ from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
+from thinwire.wire._place import is_invited
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
 from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Losses, Posted, Tag, Work
@@ -525,7 +526,7 @@ class SocketComm(Comm):
             time.monotonic() + _LAST_WORDS,
             pause=0.005,
         )
-        if loss is not None:
+        if loss is not None and not is_invited():
             logger.error("%s", loss.text)
             self._wait_until(lambda: False, loss.time + _BLAME + _BETWEEN * min(self.rank, 20))
 
