@@ -57,7 +57,7 @@ def counters(interface: str, system: Path = _SYSTEM) -> Counted | None:
     """What an interface has carried so far, of all programs; None where it can't be read."""
     folder = system / interface / "statistics"
     try:
-        sent, received = (int((folder / f"{way}_bytes").read_text()) for way in ("tx", "rx"))
+        sent, received = (int((folder / f"{way}_bytes").read_bytes()) for way in ("tx", "rx"))
     except (OSError, ValueError):
         return None
     return Counted(sent, received)
