@@ -102,7 +102,7 @@ class Loop:
         self._comm_waker, self._program_waker = Waker(), Waker()
         self._program_poll = Poller(self._program_waker)
         self._comm_poll = Poller(self._comm_waker)
-        self._rest_poll = Poller(self._comm_waker)
+        self._rest_poll = Poller(self._comm_waker, alone=True)
         self._timers: list[tuple[float, int, Timer]] = []
         self._serial = 0
         self._ready: deque[Fiber] = deque()

@@ -1,7 +1,7 @@
 """Sockets that a thread sleeps on, and a descriptor by which other threads wake it.
 
-`selectors` chooses among the same calls, but its bookkeeping costs a tenth of a small message's
-time, and no other thread may change a selector while one sleeps on it.
+`selectors` chooses among the same calls, but it adds Python code to every message's path, and no
+other thread may change a selector while one sleeps on it.
 """
 
 from __future__ import annotations
@@ -83,10 +83,15 @@ class Waker:
 
 
 class Poller:
-    """Descriptors that one thread sleeps on; others may change them while it does."""
+    """Descriptors that one thread sleeps on; others may change them while it does.
 
-    def __init__(self, waker: Waker):
-        self._epoll = hasattr(select, "epoll")
+    Args:
+        waker: ends a sleep.
+        alone: nothing but the waker will be watched, for which poll is cheaper than epoll.
+    """
+
+    def __init__(self, waker: Waker, alone: bool = False):
+        self._epoll = hasattr(select, "epoll") and not alone
         make = getattr(select, "epoll" if self._epoll else "poll", _Select)
         self._poll: Any = make()
         self._waker = waker
