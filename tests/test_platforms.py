@@ -27,7 +27,7 @@ PLATFORM_TESTS = re.compile(
 )
 NOT_EVERYWHERE = re.compile(
     r"(fcntl|resource|termios|pty|pwd|msvcrt|winreg)(\..+)?|select\.(e?poll|POLL.+)"
-    r"|os\.(fork|killpg|setsid|pwrite|sysconf|statvfs|getloadavg|get[eu]+id|register_at_fork|O_CLOEXEC)"
+    r"|os\.(fork|replace|killpg|setsid|pwrite|sysconf|statvfs|getloadavg|get[eu]+id|register_at_fork|O_CLOEXEC)"
     r"|signal\.(SIG(HUP|KILL|STOP|ALRM|USR.|PIPE|QUIT|BREAK)|pthread_.+|alarm|setitimer)"
     r"|socket\.(SO_REUSEADDR|AF_UNIX)|tempfile\.NamedTemporaryFile"
 )
@@ -105,26 +105,37 @@ def sources():
     for path in sorted(ROOT.rglob("*.py")):
         name = path.relative_to(ROOT).as_posix()
         if name != SENT_AS_TEXT:
-            yield name, ast.parse(path.read_text("utf-8"))
+            yield name, list(ast.walk(ast.parse(path.read_text("utf-8"))))
 
 
-def names_used(tree):
+def dotted(node):
+    """`a.b` for a name's attribute, and `.b` for that of anything else."""
+    if isinstance(node, ast.Attribute):
+        return f"{getattr(node.value, 'id', '')}.{node.attr}"
+    return getattr(node, "id", "")
+
+
+def names_used(nodes):
     """Each imported name, and each attribute of one."""
     imported = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
             module = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
             imported |= {alias.asname or alias.name for alias in node.names}
             yield from ((node.lineno, module + alias.name) for alias in node.names)
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) in imported:
-            yield node.lineno, ast.unparse(node)
+            yield node.lineno, dotted(node)
 
 
-def knows_the_system(name, tree):
-    return [
+def knows_the_system(name, nodes):
+    # `Path.replace` has one argument. It gives up when a virus scanner looks at the file.
+    calls = [node for node in nodes if isinstance(node, ast.Call) and len(node.args) == 1]
+    hasty = [call for call in calls if getattr(call.func, "attr", "") == "replace"]
+    hasty = [call for call in hasty if not call.keywords]
+    return [f"{name}:{call.lineno}: use system.files.replace" for call in hasty] + [
         f"{name}:{line}: {used}"
-        for line, used in names_used(tree)
+        for line, used in names_used(nodes)
         if PLATFORM_TESTS.fullmatch(used)
         or (NOT_EVERYWHERE.fullmatch(used) and name not in REFUSED_ON_WINDOWS)
     ]
@@ -132,7 +143,7 @@ def knows_the_system(name, tree):
 
 def lacks_encoding(call):
     """Whether a call reads or writes text in the encoding of the locale."""
-    function = ast.unparse(call.func)
+    function = dotted(call.func)
     keywords = {keyword.arg: keyword.value for keyword in call.keywords}
     if "encoding" in keywords:
         return False
@@ -143,17 +154,17 @@ def lacks_encoding(call):
     if function in ("open", "os.fdopen"):
         mode = (*call.args[1:], keywords.get("mode", ast.Constant("r")))[0]
         return isinstance(mode, ast.Constant) and "b" not in mode.value
-    mode = ast.unparse(call.args[0]) if call.args else ""
+    mode = repr(call.args[0].value) if call.args and isinstance(call.args[0], ast.Constant) else ""
     return function.endswith(".open") and bool(re.fullmatch(r"'[rwax]t?\+?'", mode))
 
 
 @pytest.mark.slow
 def test_one_package_knows_the_system_and_all_text_names_its_encoding():
     problems = []
-    for name, tree in sources():
+    for name, nodes in sources():
         if not name.startswith("_base/system/"):
-            problems += knows_the_system(name, tree)
-        calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
+            problems += knows_the_system(name, nodes)
+        calls = [node for node in nodes if isinstance(node, ast.Call)]
         problems += [f"{name}:{call.lineno}: no encoding" for call in calls if lacks_encoding(call)]
     assert not problems, "\n".join(problems)
 
@@ -164,13 +175,14 @@ def test_one_package_knows_the_system_and_all_text_names_its_encoding():
         "import sys; sys.platform == 'linux'",
         "from os import name",
         "import fcntl",
+        "partial.replace(path)",
         "import signal; signal.SIGKILL",
         "from thinwire._base.system import kind; kind.WINDOWS",
         "from thinwire._base.system.kind import MACOS",
     ],
 )
 def test_knowledge_of_the_system_is_found(code):
-    assert knows_the_system("a.py", ast.parse(code))
+    assert knows_the_system("a.py", list(ast.walk(ast.parse(code))))
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ import msgspec
 from thinwire._base.files import write_whole
 from thinwire._base.printing import printable
 from thinwire._base.system import kind
+from thinwire._base.system.files import replace
 from thinwire._base.system.names import stored_as, unstorable_here
 from thinwire._base.system.shell import command_line
 from thinwire._version import __version__
@@ -176,7 +177,7 @@ class _Folder:
                     f"{file.name} has changed on {channel.peer} since the run was started there; "
                     "start it again"
                 )
-            partial.replace(target)
+            replace(partial, target)
         finally:
             partial.unlink(missing_ok=True)
 
