@@ -6,6 +6,7 @@ import io
 import json
 import locale
 import pkgutil
+import re
 import sys
 import traceback
 from pathlib import Path
@@ -28,7 +29,8 @@ def command(line, code=0):
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
         ended = _code()
     text = output.buffer.getvalue().decode("cp1252")
-    print(f"> thinwire {line}\n{text[-1500:] * ('--help' not in line)}")
+    if "--help" not in line:
+        print(f"> thinwire {line}\n{text[-1500:]!a}")
     assert ended == code, text
     return text
 
@@ -82,12 +84,12 @@ def plan():
 
 @scenario
 def doctor():
-    assert "memory" in command("doctor")
+    assert "GB free" in command("doctor")
 
 
 @scenario
 def compare_and_report():
-    options = "--methods ssgd,topk --seeds 1 --processes 1 --set train.steps=20 --out compared"
+    options = "--methods ssgd,topk --seeds 1 --processes 1 --set train.epochs=1 --out compared"
     assert "topk" in command(f"compare {options}")
     Path("compared/report.html").unlink()
     assert "topk" in command("report compared")
@@ -107,10 +109,9 @@ def fed_train_reads_sites_from_folders():
                 pixels = rng.integers(0, 255, (8, 8, 3), np.uint8)
                 Image.fromarray(pixels).save(folder / f"{number}.png")
     assert "SITE/CLASS" in command("fed data .\\My")
-    command("fed train .\\My --model small --size 8 --rounds 2 --out fed")
-    results = json.loads(Path("fed/results.json").read_bytes())
-    assert sorted(results["rounds"][0]["clients"]) == ["site1", "site2"]
-    command("fed predict fed My\\site1\\dog\\0.png")
+    output = command("fed train .\\My --model small --size 8 --rounds 2 --out fed")
+    assert re.findall(r"^(\w+) alone  ", output, re.M) == ["site1", "site2"]
+    assert re.search("png: (café|dog)", command("fed predict fed My\\site1\\dog\\0.png"))
 
 
 if __name__ == "__main__":

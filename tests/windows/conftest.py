@@ -38,6 +38,7 @@ class Program:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
+            start_new_session=True,
         )
         self._changed, self._ended = threading.Condition(), False
         threading.Thread(target=self._read, args=[f"{folder}.log"], daemon=True).start()
@@ -68,6 +69,9 @@ class Program:
         assert closed, f"{self.system} has not ended:\n{self.output}"
         assert self.process.wait(LONG) == code, f"{self.system}:\n{self.output}"
         return self.output
+
+    def press_ctrl_c(self):
+        os.killpg(self.process.pid, signal.SIGINT)
 
     def kill(self):
         self.process.send_signal(signal.SIGKILL)

@@ -92,6 +92,18 @@ def test_a_plain_ddp_script_for_linux_trains_on_both(start, tmp_path):
     assert ["without workers" in text for text in outputs] == [False, True]
 
 
+def test_ctrl_c_on_windows_ends_both_hosts_and_leaves_no_process(start, tmp_path):
+    (tmp_path / "Linux").mkdir()
+    (tmp_path / "Linux/train.py").write_text("import time; print('asleep'); time.sleep(3600)")
+    host = start("Linux", "-m", "thinwire", "run", "--hosts", 2, "train.py")
+    invitation = host.wait_for(r"thinwire join (\S+)")[1]
+    joiner = start("Windows", "-m", "thinwire", "join", invitation, "--yes", "--name", "gamer")
+    joiner.wait_for("asleep")
+    joiner.press_ctrl_c()
+    assert "Traceback" not in joiner.finish(130)
+    assert re.search("error: .*gamer", host.finish(1))
+
+
 @pytest.mark.parametrize("first", ["Linux", "Windows"])
 def test_the_first_tutorial_ends_with_one_adapter(first, start, tutorial_hub, tmp_path):
     command = prepare(tmp_path / first, "two_machines.md", "finetune_plain.py", REPORT)
