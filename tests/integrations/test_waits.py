@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -170,3 +171,30 @@ def test_a_scripts_own_collectives_are_counted_once():
             tw.finish()
         assert len(costs(told)) == (0 if tw.rank() else len(expected))
         assert all(part in text for text in costs(told) for part in expected)
+
+
+def test_a_collective_is_timed_until_the_device_has_done_it(monkeypatch):
+    """NCCL returns at once. Here each step leaves 5 s in the device's queue, each collective 2 s."""
+    now, queued = [0.0], [0.0]
+
+    def wait_for_device(loop):
+        now[0], queued[0] = now[0] + queued[0], 0.0
+
+    def reduce(tensor):
+        queued[0] += 2.0
+
+    def after_step():
+        queued[0] += 5.0
+        dist.reduce(torch.ones(1))
+
+    monkeypatch.setattr(
+        "thinwire.loop.hooks._waits.time", SimpleNamespace(monotonic=lambda: now[0])
+    )
+    monkeypatch.setattr("thinwire.loop.core._loop.Loop.wait_for_device", wait_for_device)
+    monkeypatch.setattr(dist, "reduce", reduce)
+    with said() as told:
+        Script().train(22, after_step)
+        tw.finish()
+    assert ["15 collectives" in x and "took 30 s" in x for x in costs(told)] == [True] * (
+        not tw.rank()
+    )

@@ -244,6 +244,6 @@ def hooked_before(rank: int, size: int) -> str:
     return "refused"
 
 
-@pytest.mark.support("Frameworks", "another communication hook on the DDP model", "refused")
+@pytest.mark.support("Frameworks", "another communication hook on the DDP model, except with `auto`", "refused")
 def test_a_second_communication_hook_is_refused():
     assert run_processes(hooked_before, 2) == ["refused"] * 2
