@@ -190,7 +190,7 @@ def refused(rank: int, size: int) -> Any:
 
 
 def test_idle_settings_and_an_unclear_optimizer_are_refused() -> None:
-    assert run_processes(refused, 1) == ["refused"]
+    assert run_processes(refused, 2) == ["refused"] * 2
 
 
 def finished(rank: int, size: int) -> bool:
@@ -244,6 +244,8 @@ def hooked_before(rank: int, size: int) -> str:
     return "refused"
 
 
-@pytest.mark.support("Frameworks", "another communication hook on the DDP model, except with `auto`", "refused")
+@pytest.mark.support(
+    "Frameworks", "another communication hook on the DDP model, except with `auto`", "refused"
+)
 def test_a_second_communication_hook_is_refused():
     assert run_processes(hooked_before, 2) == ["refused"] * 2

@@ -25,6 +25,7 @@ from thinwire.wire import _deadlock, _transport
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
 STEPS = 8
+ROUNDS = ("localsgd", "diloco", "streaming")
 
 
 def loss_of(model, rank, index):
@@ -35,7 +36,7 @@ def loss_of(model, rank, index):
 def begin(method, own_loop=False, optimizer=torch.optim.SGD):
     model = network()
     optimizer = optimizer(model.parameters(), lr=0.05)
-    settings = {"method": method} | ({"every": EVERY} if method == "localsgd" else {})
+    settings = {"method": method} | ({"every": EVERY} if method in ROUNDS else {})
     if own_loop:
         return (*tw.distribute(model, optimizer, **settings), None)
     ddp = DistributedDataParallel(model)
@@ -111,6 +112,8 @@ LOCAL = {
 }
 """Arguments of `train`, and the batch of each of rank 1's steps."""
 
+OTHERS = ["diloco", "streaming", "dpsgd", "powersgd"]
+
 
 def steps_on_nan():
     model, optimizer, hook = begin("auto")
@@ -148,6 +151,8 @@ def scenarios(rank, size, names, folder):
         dist.all_reduce(ones := torch.ones(1), group=pair)  # rank 2 is no member, and goes on
         tw.finish()
         return results | {"smaller group": float(ones)}
+    for method in OTHERS:
+        results[method] = train(method, bad=(2, 7), waits="before backward")
     results["auto at the first step"] = train("auto", bad=(0, 6), waits="before backward")
     with fast_link():
         results["exact by the norm"] = train("auto")
@@ -191,9 +196,10 @@ def test_with_exact_steps_all_ranks_skip_as_under_ddp(ranks):
 
 
 @pytest.mark.parametrize(
-    ("name", "when"), [("exact by the loss", 0), ("auto at the first step", 1)]
+    ("name", "when"),
+    [("exact by the loss", 0), ("auto at the first step", 1), *((name, 1) for name in OTHERS)],
 )
-def test_auto_keeps_one_model_where_a_rank_skips_alone(ranks, name, when):
+def test_other_methods_keep_one_model_where_a_rank_skips_alone(ranks, name, when):
     assert ranks[0][name][when] == ranks[1][name][when] != vector(network())
     assert all(map(math.isfinite, ranks[0][name][when]))
 

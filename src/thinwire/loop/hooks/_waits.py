@@ -16,6 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
@@ -172,4 +173,8 @@ def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
         known = (r for key, r in REMEDIES.items() if key == code.co_name or module.endswith(key))
         remedy = remedy or next(known, "")
         frame = frame.f_back
-    return name, place, remedy or "Make that call only every {period} steps, when a round has ended"
+    otherwise = worded(
+        code="Make that call only every {period} steps, when a round has ended",
+        flags="If an option of the script says how often, set it to a multiple of {period}",
+    )
+    return name, place, remedy or otherwise
