@@ -174,7 +174,7 @@ def test_a_scripts_own_collectives_are_counted_once():
 
 
 def test_a_collective_is_timed_until_the_device_has_done_it(monkeypatch):
-    """NCCL returns at once. Here each step leaves 5 s in the device's queue, each collective 2 s."""
+    """NCCL returns at once. Here a step leaves 5 s in the device's queue, a collective 2 s."""
     now, queued = [0.0], [0.0]
 
     def wait_for_device(loop):

@@ -6,6 +6,7 @@ can; otherwise one feature is lost, with a warning or an error when it is first 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import operator
 import pkgutil
@@ -106,6 +107,13 @@ version: Callable[[torch.Tensor], int] = (
     else _substitute("Tensor._version", OWN_CLIPPING, 0)
 )
 """How often a tensor was written in place."""
+
+keep_versions: Callable[[tuple[torch.Tensor, ...]], Any] = _function(
+    "autograd.grad_mode._unsafe_preserve_version_counter",
+    "a rank that has skipped a step may fail in its next backward pass",
+    contextlib.nullcontext(),
+)
+"""A context in which autograd doesn't count writes to these tensors."""
 
 
 # Modules and optimizers.

@@ -39,7 +39,7 @@ from torch import nn
 from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.observing import tell
-from thinwire._base.torch_internals import mark_stepped
+from thinwire._base.torch_internals import keep_versions, mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._control import Control, LoopComm, disconnect
@@ -476,7 +476,9 @@ class Loop:
         flat.clear_grad()
         self._check()
         if self._prepare():
-            self._run_step(Request.FLUSH)
+            # A backward pass that is still to come would refuse weights that a step has written.
+            with keep_versions(tuple(flat.params)):
+                self._run_step(Request.FLUSH)
             self._count_step()
         decisions.skipping, decisions.own_overflow, self._state = flags
         if len(grads) == len(flat.params):  # or layers were unfrozen
