@@ -18,6 +18,7 @@ import os
 import subprocess
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from statistics import median
 
@@ -60,7 +61,7 @@ def measure(steps: int) -> list[float]:
 
         return model, step
 
-    model, step = training(batch=256)
+    model, step = training(batch=128)
     with tw.ddp_hook(model, method="localsgd", every=steps + 3):
         between_rounds = timed(step, steps)
     all_reduce = timed(training(batch=1)[1], max(1, steps // 10))
@@ -72,6 +73,7 @@ def host(repeats: int, steps: int) -> None:
 
     import thinwire  # noqa: F401
 
+    warnings.filterwarnings("ignore", ".*so the workers train apart")  # no round is to end
     rank, master = int(os.environ["RANK"]), os.environ["MASTER_ADDR"]
     store = dist.TCPStore(master, int(os.environ["MASTER_PORT"]), 2, rank == 0, multi_tenant=True)
     for repeat in range(repeats):
