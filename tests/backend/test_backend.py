@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from simulated_card import needs_card, simulate_card
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._backend import work
 from thinwire._backend.connections import METER
 from thinwire.errors import PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
@@ -197,3 +199,32 @@ def twice(rank, size):
 def test_a_destroyed_group_leaves_no_thread_and_the_next_is_chosen_anew(size):
     backends = [("thinwire", size), ("thinwire", size), ("gloo", size)]
     assert run_processes(twice, size) == [(backends, [])] * size
+
+
+def on_a_card(rank, size):
+    """Copies to the host arrive late, and futures complete on their own threads, as with CUDA."""
+    card = simulate_card()
+    work._THREAD_SAFE = (card.device.type,)
+    dist.init_process_group("nccl")
+    model, inputs = (
+        backend_suite.layers(rank).to(card.device),
+        backend_suite.stacked(size, 2, 4) / 4,
+    )
+    ddp = DistributedDataParallel(model, bucket_cap_mb=0.001)
+    for _ in range(2):
+        ddp.zero_grad()
+        ddp(inputs[rank].to(card.device)).square().mean().backward()
+    alone = backend_suite.layers(0)
+    alone(inputs.flatten(0, 1)).square().mean().backward()
+    pairs = zip(model.parameters(), alone.parameters(), strict=True)
+    error = max((ours.grad.cpu() - theirs.grad).abs().max().item() for ours, theirs in pairs)
+    rows = torch.empty(size, 1, device=card.device)
+    dist.all_gather_into_tensor(rows, torch.full((1, 1), float(rank), device=card.device))
+    threads = {name for name in card.threads if name.startswith("thinwire")}
+    return error, rows.cpu().flatten().tolist(), threads
+
+
+@needs_card
+def test_on_a_card_the_communication_thread_never_touches_its_memory():
+    for result in run_processes(on_a_card, 2, env=FORCED):
+        assert result == (pytest.approx(0, abs=1e-6), [0, 1], {"thinwire-future"})
