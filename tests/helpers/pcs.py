@@ -1,5 +1,6 @@
 """Machines for the tests of `run --hosts` and `join`: each a folder, a home and a terminal."""
 
+import contextlib
 import os
 import re
 import subprocess
@@ -94,11 +95,9 @@ class Pc:
             time.sleep(0.05)
 
     def ends_with(self, code: int, text: str = "") -> None:
-        self.wait_for("")
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(600)
-        finally:
-            assert (self.process.returncode, text in self.output) == (code, True), self.output
+        assert (self.process.returncode, text in self.output) == (code, True), self.output
 
     @property
     def received(self) -> Path:

@@ -81,6 +81,7 @@ def test_a_tool_is_started_by_its_name_and_is_not_sent(project, tool):
         ("--modules * --lr 0.1 --model org/name https://example.org/a.txt", ""),
         ("--output_dir d --data a.txt", "a.txt"),
         ("--out d a.txt", "a.txt"),
+        ("--held_out a.txt", "a.txt"),
         ("--output_dir . a.txt", "a.txt"),
         ("--resume d/e --trainer.default_root_dir=d", ""),
         ("/dev/null " + "x" * 300, ""),
@@ -143,7 +144,7 @@ def test_a_yaml_file_names_files_and_gets_the_joiners_paths(project, encoding):
     assert sent(bundle) == ["a b.txt", "c/base.yml", "c/near.txt", "c/run.yaml", "net.py", "t.py"]
     changed = {"train": "a b.txt", "again": "a b.txt", "output_dir": "out"}
     assert yaml.safe_load(content(bundle, "c/run.yaml")) == yaml.safe_load(text) | changed
-    assert "not sent (the run's output): out/old.bin" in bundle.remarks
+    assert "not sent (the run's output): out, out/old.bin" in bundle.remarks
 
 
 def test_llama_factorys_data_sets_are_found_by_their_names(project):
@@ -157,6 +158,15 @@ def test_llama_factorys_data_sets_are_found_by_their_names(project):
 def test_an_output_file_inside_a_sent_folder_stays_here(project):
     project({"t.py": "", "d/in.txt": "", "d/out.txt": ""})
     assert sent(make_bundle(["t.py", "d", "--out", "d/out.txt"])) == ["d/in.txt", "t.py"]
+
+
+def test_send_overrules_only_a_doubtful_guess_at_the_output(project):
+    project({"t.py": "", "d/a": ""})
+    command = ["t.py", "--checkpoint-dir", "d"]
+    assert make_bundle(command).remarks == ["not sent (the run's output): d"]
+    assert sent(make_bundle(command, ["d"])) == ["d/a", "t.py"]
+    with pytest.raises(InputError, match="never sent"):
+        make_bundle(["t.py", "--output-dir", "d"], ["d"])
 
 
 def test_settings_in_json_name_files_but_records_do_not(project):

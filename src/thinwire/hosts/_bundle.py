@@ -26,11 +26,15 @@ from thinwire.run.program import Program
 from thinwire.units import format_size
 
 _OUTPUT = re.compile(
-    r"(.*_)?(out|output|dirpath|(out|output|save|log)_?(path|file)"
-    r"|(out|outputs?|save|export|logs?|logging|default_root|checkpoints?|ckpt|results?|work|cache)"
-    r"_?(dir|directory|folder))|o"
+    r"o|out|output|dirpath"
+    r"|(.*_)?(out|outputs?|save|export|default_root)_?(dir|directory|folder|path|file)"
 )
 """The names of options and keys whose values a run writes to."""
+
+_LIKELY_OUTPUT = re.compile(
+    r"(.*_)?(logs?|logging|checkpoints?|ckpt|results?|work|cache)_?(dir|directory|folder)"
+)
+"""Those that some scripts read from, so that `--send` may overrule the guess."""
 
 _SLOW_BYTES, _SLOW_FILES = 10**9, 20_000
 
@@ -94,6 +98,7 @@ class _Collector:
         self._selection, self._root, self._with_files = selection, selection.root, with_files
         self._imports = Imports()
         self._roots = [self._root]
+        self._asked: dict[Path, str] = {}
         self._inputs: dict[Path, None] = {}
         self._settings: dict[Path, bytes | None] = {}
 
@@ -103,17 +108,21 @@ class _Collector:
         selection = self._selection
         if out is not None:
             selection.add_output(selection.absolute(out))
+        self._asked = {path: f"--send {text}" for text in send for path in self._demanded(text)}
         program = self._program(command)
         rewritten = [*program, *self._arguments(command[len(program) :])]
         options = [self._method(word) if ":" in word else word for word in options]
         if not self._with_files:
             return Bundle(command=[], options=options, packages=packages_of(self._imports.modules))
-        demanded = {path: f"--send {text}" for text in send for path in self._demanded(text)}
+        demanded = dict(self._asked)
         if (script := selection.absolute(command[0])) in self._imports.files:
             demanded[script] = command[0]
         for path, given in demanded.items():
             if reason := selection.add(path):
-                raise InputError(f"{given}: this is never sent ({reason}); copy it to {self._root}")
+                raise InputError(
+                    f"{given}: this is never sent ({reason}). Copy what the other machines need "
+                    f"to a visible place in {self._root}"
+                )
             self._read_inside(path)
         for path in self._inputs:
             selection.add(path)
@@ -191,7 +200,10 @@ class _Collector:
         if key.strip("-=") in ("dataset", "eval_dataset"):
             self._take(self._catalogued(text))
         if _is_output(key):
-            selection.add_output(path)
+            if _is_output(key, [_OUTPUT]) or not any(x.is_relative_to(path) for x in self._asked):
+                selection.add_output(path)
+            if _is_data(path) and selection.why_not(path):
+                self._inputs[path] = None  # only to be named among what is not sent
             return (
                 self._translated(text, path) if not os.path.exists(path) or _is_data(path) else text
             )
@@ -305,8 +317,9 @@ class _Collector:
         return str(path.relative_to(self._root) if path.is_relative_to(self._root) else path)
 
 
-def _is_output(key: str) -> bool:
-    return bool(_OUTPUT.fullmatch(re.sub(r"\W", "_", key.strip("-+=").lower())))
+def _is_output(key: str, patterns: Sequence[re.Pattern[str]] = (_OUTPUT, _LIKELY_OUTPUT)) -> bool:
+    name = key.strip("-+=").rpartition(".")[2].lower().replace("-", "_")
+    return any(pattern.fullmatch(name) for pattern in patterns)
 
 
 def _is_data(path: Path) -> bool:
