@@ -31,12 +31,15 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from thinwire._base.observing import one_line
 from thinwire._base.system.memory import process_memory
 from thinwire.errors import InputError
+from thinwire.split._costs import Shapes, Usage
 from thinwire.split._layout import layout_of
 from thinwire.split._loading import class_and_config, load_stage
-from thinwire.split._machines import costs_of
 from thinwire.split._miniature import batch_of, miniature_of
 from thinwire.split._model import split_class
 from thinwire.split._proof import prove, split_pass
+
+COMPLETED = {"deepseek_v2": {"num_experts_per_tok": 6}}
+"""Values that a default config leaves open, and without which its model doesn't run."""
 
 
 def skeleton_of(cls: Any, config: Any) -> Any:
@@ -47,7 +50,7 @@ def skeleton_of(cls: Any, config: Any) -> Any:
 def outcome_of(kind: str, memory: list[int]) -> tuple[str, str]:
     """The verdict on a model type and its reason. The proof's bytes are appended to `memory`."""
     try:
-        config = transformers.AutoConfig.for_model(kind)
+        config = transformers.AutoConfig.for_model(kind, **COMPLETED.get(kind, {}))
         cls, config, _ = class_and_config(kind, {"config": config})
         skeleton = skeleton_of(cls, config)
     except InputError as error:
@@ -59,7 +62,7 @@ def outcome_of(kind: str, memory: list[int]) -> tuple[str, str]:
     try:
         miniature = miniature_of(cls, config)
         layout = layout_of(miniature)
-        costs_of(skeleton, layout, None, False)
+        Shapes(skeleton, layout, None).costs(Usage(tokens=512, value_bytes=2))
         if len(layout.layers) < 2:
             return "no default", "it has one layer"
         cuts = [len(layout.layers) // 2]

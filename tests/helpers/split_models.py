@@ -46,6 +46,13 @@ FAMILIES = {
     "gemma4_text": GROUPED
     | {"global_head_dim": 16, "vocab_size_per_layer_input": 128, "hidden_size_per_layer_input": 8},
 }
+HYBRIDS = {
+    "qwen3_5_text": GROUPED
+    | {"linear_key_head_dim": 8, "linear_value_head_dim": 8}
+    | {"linear_num_key_heads": 2, "linear_num_value_heads": 4},
+    "falcon_h1": GROUPED
+    | {"mamba_d_ssm": 32, "mamba_n_heads": 4, "mamba_d_state": 8, "mamba_chunk_size": 4},
+}
 
 
 def save_family(family, folder, **options):
@@ -53,7 +60,7 @@ def save_family(family, folder, **options):
     from transformers import AutoConfig, AutoModelForCausalLM
 
     torch.manual_seed(0)
-    config = AutoConfig.for_model(family.split()[0], **SMALL | FAMILIES[family])
+    config = AutoConfig.for_model(family.split()[0], **SMALL | (FAMILIES | HYBRIDS)[family])
     AutoModelForCausalLM.from_config(config).save_pretrained(folder, **options)
     return folder
 
@@ -99,11 +106,14 @@ def largest_difference(whole, parts):
 
 
 def each_case(cases, *args):
-    """What each function returns, or its error, and what it has printed; by name."""
+    """What each function returns, or its error, and what it has printed; by name.
+
+    The first argument is the cases' folder."""
     import transformers
 
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
+    os.environ["XDG_CACHE_HOME"] = str(args[0] / "cache")
     found = {}
     for name, case in cases.items():
         with contextlib.redirect_stderr(io.StringIO()) as printed:

@@ -104,7 +104,7 @@ def overflow(root):
 
 def tied(root):
     def run(model):
-        model.activation_checkpointing_enable()
+        model.gradient_checkpointing_enable()
         found = trained(model.train())
         if hasattr(model, "_split"):
             model.save_pretrained(root / f"saved {os.environ['WORLD_SIZE']}")
@@ -126,7 +126,7 @@ def dropout(root):
     found = []
     for cut in (1, 3):
         model = split_pretrained(root / "llama dropout", cuts=[cut], bits="exact")
-        model.activation_checkpointing_enable() if cut == 1 else None
+        model.gradient_checkpointing_enable() if cut == 1 else None
         found.append(accumulated(model))
     return found, torch.rand(1).item(), accumulated(whole_pretrained(root / "llama"))
 

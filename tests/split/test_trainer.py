@@ -25,6 +25,11 @@ peft = pytest.importorskip("peft")
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
 whole_pretrained = transformers.AutoModelForCausalLM.from_pretrained
+CHECKPOINTING = next(
+    name
+    for name in ("activation_checkpointing", "gradient_checkpointing")
+    if name in transformers.TrainingArguments.__dataclass_fields__
+)
 
 
 def rows(count, seed):
@@ -61,7 +66,7 @@ def arguments(folder, **changes):
         "save_steps": 2,
         "use_cpu": True,
         "disable_tqdm": True,
-        "activation_checkpointing": True,
+        CHECKPOINTING: True,
     } | changes
 
 
@@ -91,9 +96,10 @@ def finished(trainer, resume=None):
 
 
 def tokenizer():
-    from tokenizers import Tokenizer, models
+    from tokenizers import Tokenizer, models, pre_tokenizers
 
     words = Tokenizer(models.WordLevel({"p": 0, "b": 1, "e": 2}, "p"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
     return transformers.PreTrainedTokenizerFast(
         tokenizer_object=words, pad_token="p", bos_token="b", eos_token="e"
     )
@@ -103,13 +109,58 @@ def dpo(model, folder):
     from datasets import Dataset
     from trl import DPOConfig, DPOTrainer
 
-    DPOTrainer(
+    pairs = [
+        {"prompt": "b " * n, "chosen": "b " * (n % 3 + 1), "rejected": "p b"} for n in range(1, 9)
+    ]
+    torch.manual_seed(1)
+    trainer = DPOTrainer(
         model,
-        args=DPOConfig(**arguments(folder, bf16=False, eval_strategy="no")),
-        train_dataset=Dataset.from_list([{"prompt": "b", "chosen": "b", "rejected": "p"}] * 8),
+        args=DPOConfig(**arguments(folder, bf16=False, max_steps=2)),
+        train_dataset=Dataset.from_list(pairs),
+        eval_dataset=Dataset.from_list(pairs[:4]),
         processing_class=tokenizer(),
         peft_config=peft.LoraConfig(r=4, target_modules=["q_proj"], task_type="CAUSAL_LM"),
-    ).train()
+    )
+    return finished(trainer)
+
+
+class Sample(transformers.TrainerCallback):
+    """Generates on the main process alone, as under DDP."""
+
+    def __init__(self):
+        self.samples = []
+
+    def on_step_end(self, args, state, control, model, **_):
+        if state.is_world_process_zero:
+            prompt = torch.tensor([[5, 6]])
+            self.samples += model.generate(input_ids=prompt, max_new_tokens=3).tolist()
+
+
+def sampled(model, folder):
+    """With reentrant checkpointing, samples on the way, and predictions at the end."""
+    changes = {"max_steps": 2, f"{CHECKPOINTING}_kwargs": {"use_reentrant": True}}
+    model.enable_input_require_grads()
+    trainer = transformers.Trainer(
+        with_lora(model),
+        transformers.TrainingArguments(**arguments(folder, **changes)),
+        data_collator=padded,
+        train_dataset=rows(14, 0),
+        eval_dataset=rows(15, 1),
+        compute_metrics=accuracy,
+        callbacks=[sample := Sample()],
+    )
+    outcome, predicted = finished(trainer), trainer.predict(rows(5, 2))
+    return outcome | {"samples": sample.samples, "predicted": predicted[:2]}
+
+
+class Twice(transformers.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return model(**inputs).loss + model(**inputs).loss
+
+
+def twice(model, folder):
+    args = transformers.TrainingArguments(**arguments(folder, eval_strategy="no"))
+    Twice(model, args, data_collator=padded, train_dataset=rows(14, 0)).train()
 
 
 def sft(model, folder):
@@ -147,6 +198,8 @@ def cases(load, out):
         ),
         "full": lambda root: train(load(root / "llama"), root / out / "full"),
         "sft": lambda root: sft(load(root / "mixtral"), root / out / "sft"),
+        "dpo": lambda root: dpo(load(root / "llama"), root / out / "dpo"),
+        "sampled": lambda root: sampled(load(root / "llama"), root / out / "sampled"),
     }
 
 
@@ -180,13 +233,14 @@ def program(rank, size, root):
             "dropout resumed": lambda root: resumed(
                 root, "dropout", with_lora(split_pretrained(root / "llama dropout", cuts=[2])), "2"
             ),
+            "head on rank 1": lambda root: sampled(exact(root / "llama", head=1), root / "head"),
             "other rate": lambda root: train(
                 exact(root / "llama"), root / "no", learning_rate=rank
             ),
             "other compiler": lambda root: train(
                 exact(root / "llama"), root / "no", torch_compile=True
             ),
-            "other trainer": lambda root: dpo(exact(root / "llama"), root / "no"),
+            "other trainer": lambda root: twice(exact(root / "llama"), root / "no"),
         }
     else:
         found = {
@@ -236,6 +290,25 @@ def test_weights_logs_and_evaluations_are_those_of_one_process(runs, case):
     assert {"loss", "eval_loss", "eval_accuracy"} < {key for key, _ in whole["logs"]}
     for part in parts:
         assert (part["logs"], part["loss"]) == (whole["logs"], whole["loss"])
+
+
+def test_dpo_gives_the_adapter_and_the_losses_of_one_process(runs):
+    [whole], parts = runs(1, "dpo"), runs(2, "dpo")
+    assert largest_difference(whole["weights"], [part["weights"] for part in parts]) == 0
+    assert len({loss for key, loss in whole["logs"] if key == "loss"}) == 2
+    assert [part["logs"] for part in parts] == [whole["logs"]] * 2
+
+
+@pytest.mark.parametrize("case", ["sampled", "head on rank 1"])
+def test_rank_0_may_sample_in_a_callback_and_all_ranks_get_the_predictions(runs, case):
+    [whole], parts = runs(1, "sampled"), runs(2, case)
+    assert largest_difference(whole["weights"], [part["weights"] for part in parts]) == 0
+    assert len(whole["samples"]) == 2
+    assert parts[0]["samples"] == whole["samples"]
+    for part in parts:
+        assert part["logs"] == whole["logs"]
+        for ours, right in zip(part["predicted"], whole["predicted"], strict=True):
+            assert (ours == right).all()
 
 
 def test_the_best_model_is_not_the_last_one_here(runs):

@@ -1,7 +1,7 @@
 """A model whose layers are spread over machines: where to cut it, in how many bits, how fast.
 
 A run of `tw.split_pretrained` and `thinwire plan` both decide by these functions. A *stage* is one
-machine's layers. Stages are listed in the order of the forward pass, so the last one is rank 0's.
+machine's layers. Stages are listed in the order of the forward pass, so the last one has the head.
 """
 
 from __future__ import annotations
@@ -12,13 +12,25 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-__all__ = ["ACCUMULATE", "Costs", "Hop", "Machine", "Part", "Pipeline", "best_pipeline"]
+__all__ = [
+    "ACCUMULATE",
+    "Costs",
+    "Hop",
+    "Machine",
+    "Part",
+    "Pipeline",
+    "best_pipeline",
+    "checkpointed",
+]
 
 ACCUMULATE = 16
 """Batches of a step, where nobody has said how many there are."""
 
 _WORTH = 1.25
 """Fewer bits must make a step this many times as fast."""
+
+_IN_BACKWARD = 1.4
+"""A recomputed layer's memory at its peak, over that of its activations: gradients come on top."""
 
 _MAX_EXTRA = 8
 """Passes that a stage runs ahead for the sake of the links, at most."""
@@ -52,6 +64,8 @@ class Costs:
         width: values of a token's hidden state.
         value_bytes: of such a value.
         tied_bytes: of a trained matrix that the first and the last stage both hold; else 0.
+        recomputed: bytes for each token that a stage needs while it recomputes one layer.
+        scratch: bytes that a stage needs beside those, whatever its layers and batches.
     """
 
     embedding: Part
@@ -60,6 +74,16 @@ class Costs:
     width: int
     value_bytes: int
     tied_bytes: float = 0.0
+    recomputed: float = 0.0
+    scratch: float = 0.0
+
+    def memory(self, first: int, end: int, tokens: int, batches: int) -> float:
+        """Bytes at the peak of a stage of these layers, with so many batches in flight."""
+        part = self.of_layers(first, end)
+        # The head's activations are gone by the time that a layer is recomputed.
+        freed = self.head.kept if end == len(self.layers) else 0.0
+        passing = max(0.0, tokens * (self.recomputed - freed) + self.scratch)
+        return part.held + batches * tokens * part.kept + passing
 
     def of_layers(self, first: int, end: int) -> Part:
         """What a stage of these layers costs, with the embedding or the head at either end."""
@@ -74,6 +98,14 @@ class Costs:
             key: list(itertools.accumulate((getattr(part, key) for part in parts), initial=0.0))
             for key in vars(self.head)
         }
+
+
+def checkpointed(costs: Costs) -> Costs:
+    """The costs with activation checkpointing: a layer keeps only its input, and runs twice."""
+    kept = costs.width * costs.value_bytes
+    layers = [replace(p, backward=p.backward + p.forward, kept=kept) for p in costs.layers]
+    recomputed = _IN_BACKWARD * max(part.kept for part in costs.layers)
+    return replace(costs, layers=tuple(layers), recomputed=recomputed)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,8 +179,8 @@ class Pipeline:
         away = sum(
             self.compute_time(s) + 2 * (self.hops[s - 1].latency + transfers[s - 1]) for s in later
         )
-        part = self.parts[stage]
-        room = (self.machines[stage].memory - part.held) / max(1.0, self.tokens * part.kept) - 1
+        spare = self.machines[stage].memory - self._memory(stage, batches=1)
+        room = spare / max(1.0, self.tokens * self.parts[stage].kept)
         most = min(math.ceil(away / pace - 0.02), len(later) + _MAX_EXTRA, room)
         if stage:  # or it would wait for batches while the stage before it waits for a gradient
             most = min(most, self.num_warmup_microbatches(stage - 1) - 1)
@@ -158,11 +190,11 @@ class Pipeline:
 
     def memory(self, stage: int, accumulate: int = ACCUMULATE) -> float:
         """Bytes at a stage's peak."""
-        part = self.parts[stage]
-        return (
-            part.held
-            + min(accumulate, self.num_warmup_microbatches(stage) + 1) * self.tokens * part.kept
-        )
+        return self._memory(stage, min(accumulate, self.num_warmup_microbatches(stage) + 1))
+
+    def _memory(self, stage: int, batches: int) -> float:
+        layers = self.layers(stage)
+        return self.costs.memory(layers.start, layers.stop, self.tokens, batches)
 
     def fits(self, accumulate: int = ACCUMULATE) -> bool:
         """Whether each machine can hold its stage."""
@@ -247,7 +279,7 @@ def _best_cuts(
 
     def load(stage: int, first: int, end: int) -> tuple[float, float]:
         part, machine = part_of(first, end), machines[stage]
-        need = part.held + min(accumulate, size - stage) * tokens * part.kept
+        need = costs.memory(first, end, tokens, min(accumulate, size - stage))
         fill = need / max(1.0, machine.memory)
         return max(1.0, fill), (part.forward + part.backward) / machine.flops
 

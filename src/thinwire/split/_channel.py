@@ -2,10 +2,16 @@
 
 All messages of two ranks form one queue, and each says what it is. So a rank whose script has taken
 another way than the others' learns that from the next message, and doesn't wait for ever.
+
+Rank 0 may interrupt that queue with a call that it leads (see `_leading.py`). It posts a marker,
+and each rank passes the marker on to the others, as in Chandy and Lamport's snapshots. A rank meets
+the marker when it has used up all earlier messages, so it can't be behind rank 0. The messages of
+the call have a queue of their own, since the first one may hold batches of ranks that are ahead.
 """
 
 from __future__ import annotations
 
+import contextlib
 import io
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -15,8 +21,8 @@ import msgspec
 import torch
 
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
-from thinwire.errors import InputError
-from thinwire.wire import Comm, Packet
+from thinwire.errors import InputError, ThinwireError, WorkerFailedError
+from thinwire.wire import Comm, Packet, Tag
 
 _TAG = "split"
 _CHUNK, _WINDOW = 4 << 20, 32 << 20
@@ -27,6 +33,7 @@ _DOING = {
     "hidden": "a forward pass",
     "gradient": "a backward pass",
     "outputs": "a forward pass without gradients",
+    "random state": "the loading or resizing of a model",
     "evaluated": "evaluation",
     "norm": "the gradient's norm",
     "trained": "the optimizer's step",
@@ -45,30 +52,60 @@ class Message(NamedTuple):
     tensors: list[torch.Tensor]
 
 
+class Call(NamedTuple):
+    """A call that rank 0 leads: its name, what tells it from others of that name, and its model."""
+
+    what: str
+    key: str
+    model: int
+
+
 class Channel:
     """One rank's messages.
 
+    Args:
+        comm: this rank's endpoint.
+        answer: follows a call of rank 0 that this rank's script doesn't make.
+
     Attributes:
-        comm: its endpoint.
-        leading: whether this is rank 0 and the others do what it asks for, also those whose script
-            has ended.
         waited: seconds spent in waits.
+        call: the name of the outermost call that this rank leads.
+        others_left: whether the other ranks are done with the batch that this one computes.
+        interrupted: whether an error or its end has left this rank unable to take part in calls.
     """
 
-    def __init__(self, comm: Comm):
-        self.comm = comm
+    def __init__(self, comm: Comm, answer: Callable[[Call], None] = lambda call: None):
+        self.comm, self._answer = comm, answer
         self.rank, self.size = comm.rank, comm.size
         self.others = [rank for rank in range(comm.size) if rank != comm.rank]
-        self.leading = False
-        self.waited = 0.0
-        self._ended: set[int] = set()
+        self.waited, self.call = 0.0, ""
+        self.others_left = self.interrupted = False
+        self._tag: Tag = _TAG
+        self._num_calls = 0
+        self._num_joined = [0] * comm.size
+        self._ends: dict[int, Message] = {}
+
+    @property
+    def in_call(self) -> bool:
+        """Whether this rank is inside a call that rank 0 leads."""
+        return self._tag != _TAG
+
+    @property
+    def leading(self) -> bool:
+        """Whether this is rank 0, and the others do what it asks for."""
+        return self.in_call and self.rank == 0
+
+    @property
+    def following(self) -> bool:
+        """Whether this rank does what rank 0 asks for."""
+        return self.in_call and self.rank != 0
 
     def post(
         self, dst: int, kind: str, facts: Any = None, tensors: Sequence[torch.Tensor] = ()
     ) -> None:
         """Send plain values and copies of tensors."""
         head = msgspec.msgpack.encode([kind, facts, [list(x.shape) for x in tensors]])
-        self.comm.post(dst, Packet.of(tensor_of(head), *tensors), _TAG)
+        self.comm.post(dst, Packet.of(tensor_of(head), *tensors), self._tag)
 
     def post_all(self, kind: str, facts: Any = None, tensors: Sequence[torch.Tensor] = ()) -> None:
         """As `post`, to all other ranks."""
@@ -76,25 +113,82 @@ class Channel:
             self.post(rank, kind, facts, tensors)
 
     def wait(self, src: int, *kinds: str) -> Message:
-        """The next message of a rank.
+        """The next message of a rank. Meanwhile, this rank follows the calls that rank 0 leads.
 
         Raises:
             InputError: it is of none of these kinds.
+            WorkerFailedError: that rank's script has raised an error.
         """
-        message = Message("end", None, [])
-        if src not in self._ended or self.leading:
+        message = self._next_own(src, None)
+        if message.kind not in kinds:
+            raise self._unexpected(kinds[0], src, message)
+        return message
+
+    def _next_own(self, src: int, joining: Call | None) -> Message:
+        """The next message that is meant for this rank's script, or the marker of `joining`."""
+        while self.in_call or src not in self._ends:
             message = self._next(src)
             if message.kind == "end":
-                self._ended.add(src)
-                message = self._next(src) if self.leading else message
-        if message.kind not in kinds:
-            there = message.facts[0] if message.kind == "lead" else message.kind
-            raise self.apart(kinds[0], src, there)
-        return message
+                self._ends[src] = message
+            elif message.kind == "call":
+                number, *call = message.facts
+                if number > self._num_calls:  # else another rank has passed it on before
+                    self._num_calls = number
+                    for rank in self.others[1:]:
+                        self.post(rank, "call", message.facts)
+                    if Call(*call) == joining:
+                        return message
+                    with self._following(joined=False):
+                        self._answer(Call(*call))
+            elif message.kind != "joining" or message.facts[0] > self._num_joined[src]:
+                return message
+        return self._ends[src]
+
+    @contextlib.contextmanager
+    def lead(self, call: Call) -> Iterator[list[int]]:
+        """Within, rank 0 leads a call. Gives the ranks whose scripts make it, too. Blocks."""
+        self._num_calls += 1
+        self.post_all("call", [self._num_calls, *call])
+        self._tag, self.call = (_TAG, self._num_calls), call.what
+        try:
+            joined = [rank for rank in self.others if self.wait(rank, "joined").facts]
+            for rank in joined:
+                self._num_joined[rank] += 1
+            yield joined
+        finally:
+            self._tag, self.call = _TAG, ""
+
+    @contextlib.contextmanager
+    def join(self, call: Call) -> Iterator[None]:
+        """Within, this rank follows a call that its own script makes, too. Blocks."""
+        self._num_joined[self.rank] += 1
+        # If rank 0 waits for something else of this rank, it learns here why that won't come.
+        self.post(0, "joining", [self._num_joined[self.rank], call.what])
+        message = self._next_own(0, call)
+        if message.kind != "call":
+            raise self._unexpected(call.what, 0, message)
+        with self._following(joined=True):
+            yield
+
+    @contextlib.contextmanager
+    def _following(self, joined: bool) -> Iterator[None]:
+        self._tag, self.interrupted = (_TAG, self._num_calls), True
+        try:
+            self.post(0, "joined", joined)
+            yield
+            self.interrupted = False
+        finally:
+            self._tag = _TAG
+
+    def _unexpected(self, here: str, rank: int, message: Message) -> ThinwireError:
+        if message.kind == "end" and message.facts:
+            return WorkerFailedError(rank, f"rank {rank} has failed: {message.facts}")
+        there = message.facts[1] if message.kind == "joining" else message.kind
+        return self.apart(here, rank, there)
 
     def _next(self, src: int) -> Message:
         began = self.comm.now()
-        packet = self.comm.wait(src, _TAG).packet
+        packet = self.comm.wait(src, self._tag).packet
         self.waited += self.comm.now() - began
         assert packet is not None
         head, *flat = packet.buffers
@@ -107,8 +201,8 @@ class Channel:
         return InputError(
             f"rank {self.rank} is at {_DOING.get(here, here)}, but rank {rank} is at "
             f"{_DOING.get(there, there)}. Each rank holds a part of the split model, so all ranks "
-            "must make the same calls of it, in the same order. Only at the end of the script may "
-            "rank 0 generate or save alone"
+            "must make the same calls of it, with the same inputs and in the same order. Only rank "
+            "0 may generate, evaluate a batch or save alone"
         )
 
     def share(
@@ -137,8 +231,12 @@ class Channel:
 
     def of_rank_0(self, kind: str, facts: Any) -> Any:
         """Rank 0's value; all ranks call. Blocks the others."""
-        if self.rank:
-            return self.wait(0, kind).facts
+        return self.of_rank(0, kind, facts)
+
+    def of_rank(self, src: int, kind: str, facts: Any) -> Any:
+        """One rank's value; all ranks call. Blocks the others."""
+        if self.rank != src:
+            return self.wait(src, kind).facts
         self.post_all(kind, facts)
         return facts
 

@@ -112,7 +112,7 @@ def _layers_of(model: Any) -> tuple[str, nn.ModuleList]:
         listed = isinstance(module, nn.ModuleList) and len(module) == count
         if listed and module in inside and "." in name:
             return name, module
-    raise InputError(f"{type(model).__name__} can't be split: it has no list of {count} layers")
+    raise InputError(f"{type(model).__name__} can't be split: it has no single list of layers")
 
 
 def _outer_modules(module: nn.Module, prefix: str, layers: str) -> list[tuple[str, nn.Module]]:

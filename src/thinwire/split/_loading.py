@@ -17,8 +17,12 @@ from thinwire.errors import InputError
 _HUB = ("cache_dir", "force_download", "local_files_only", "revision", "subfolder", "token")
 
 
-def class_and_config(name: str, options: Mapping[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
+def class_and_config(
+    name: str, options: Mapping[str, Any], cls: Any = None
+) -> tuple[Any, Any, dict[str, Any]]:
     """What `AutoModelForCausalLM.from_pretrained` would build, and the options left for it.
+
+    A class that is given is built in place of that one.
 
     Raises:
         InputError: not a causal language model that transformers has the code of.
@@ -37,12 +41,14 @@ def class_and_config(name: str, options: Mapping[str, Any]) -> tuple[Any, Any, d
         config, rest = read(config or name, return_unused_kwargs=True, **hub, **rest)
         rest.pop("name_or_path", None)
     classes: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING
-    if type(config) not in classes or config.is_encoder_decoder:
+    if config.is_encoder_decoder:
+        raise InputError(f"{name} can't be split: it has an encoder and a decoder")
+    if cls is None and type(config) not in classes:
         raise InputError(
             f"{name} is a {config.model_type!r} model. Only causal language models whose code is "
             "in transformers can be split"
         )
-    cls = classes[type(config)]
+    cls = cls or classes[type(config)]
     if cls.config_class is config.sub_configs.get("text_config"):
         packed, config = getattr(config, "quantization_config", None), config.get_text_config()
         if packed is not None:
@@ -51,7 +57,12 @@ def class_and_config(name: str, options: Mapping[str, Any]) -> tuple[Any, Any, d
 
 
 def load_stage(
-    cls: Any, name: str, skeleton: Any, absent: Sequence[str], options: Mapping[str, Any]
+    cls: Any,
+    name: str,
+    skeleton: Any,
+    absent: Sequence[str],
+    options: Mapping[str, Any],
+    in_turn: Callable[[Callable[[], None]], None] = lambda initialize: initialize(),
 ) -> Any:
     """The model, with the skeleton's modules in the place of those of other stages.
 
@@ -63,20 +74,29 @@ def load_stage(
         name: of the model, or its folder.
         skeleton: the whole model on the meta device.
         absent: names of the modules of other stages.
-        options: of `from_pretrained`.
+        options: the arguments of `from_pretrained`.
+        in_turn: calls what initializes the weights that the files lack, which draws random numbers.
     """
     is_absent = _absent_keys(absent, skeleton.base_model_prefix)
     ties = {}
+    remote = {each: skeleton.get_submodule(each).eval() for each in absent}
+    for module in (inner for outer in remote.values() for inner in outer.modules()):
+        module._is_hf_initialized = True
 
     # After a quantizer has chosen its layers, which it does by looking at the whole model.
     def load(plain_load: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
-        for each in absent:
-            model.set_submodule(each, nn.Identity())
+        _put(model, dict.fromkeys(absent, nn.Identity()))
         ties.update(model.all_tied_weights_keys)
         model.all_tied_weights_keys = {k: v for k, v in ties.items() if not is_absent(k)}
         info, *rest = plain_load(model, *args, **kwargs)
         info.unexpected_keys = {key for key in info.unexpected_keys if not is_absent(key)}
         return info, *rest
+
+    # A model may initialize its layers from outside, so all must be there.
+    def initialize(plain: Any, model: Any, *args: Any, **kwargs: Any) -> None:
+        _put(model, remote)
+        in_turn(lambda: plain(model, *args, **kwargs))
+        _put(model, dict.fromkeys(absent, nn.Identity()))
 
     def files(plain_files: Any, source: str, index_file: str, **kwargs: Any) -> Any:
         index = json.loads(Path(index_file).read_text("utf-8"))
@@ -87,13 +107,18 @@ def load_stage(
 
     with (
         patch("transformers.PreTrainedModel._load_pretrained_model", load, on=cls),
+        patch("transformers.PreTrainedModel._initialize_missing_keys", initialize, on=cls),
         patch("transformers.modeling_utils.get_checkpoint_shard_files", files),
     ):
         model = cls.from_pretrained(name, **options)
-    for each in absent:
-        model.set_submodule(each, skeleton.get_submodule(each).eval())
+    _put(model, remote)
     model.all_tied_weights_keys |= {k: v for k, v in ties.items() if is_absent(k)}
     return model
+
+
+def _put(model: nn.Module, modules: Mapping[str, nn.Module]) -> None:
+    for name, module in modules.items():
+        model.set_submodule(name, module)
 
 
 def _absent_keys(absent: Sequence[str], prefix: str) -> Callable[[str], bool]:

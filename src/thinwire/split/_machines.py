@@ -1,25 +1,18 @@
-"""What the cuts depend on: the model's costs, each rank's speed and free memory, and the links."""
+"""What the cuts depend on: each rank's speed and free memory, and the links."""
 
 from __future__ import annotations
 
 import contextlib
 import math
-import os
 import socket
 import time
 from collections import Counter
-from collections.abc import Sequence
-from typing import Any
 
 import torch
-from torch import nn
 
 from thinwire._base.system.memory import memory_facts, memory_within_ulimit, process_memory
-from thinwire.errors import InputError
-from thinwire.models.table import LOSS_COPIES
-from thinwire.planner.pipeline import Costs, Hop, Machine, Part
+from thinwire.planner.pipeline import Hop, Machine
 from thinwire.split._channel import Channel
-from thinwire.split._layout import Layout
 from thinwire.wire import Work
 from thinwire.wire.virtual.remote import RemoteComm
 
@@ -28,81 +21,12 @@ _TIMED = 0.5
 _PROBES = (1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
 _PLENTY = 5e8
 """Bytes per second beyond which a link is not timed more exactly."""
-_BESIDE_PRODUCTS = 1.25
-"""A layer's time over that of its matrices: attention, norms and adapters come on top."""
-
-
-def own_device(device_map: Any) -> torch.device:
-    """The device that a `device_map` names, else this rank's card, else the CPU.
-
-    Raises:
-        InputError: it names several.
-    """
-    named = set(device_map.values()) if isinstance(device_map, dict) else {device_map}
-    if len(named) > 1 or "disk" in named:
-        raise InputError(
-            f"device_map = {device_map!r}: a rank of a split model uses one device. Start a rank "
-            "for each card (torchrun --nproc-per-node), and leave device_map out"
-        )
-    [one] = named
-    card = torch.accelerator.current_accelerator(check_available=True)
-    if one in (None, "auto", "balanced", "balanced_low_0", "sequential"):
-        one = card or "cpu"
-    device = torch.device(one)
-    if device.type != "cpu":
-        if device.index is None:
-            index = int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count()
-            device = torch.device(device.type, index)
-        if torch.accelerator.device_count() > 1:
-            torch.accelerator.set_device_index(device)
-    return device
-
-
-def costs_of(skeleton: Any, layout: Layout, bits: float | None, full: bool) -> Costs:
-    """Estimated from the shapes of the weights.
-
-    Args:
-        skeleton: the model without data, in its dtype.
-        layout: of the model.
-        bits: of a quantized weight of the layers; None where they are not quantized.
-        full: whether all weights are trained, by Adam; else adapters are.
-    """
-    value_bytes, copies = skeleton.dtype.itemsize, 4 if full else 1
-    chosen = getattr(skeleton.config.get_text_config(), "num_experts_per_tok", None)
-
-    def part(names: Sequence[str], is_layer: bool = False) -> Part:
-        flops = held = kept = 0.0
-        for module in (m for name in names for m in skeleton.get_submodule(name).modules()):
-            for param in module.parameters(recurse=False):
-                packed = is_layer and bits is not None and param.dim() == 2
-                held += param.numel() * (bits / 8 if bits and packed else copies * param.itemsize)
-                if param.dim() > 1 and not isinstance(module, nn.Embedding):
-                    used = param.shape[:-2].numel()
-                    used = min(used, chosen) if isinstance(chosen, int) else used
-                    flops += 2 * used * param.shape[-2:].numel()
-                    kept += used * sum(param.shape[-2:]) * value_bytes
-        if is_layer:
-            flops *= _BESIDE_PRODUCTS
-        elif flops:
-            kept *= LOSS_COPIES * 4 / value_bytes  # the loss is computed in float32
-        return Part(forward=flops, backward=flops * (1 + full), held=held, kept=kept)
-
-    outer = {k: v for k, v in layout.places.items() if k not in layout.layers}
-    embedding = skeleton.get_input_embeddings().weight
-    return Costs(
-        embedding=part([name for name, places in outer.items() if 0 in places]),
-        layers=tuple(part([name], is_layer=True) for name in layout.layers),
-        head=part([name for name, places in outer.items() if max(places) > 0]),
-        width=embedding.shape[1],
-        value_bytes=value_bytes,
-        tied_bytes=embedding.nbytes if full and layout.ties else 0,
-    )
 
 
 def measure(
     channel: Channel, device: torch.device, dtype: torch.dtype, width: int, tokens: int
 ) -> tuple[list[Machine], list[Hop]]:
-    """The machines and the links between them, in the order of the stages; all ranks call."""
+    """Each rank's machine, and its link to the next rank. All ranks call. Blocks."""
     comm = channel.comm
     channel.share("measuring")  # ranks that share a processor are timed while they do
     if isinstance(comm, RemoteComm):
@@ -126,7 +50,7 @@ def measure(
         for name, flops, memory, limit, _ in told
     ]
     hops = [Hop(rate=hop[0], latency=hop[1]) for *_, hop in told[:-1]]
-    return machines[::-1], hops[::-1]
+    return machines, hops
 
 
 def _flops(device: torch.device, dtype: torch.dtype, width: int, tokens: int) -> float:

@@ -105,9 +105,9 @@ def _built(cls: Any, config: Any) -> Any:
 
 
 def _narrower(config: Any) -> Iterator[Any]:
-    """Narrow copies of a config, the smallest first. The first has a width of its own. In the
+    """Narrow copies of a config, the smallest first. The first two have their own width. In the
     others the width shrinks with the number of heads, as some models demand."""
-    for heads, width in ((2, _WIDTH), (2, None), (4, None), (8, None), (None, None)):
+    for heads, width in ((2, _WIDTH), (4, _WIDTH), (2, None), (4, None), (8, None), (None, None)):
         with contextlib.suppress(AttributeError, TypeError, ValueError):  # configs check themselves
             narrow = copy.deepcopy(config)
             _shrink(narrow, heads, width, narrow.get_text_config())
@@ -146,6 +146,8 @@ def _shrink(config: Any, heads: int | None, width: int | None, text_config: Any)
         ):
             if pattern.fullmatch(key):
                 return max(min(value, 1), round(value * share))
+        if key == "rotary_dim" and width and not values.get("head_dim"):  # heads are narrower now
+            return min(value, 8)
         if is_tower and _DEPTHS.fullmatch(key):  # text never runs through images' or sounds' layers
             return min(value, 1)
         limits = {

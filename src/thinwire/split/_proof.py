@@ -86,9 +86,9 @@ def split_pass(
         stages.append(Stage(model, layout, cuts, channel, batch["input_ids"].device))
     loss = torch.zeros(())
     for stage in stages:
-        stage.stub_remote_modules()
         try:
-            loss = stage.model(**batch).loss
+            with stage.passing():
+                loss = stage.model(**batch).loss
         except Sent as sent:
             loss = sent.zero
         loss.backward()

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
-import functools
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +15,15 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from thinwire._base.files import write_whole
-from thinwire._base.patching import patch
 from thinwire.errors import InputError
-from thinwire.split._leading import fetch_weights, follow, leading
+from thinwire.split._copies import check_copies
+from thinwire.split._leading import fetch_weights, leading
+from thinwire.split._placeholder import Placeholder, placeholders_in, with_values
 from thinwire.split._split import Split
 
 FACTS = "thinwire_split.json"
 """Beside saved weights: the cuts and the bits that they were trained with."""
+RESCUING = "saving after an error"
 
 _INDEX, _WHOLE = "model.safetensors.index.json", "model.safetensors"
 _SHARD = re.compile(r"model-\d{5}-of-\d{5}\.safetensors")
@@ -36,7 +38,26 @@ def split_of(model: Any) -> Split | None:
     return next((vars(m)["_split"] for m in modules if "_split" in vars(m)), None)
 
 
-def save_model(split: Split, folder: Path, original_names: bool) -> None:
+@contextlib.contextmanager
+def saving(split: Split, folder: Path) -> Iterator[None]:
+    """Within, rank 0 leads a save into this folder. Blocks.
+
+    Raises:
+        InputError: the ranks' copies of a weight differ.
+    """
+    with leading(split, "save_pretrained"):
+        if split.channel.call != RESCUING:
+            check_copies(split)
+        yield
+        facts = {"cuts": list(split.stage.cuts), "bits": split.stage.bits or "exact"}
+        write_whole(folder / FACTS, json.dumps(facts).encode())
+    split.saved_at_step = split.num_steps
+    split.cutting.remember(saved=folder / FACTS)
+
+
+def save_model(
+    split: Split, folder: Path, original_names: bool, state: Mapping[str, Any] | None = None
+) -> None:
     """Write the whole model as `save_pretrained` would, a few layers at a time, while rank 0 leads.
 
     Args:
@@ -44,12 +65,13 @@ def save_model(split: Split, folder: Path, original_names: bool) -> None:
         folder: made if it isn't there.
         original_names: whether weights get the names and shapes of the files that they came from,
             where transformers has others for them in memory.
+        state: the script's own state dict, to save in place of the model's.
     """
     from transformers.core_model_loading import revert_weight_conversion
 
     model, written, weight_map, total = split.model, [], {}, 0
     folder.mkdir(parents=True, exist_ok=True)
-    for shard in _shards(split):
+    for shard in _shards(split) if state is None else _shards_of(split, state):
         shard = revert_weight_conversion(model, shard) if original_names else shard
         written.append(folder / f".part-{len(written)}")
         save_file({k: v.contiguous() for k, v in shard.items()}, written[-1], {"format": "pt"})
@@ -68,20 +90,19 @@ def save_model(split: Split, folder: Path, original_names: bool) -> None:
     model.config.dtype, model.config.architectures = model.dtype, [type(model).__name__]
     model.config.save_pretrained(folder)
     model.generation_config.save_pretrained(folder)
-    write_facts(split, folder)
 
 
 def _shards(split: Split) -> Iterator[dict[str, torch.Tensor]]:
     model, places = split.model, split.stage.layout.places
-    state = model.state_dict()
+    state = model.state_dict(keep_vars=True)
     inside = tuple(f"{name}." for name in places)
-    dropped = {*model.all_tied_weights_keys, *(model._keys_to_ignore_on_save or ())}
-    shard = {k: v for k, v in state.items() if not k.startswith(inside)}
+    dropped = _not_saved(model)
+    shard = {k: v.detach() for k, v in state.items() if not k.startswith(inside)}
     for name in places:
         keys = [key for key in state if key.startswith(f"{name}.") and key not in dropped]
         if keys:
             found = fetch_weights(split, [name])
-            _check_complete(keys, found, split.ranks_of(name)[-1])
+            _check_complete(keys, found, min(split.ranks_of(name)))
             shard |= {k: v for k, v in found.items() if k not in dropped}
         if sum(x.nbytes for x in shard.values()) >= _SHARD_BYTES:
             yield shard
@@ -90,66 +111,75 @@ def _shards(split: Split) -> Iterator[dict[str, torch.Tensor]]:
         yield shard
 
 
-def _check_complete(keys: list[str], found: dict[str, torch.Tensor], rank: int | None) -> None:
-    if missing := [key for key in keys if key not in found]:
-        who = "the other ranks have" if rank is None else f"rank {rank} has"
+def _shards_of(split: Split, state: Mapping[str, Any]) -> Iterator[dict[str, torch.Tensor]]:
+    dropped, shard = _not_saved(split.model), {}
+    for key, x in state.items():
+        if key not in dropped:
+            shard[key] = with_values(x, "save_pretrained")
+        if sum(x.nbytes for x in shard.values()) >= _SHARD_BYTES:
+            yield shard
+            shard = {}
+    if shard:
+        yield shard
+
+
+def _not_saved(model: Any) -> set[str]:
+    """The keys that a model's files leave out. A merge of adapters may have untied some weights."""
+    state = model.state_dict(keep_vars=True)
+    tied = {k for k, v in model.all_tied_weights_keys.items() if state.get(k) is state.get(v)}
+    return {*tied, *(model._keys_to_ignore_on_save or ())}
+
+
+def _check_complete(keys: list[str], weights: dict[str, torch.Tensor], rank: int) -> None:
+    if missing := [key for key in keys if key not in weights]:
         raise InputError(
-            f"the split model can't be saved: {who} no {missing[0]}. All ranks must change the "
-            "model alike, for example by merge_and_unload()"
+            f"the split model can't be saved: rank {rank} has no {missing[0]}. All ranks must "
+            "change the model alike"
         )
 
 
-def whole_adapters(split: Split, model: Any, **options: Any) -> dict[str, torch.Tensor]:
-    """The state dict of a model with adapters, with the data of all that PEFT saves of it, while
-    rank 0 leads. Blocks."""
+def whole_adapters(
+    model: Any, state: Mapping[str, Any] | None = None, embeddings: Any = "auto"
+) -> dict[str, torch.Tensor]:
+    """A state dict with the values of all that PEFT saves of it, while rank 0 leads. Blocks.
+
+    Args:
+        model: a model with adapters.
+        state: the script's own state dict, in place of the model's.
+        embeddings: PEFT's `save_embedding_layers`.
+    """
     from peft import get_peft_model_state_dict
 
-    state = model.state_dict(keep_vars=True)
-    saved = {
-        id(x)
+    state = model.state_dict() if state is None else state
+    saved = [
+        get_peft_model_state_dict(model, dict(state), name, save_embedding_layers=embeddings)
         for name in model.peft_config
-        for x in get_peft_model_state_dict(model, state, name, **options).values()
-    }
-    # Not only what has no data here: rank 0 holds a tied embedding, but doesn't train its adapter.
-    own = split.model.state_dict(keep_vars=True)
-    names = {id(x): k for k, x in own.items() if id(x) in saved and 0 not in split.ranks_of(k)}
-    found = fetch_weights(split, list(names.values()))
-    _check_complete(list(names.values()), found, None)
-    return {k: found[names[id(x)]] if id(x) in names else x.detach() for k, x in state.items()}
+    ]
+    wanted = {id(x) for x in placeholders_in(saved)}
+    remote = {k: x for k, x in state.items() if isinstance(x, Placeholder) and id(x) in wanted}
+    return {**state, **with_values(remote, "save_pretrained")}
 
 
-def write_facts(split: Split, folder: Path) -> None:
-    """See `FACTS`."""
-    facts = {"cuts": list(split.stage.cuts), "bits": split.stage.bits or "exact"}
-    write_whole(folder / FACTS, json.dumps(facts).encode())
+def fetch_values(split: Split, weights: list[torch.Tensor]) -> list[torch.Tensor | None]:
+    """The values of other ranks' parameters and buffers, or None for those that this rank can't
+    have. Only rank 0 can have any, and none that is quantized. Blocks."""
+    if split.channel.rank or split.channel.interrupted:
+        return [None] * len(weights)
+    by_weight = split.names_by_rank(buffers=True)
+    names = [by_weight[x][min(by_weight[x])] if x in by_weight else None for x in weights]
+    split.has_fetched = True
+    with leading(split, "reading a weight"):
+        values = fetch_weights(split, [name for name in names if name])
+    pairs = zip(weights, (values.get(name or "") for name in names), strict=True)
+    return [
+        value.to(x.dtype) if value is not None and _stands_for(x, value) else None
+        for x, value in pairs
+    ]
 
 
-@functools.cache
-def patch_peft() -> None:
-    """Have `save_pretrained` of PEFT's models collect the adapters of a split model."""
-    try:
-        from peft import PeftModel
-    except ImportError:
-        return
-
-    def save_pretrained(
-        plain: Any, model: Any, save_directory: Any, *args: Any, **kwargs: Any
-    ) -> None:
-        split = split_of(model)
-        if split is None:
-            plain(model, save_directory, *args, **kwargs)
-        elif split.channel.rank:
-            follow(split, "save_pretrained")
-        else:
-            with leading(split, "save_pretrained"):
-                embeddings = kwargs.get("save_embedding_layers", "auto")
-                kwargs["state_dict"] = whole_adapters(
-                    split, model, save_embedding_layers=embeddings
-                )
-                plain(model, save_directory, *args, **kwargs | {"is_main_process": True})
-                write_facts(split, Path(save_directory))
-
-    patch("peft.PeftModel.save_pretrained", save_pretrained, on=PeftModel)
+def _stands_for(placeholder: torch.Tensor, value: torch.Tensor) -> bool:
+    same_kind = value.is_floating_point() == placeholder.is_floating_point()
+    return same_kind and value.shape == placeholder.shape
 
 
 def load_model(split: Split, folder: Path) -> None:

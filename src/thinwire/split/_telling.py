@@ -18,31 +18,40 @@ def say(text: str) -> None:
     progress().print(f"thinwire: {text}", soft_wrap=True)
 
 
-def stages_text(name: str, pipeline: Pipeline, chosen_bits: bool) -> str:
-    """The stages, their links and the bits."""
+def stages_text(
+    name: str, pipeline: Pipeline, order: Sequence[int], chosen_bits: bool, remark: str
+) -> str:
+    """The stages with their ranks, their links and the bits. `remark` follows the cuts."""
     size = len(pipeline.machines)
-    lines = [
-        f"{name} is split over {size} ranks, cuts={list(pipeline.cuts)}. A miniature of it has the "
-        "same gradients whole and split."
-    ]
+    lines = [f"{name} is split over {size} ranks, cuts={list(pipeline.cuts)}{remark}"]
     for stage, machine in enumerate(pipeline.machines):
         layers = pipeline.layers(stage)
         held = f"layers {layers[0]} to {layers[-1]}" if len(layers) > 1 else f"layer {layers[0]}"
         held = "embedding, " * (stage == 0) + held + ", head and loss" * (stage == size - 1)
         free = f" of {format_size(machine.memory)} free" if machine.memory < 1e18 else ""
         lines.append(
-            f"  rank {size - 1 - stage} ({machine.name}, {format_compute(machine.flops)}): {held}; "
+            f"  rank {order[stage]} ({machine.name}, {format_compute(machine.flops)}): {held}; "
             f"{format_size(pipeline.parts[stage].held)}{free}"
         )
-    rate, latency = min(h.rate for h in pipeline.hops), max(h.latency for h in pipeline.hops)
-    link = f"the {'slowest ' * (size > 2)}link has {format_rate(rate)} and {format_time(latency)}"
-    if pipeline.bits is None:
-        lines.append(f"  Hidden states cross exactly; {link}.")
-    else:
-        gain = replace(pipeline, bits=None).step_time() / pipeline.step_time()
-        why = f", about {gain:.1f} times as fast as bits='exact'" if chosen_bits else ""
-        lines.append(f"  Hidden states and gradients cross in {pipeline.bits} bits{why}; {link}.")
+    lines.append(f"  {bits_text(pipeline, chosen_bits)}")
+    if order[-1]:
+        lines.append(
+            f"  In a loop of your own, only rank {order[-1]} has the training loss, and rank 0 "
+            "gets zeros. Rank 0 still saves the model."
+        )
     return "\n".join(lines)
+
+
+def bits_text(pipeline: Pipeline, chosen_bits: bool) -> str:
+    """A sentence about the precision at the cuts, and the links."""
+    rate, latency = min(h.rate for h in pipeline.hops), max(h.latency for h in pipeline.hops)
+    link = f"the {'slowest ' * (len(pipeline.hops) > 1)}link"
+    link += f" has {format_rate(rate)} and {format_time(latency)}"
+    if pipeline.bits is None:
+        return f"Hidden states cross exactly; {link}."
+    gain = replace(pipeline, bits=None).step_time() / pipeline.step_time()
+    why = f", about {gain:.1f} times as fast as bits='exact'" if chosen_bits else ""
+    return f"Hidden states and gradients cross in {pipeline.bits} bits{why}; {link}."
 
 
 def accumulation_advice(pipeline: Pipeline, batches: int) -> str:
@@ -62,14 +71,21 @@ def accumulation_advice(pipeline: Pipeline, batches: int) -> str:
 
 
 def step_text(
-    pipeline: Pipeline, batches: int, seconds: float, busy: Sequence[float], peaks: Sequence[int]
+    pipeline: Pipeline,
+    order: Sequence[int],
+    batches: int,
+    seconds: float,
+    busy: Sequence[float],
+    peaks: Sequence[int],
 ) -> str:
-    """How a step went, from each stage's seconds of computing and bytes at its peak."""
-    ranks = [
-        f"rank {rank} computed {min(1.0, work / seconds):.0%} of it"
-        + (f" and has needed {format_size(peak)}" if peak else "")
-        for rank, (work, peak) in enumerate(zip(busy[::-1], peaks[::-1], strict=True))
-    ]
+    """How a step went, from each stage's rank, seconds of computing and bytes at its peak."""
+    ranks = []
+    for stage in sorted(range(len(order)), key=order.__getitem__):
+        text = f"rank {order[stage]} computed {min(1.0, busy[stage] / seconds):.0%} of it"
+        if peaks[stage]:
+            planned = format_size(pipeline.memory(stage, batches))
+            text += f" and has needed {format_size(peaks[stage])} (planned: {planned})"
+        ranks.append(text)
     text = f"a step took {format_time(seconds)}; {'; '.join(ranks)}."
     machines = tuple(
         replace(machine, flops=machine.flops * batches * pipeline.compute_time(s) / busy[s])

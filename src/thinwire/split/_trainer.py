@@ -1,8 +1,8 @@
 """Transformers' Trainer on a split model, and so TRL's SFTTrainer.
 
 Each rank's Trainer believes that it trains alone, so it neither wraps the model in DDP nor divides
-the data. Rank 0 has the losses, and writes ordinary checkpoints of the whole model: they resume on
-any number of machines, with any cuts. The other ranks need no folder.
+the data. The head has the losses. Rank 0 writes ordinary checkpoints of the whole model: they
+resume on any number of machines, with any cuts. The other ranks need no folder.
 """
 
 from __future__ import annotations
@@ -18,18 +18,22 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 from transformers import TrainingArguments
 
 from thinwire._base.patching import patch, substitute
+from thinwire._base.torch_internals import tree_map_only
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _internals as internals
 from thinwire.integrations.transformers._checkpoints import STATE_FILE, checkpoints_in, is_whole
+from thinwire.split._arguments import use_one_card, watch_arguments
 from thinwire.split._channel import tensor_of
 from thinwire.split._gradients import catch_up
 from thinwire.split._leading import fetch_optimizer, follow, leading
+from thinwire.split._passes import passing
 from thinwire.split._saving import FACTS, load_model, load_optimizer, split_of
 from thinwire.split._split import Split
 from thinwire.split._stage import Sent
@@ -56,6 +60,7 @@ def patch_trainer() -> None:
         if state:  # TrainingArguments that were made before the model
             state.update(alone, distributed_type=DistributedType.NO)
     patch("accelerate.PartialState.__init__", _without_launcher)
+    watch_arguments(TrainingArguments)
     internals.wrap(None, "__init__", _init)
     internals.wrap_train(None, _check_adopted)
     patch("accelerate.Accelerator.clip_grad_norm_", _clip)
@@ -89,17 +94,15 @@ def _init(plain: Callable[..., None], trainer: Any, model: Any = None, args: Any
     for key in _REFUSED:
         if getattr(args, key, None):
             raise InputError(f"{key} in TrainingArguments doesn't work with a split model")
-    _place(args, split.channel.rank)
+    _place(args, split.channel.rank, split.cutting.device)
+    split.output_dir = Path(args.output_dir)
     plain(trainer, model, args, *rest, **kwargs)
     trainer._split_trainer = _SplitTrainer(trainer, split)
 
 
-def _place(args: Any, rank: int) -> None:
+def _place(args: Any, rank: int, card: torch.device) -> None:
     """Give the arguments this rank's card alone, and its rank, so that only rank 0 prints."""
-    if args.device.type != "cpu" and torch.accelerator.device_count() > 1:
-        index = int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count()
-        internals.set_only_device(args, torch.device(args.device.type, index))
-        torch.accelerator.set_device_index(index)
+    use_one_card(args, card.index or 0)
     if rank:
         state = args.distributed_state = copy.copy(args.distributed_state)
         state.__dict__ = vars(state) | {"process_index": rank, "local_process_index": rank}
@@ -116,10 +119,17 @@ class _SplitTrainer:
 
     def __init__(self, trainer: Any, split: Split):
         self._trainer, self._split, self._channel = trainer, split, split.channel
-        self._unanswered = 0
+        self._head, self._unanswered = split.stage.head, 0
         internals.wrap_train(trainer, self.train)
         internals.wrap_step(trainer, self.training_step)
-        public = ("compute_loss", "log", "evaluation_loop", "prediction_step", "save_model")
+        public = (
+            "compute_loss",
+            "log",
+            "evaluation_loop",
+            "prediction_step",
+            "predict",
+            "save_model",
+        )
         for name in (*public, *internals.SPLIT_METHODS):
             internals.wrap(trainer, name, getattr(self, name))
 
@@ -141,13 +151,14 @@ class _SplitTrainer:
         return out._replace(training_loss=out.metrics["train_loss"])
 
     def training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        stage, step = self._split.stage, self._trainer.state.global_step
+        split, stage, step = self._split, self._split.stage, self._trainer.state.global_step
+        split.max_steps = split.num_steps + self._trainer.state.max_steps - step
         if stage.position[0] != step:  # so a resumed run has the dropout of one that never stopped
             stage.position = step, 0
         return plain(*args, **kwargs)
 
     def compute_loss(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        with self._split.passing(), self._split.stage.one_call():
+        with passing(self._split), self._split.stage.one_call():
             try:
                 return plain(*args, **kwargs)
             except Sent as sent:
@@ -158,9 +169,10 @@ class _SplitTrainer:
     def log(
         self, plain: Callable[..., Any], logs: dict[str, Any], *args: Any, **kwargs: Any
     ) -> Any:
-        """Callbacks may decide by the logs, so all ranks get rank 0's."""
+        """Callbacks may decide by the logs, so all ranks get the head's."""
         catch_up()
-        logs.update(self._channel.of_rank_0("Trainer.log", _numbers(logs)))
+        logs.update(self._channel.of_rank(self._head, "Trainer.log", _numbers(logs)))
+        self._split.log({key: logs[key] for key in ("loss", "eval_loss") if key in logs})
         return plain(logs, *args, **kwargs)
 
     def make_loader(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -175,26 +187,38 @@ class _SplitTrainer:
         catch_up()
         out = plain(*args, **kwargs)
         self._await_answers(0)
-        return out._replace(
-            metrics=out.metrics | self._channel.of_rank_0("evaluation", _numbers(out.metrics))
-        )
+        metrics = self._channel.of_rank(self._head, "evaluation", _numbers(out.metrics))
+        return out._replace(metrics=out.metrics | metrics)
 
     def prediction_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._channel.rank == 0:
-            with self._split.stage.one_call():
+        stage = self._split.stage
+        if stage.is_last:
+            with stage.one_call(evaluating=True):
                 out = plain(*args, **kwargs)
             self._channel.post_all("evaluated")
             return out
-        with self._split.stage.one_call(), contextlib.suppress(Sent):
+        with stage.one_call(evaluating=True), contextlib.suppress(Sent):
             plain(*args, **kwargs)
         self._unanswered += 1
-        self._await_answers(self._channel.rank + _UNANSWERED)
+        self._await_answers(len(stage.order) - 1 - stage.index + _UNANSWERED)
         return None, None, None
 
     def _await_answers(self, left: int) -> None:
         while self._unanswered > left:
-            self._channel.wait(0, "evaluated")
+            self._channel.wait(self._head, "evaluated")
             self._unanswered -= 1
+
+    def predict(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Scripts score the predictions on every rank, as under DDP."""
+        out = plain(*args, **kwargs)
+        if self._channel.rank == self._head:
+            tensors = tree_map_only(np.ndarray, torch.tensor, (out.predictions, out.label_ids))
+            for rank in self._channel.others:
+                self._channel.send_all(rank, [tensors])
+            return out
+        [tensors] = self._channel.receive_all(self._head)
+        predictions, labels = tree_map_only(torch.Tensor, torch.Tensor.numpy, tensors)
+        return out._replace(predictions=predictions, label_ids=labels)
 
     # Saving.
 
@@ -239,7 +263,9 @@ class _SplitTrainer:
     def _local_copy(self, checkpoint: str) -> Iterator[str]:
         """A folder on this rank with rank 0's adapters and small files of a checkpoint."""
         if self._channel.rank:
-            with tempfile.TemporaryDirectory(prefix="thinwire-") as folder:
+            with tempfile.TemporaryDirectory(
+                prefix="thinwire-", ignore_cleanup_errors=True
+            ) as folder:
                 follow(self._split, "resuming", folder=Path(folder))
                 yield folder
             return
@@ -260,12 +286,12 @@ class _SplitTrainer:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             stored = json.loads(facts.read_bytes())["bits"]
         now = split.stage.bits or "exact"
-        if stored not in ("exact", 8, 4) or stored == now:
+        if stored not in ("exact", 8, 4):
             return
         keep = split.chosen_bits and stored != "exact"
         if keep:
             split.use_bits(int(stored))
-        if self._channel.rank == 0:
+        if self._channel.rank == 0 and stored != now:
             goes_on = "so this run does, too" if keep else f"and this run goes on with {now!r}"
             say(f"the checkpoint was trained with bits={stored!r}, {goes_on}.")
 
