@@ -25,6 +25,12 @@ from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
 from thinwire.serve.address import DEFAULT_PORT, Address, parse_host
 
+_SPLIT = typer.Option(
+    "--split",
+    help="Give each rank some layers of the script's language model, for a model that fits on no "
+    "machine. The script needs no edit. For settings, write --method split:cuts=[16]:bits=8.",
+)
+
 
 def run(
     context: typer.Context,
@@ -101,6 +107,7 @@ def run(
             "prediction beside the measurement.",
         ),
     ] = False,
+    split: Annotated[bool, _SPLIT] = False,
     quiet: Annotated[
         bool,
         typer.Option("--quiet", help="With a script, leave out thinwire's lines of progress."),
@@ -150,6 +157,8 @@ def run(
 
         thinwire run --hosts 2 trl sft --config sft.yaml
 
+        thinwire run --hosts 2 --split train.py book.txt
+
         torchrun --nproc-per-node 2 -m thinwire run --method auto train.py --epochs 5
 
         thinwire run office --processes 4 --method gtopk
@@ -168,6 +177,8 @@ def run(
     if cluster:
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
+    if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
+        raise _both(method)
     if hosts is not None:
         return _run_on_hosts(context, what or [])
     for name in _HOSTS_ONLY:
@@ -273,6 +284,8 @@ def _run_program(
 
     program = Program.of(words)
     has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
+    if context.params["split"]:
+        method, has_method = "split", True
     if not has_method and "RANK" not in os.environ:
         script = shlex.join(words[: len(words) - len(program.arguments)])
         raise InputError(
@@ -290,6 +303,13 @@ def _run_program(
     return run_with_method(program, method if has_method else None, **options)
 
 
+def _both(method: str) -> InputError:
+    return InputError(
+        f"--split and --method {method} exclude each other: a split model has no replicas for a "
+        "method to join. To give the split settings, write only --method split:cuts=[16]:bits=8"
+    )
+
+
 def _one_cluster(what: list[str]) -> str:
     if not what:
         raise click.UsageError(
@@ -305,7 +325,15 @@ def _one_cluster(what: list[str]) -> str:
     return what[0]
 
 
-_LAUNCH_OPTIONS = ("--method", "--ssh", "--print", "--elastic", "--min-hosts", "--max-restarts")
+_LAUNCH_OPTIONS = (
+    "--method",
+    "--split",
+    "--ssh",
+    "--print",
+    "--elastic",
+    "--min-hosts",
+    "--max-restarts",
+)
 
 
 def launch(
@@ -326,6 +354,7 @@ def launch(
             "edit. Default: the script runs as it is."
         ),
     ] = None,
+    split: Annotated[bool, _SPLIT] = False,
     ssh: Annotated[
         bool,
         typer.Option(
@@ -387,8 +416,10 @@ def launch(
     if given and not elastic:
         raise InputError("--min-hosts and --max-restarts have no effect without --elastic")
     found, restarts = load_hosts(hosts), Elastic(**given) if elastic else None
-    if method is not None:
-        words = with_method(words, method)
+    if split and method is not None:
+        raise _both(method)
+    if split or method is not None:
+        words = with_method(words, method or "split")
     if ssh:
         return run_over_ssh(found, words, elastic=restarts)
     for machine, line in zip(found.machines, launch_lines(found, words, restarts), strict=True):

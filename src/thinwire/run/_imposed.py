@@ -79,7 +79,11 @@ def add_trainer_callback() -> None:
 def _add_to_transformers(internals: Any) -> None:
     from thinwire.integrations.transformers._checkpoints import train_from_agreed
 
-    internals.wrap_train(None, train_from_agreed)  # a callback that comes now can't do that
+    def train(trainer: Any, plain: Any, checkpoint: Any) -> Any:
+        is_split = "_split_trainer" in vars(trainer)
+        return plain(checkpoint) if is_split else train_from_agreed(trainer, plain, checkpoint)
+
+    internals.wrap_train(None, train)  # a callback that comes now can't do that
     for name in ("train", "evaluate", "predict"):  # an early score needs the later ones' scale
         internals.wrap(None, name, functools.partial(_with_callback, "transformers"))
 
@@ -91,6 +95,8 @@ def _add_to_lightning(module: Any) -> None:
 
 def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Append the framework's `ThinwireCallback` if it is missing, and call the Trainer's method."""
+    if "_split_trainer" in vars(trainer):  # a split model has no replicas to join
+        return plain(trainer, *args, **kwargs)
     callbacks = getattr(trainer, "callback_handler", trainer).callbacks
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
     found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]

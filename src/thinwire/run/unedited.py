@@ -33,7 +33,7 @@ from thinwire.loop.interface import (
     open_hooks,
     running,
 )
-from thinwire.loop.launch import current_launch, set_launch
+from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._imposed import impose
 from thinwire.run._report import RunReport
@@ -41,7 +41,17 @@ from thinwire.run.children import Handover, keep_launchers_here, keep_script_her
 from thinwire.run.failure import tell_launcher
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
-from thinwire.wire.rendezvous import place_from_environment
+from thinwire.split.unedited import (
+    check_settings,
+    end_splits,
+    impose_split,
+    save_splits,
+    suggest_split,
+)
+from thinwire.wire.rendezvous import local_rank, place_from_environment
+
+SPLIT = "split"
+"""In place of a method's name, as `--split` gives it."""
 
 _TRIAL_STEPS = 10
 """Optimizer steps that a script may take before the method has begun, as for a warm-up."""
@@ -67,7 +77,10 @@ class Request(msgspec.Struct, kw_only=True):
 def check_method(method: str) -> MethodSpec:
     """Read `--method`; raises an InputError for an unknown name or setting."""
     spec = MethodSpec.parse(method)
-    choose_method(spec.name, spec.settings)
+    if spec.name == SPLIT:
+        check_settings(spec.settings)
+    else:
+        choose_method(spec.name, spec.settings)
     return spec
 
 
@@ -90,7 +103,8 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
     program.check()
     if place_from_environment() is None:
         script = f"-m {program.target}" if program.is_module else program.target
-        script = f"--method {method} {script}" if method else script
+        flag = "--split" if method == SPLIT else f"--method {method}"
+        script = f"{flag} {script}" if method else script
         raise InputError(
             f"a method needs several processes. On several PCs: thinwire run --hosts 2 {script}. "
             f"On this machine: torchrun --nproc-per-node 2 -m thinwire run {script}"
@@ -107,9 +121,13 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
             if end.code:
                 raise
         finish()
+        end_splits()
         watch.check_end()
     except BaseException as error:
+        suggest_split(error)
+        save_splits(error)
         tell_launcher(error)
+        end_splits(error)
         close_hooks(error)
         end_loops(list(running), error)
         if isinstance(error, ThinwireError) or not isinstance(error, Exception):
@@ -158,11 +176,16 @@ class _Watch:
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
-        place_frameworks()
-        impose(self._spec, self.on_start)
+        is_split = self._spec.name == SPLIT
+        if is_split:
+            impose_split(self._spec.settings)
+            set_launch(Launch(on_start=self.on_start))
+        else:
+            place_frameworks()
+            impose(self._spec, self.on_start)
         launch = dataclasses.replace(
             current_launch(),
-            method=request.method and self._spec.name,
+            method=None if is_split else request.method and self._spec.name,
             default="auto",
             record=report.folder,
             quiet=request.quiet,
@@ -172,7 +195,7 @@ class _Watch:
 
     def on_start(self, model: nn.Module) -> None:
         """See `Launch`."""
-        leads_host = int(os.environ.get("LOCAL_RANK", rank())) == 0
+        leads_host = local_rank(rank()) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
@@ -181,7 +204,7 @@ class _Watch:
         self._handover.withdraw()
 
     def _label(self, model: nn.Module) -> str:
-        if self._request.method is not None:
+        if self._request.method is not None and self._spec.name != SPLIT:
             return self._spec.label
         trainings = [*running, *open_hooks]
         if trainings:
@@ -201,6 +224,11 @@ class _Watch:
             self._refuse(f"has taken {_TRIAL_STEPS} optimizer steps")
 
     def _refuse(self, when: str) -> NoReturn:
+        if self._spec.name == SPLIT:
+            raise InputError(
+                f"{self._program.name} {when} without loading a model that --split can split. That "
+                "must be a causal language model, loaded by from_pretrained of transformers"
+            )
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
             "act. --method needs a training by Transformers' Trainer, Lightning, Accelerate, "

@@ -44,6 +44,21 @@ class Place:
     job: str = ""
 
 
+_RANKS, _HIDDEN = ("RANK", "WORLD_SIZE", "LOCAL_RANK"), "THINWIRE_HIDDEN_"
+
+
+def hide_place() -> None:
+    """Make this process and its children seem alone to all but `place_from_environment`."""
+    for name in _RANKS:
+        if name in os.environ:
+            os.environ[_HIDDEN + name] = os.environ.pop(name)
+
+
+def local_rank(default: int) -> int:
+    """This process's number among those on its host, also after `hide_place`."""
+    return int(os.environ.get("LOCAL_RANK", os.environ.get(f"{_HIDDEN}LOCAL_RANK", default)))
+
+
 def place_from_environment() -> Place | None:
     """The place of this process, or None when nothing has started it as part of a group.
 
@@ -51,7 +66,8 @@ def place_from_environment() -> Place | None:
         RendezvousError: it is part of one, but the variables contradict each other, or don't say
             where its processes can meet.
     """
-    env = os.environ
+    hidden = {name: os.environ[_HIDDEN + name] for name in _RANKS if _HIDDEN + name in os.environ}
+    env = os.environ | hidden
     if "WORLD_SIZE" not in env and "RANK" not in env:
         return _place_of_task(env)
     rank, size = _whole(env, "RANK"), _whole(env, "WORLD_SIZE")

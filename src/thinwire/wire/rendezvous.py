@@ -36,10 +36,19 @@ from thinwire.wire._address import (
 from thinwire.wire._connections import Contact, connect_all
 from thinwire.wire._generation import Generation, Notes, own_card
 from thinwire.wire._late_join import LateJoin
-from thinwire.wire._place import Place, is_invited, place_from_environment
+from thinwire.wire._place import Place, hide_place, is_invited, local_rank, place_from_environment
 from thinwire.wire.store import open_store, reachable_master
 
-__all__ = ["Meeting", "Place", "meet", "open_store", "place_from_environment", "reachable_master"]
+__all__ = [
+    "Meeting",
+    "Place",
+    "hide_place",
+    "local_rank",
+    "meet",
+    "open_store",
+    "place_from_environment",
+    "reachable_master",
+]
 
 T = TypeVar("T")
 
