@@ -131,6 +131,15 @@ def test_an_input_that_is_changed_in_place_after_a_frozen_layer(coded):
     assert compared(coded, plain, call, "master")[0] == {}
 
 
+def test_a_parameter_that_is_frozen_between_the_passes(coded):
+    def loss_of(model):
+        loss = model()
+        model.layers[1].requires_grad_(False)
+        return loss
+
+    assert compared(coded, Residual(), loss_of, "master")[0] == {}
+
+
 def test_a_parameters_hooks_see_its_whole_gradient_once(coded):
     def clip(model):
         for param in model.parameters():

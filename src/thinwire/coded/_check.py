@@ -13,7 +13,7 @@ import math
 import random
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn
@@ -44,8 +44,8 @@ def do_nothing(*_: object) -> None:
 class FirstBatchCheck:
     """A hook of the model. It removes itself after the first call with gradients that passes."""
 
-    def __init__(self, model: nn.Module, master: Master, layers: Mapping[str, AbstractCodedLayer]):
-        self._master, self._layers = master, layers
+    def __init__(self, model: nn.Module, master: Master, layers: Iterable[AbstractCodedLayer]):
+        self._master, self._layers = master, list(layers)
         self._handle = model.register_forward_pre_hook(self, prepend=True, with_kwargs=True)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -55,7 +55,7 @@ class FirstBatchCheck:
     def __call__(self, model: nn.Module, args: Any, kwargs: Any) -> None:
         if not torch.is_grad_enabled():
             return
-        layers = {name: x for name, x in model.named_modules() if self._layers.get(name) is x}
+        layers = {name: x for name, x in model.named_modules() if x in self._layers}
         inputs = tree_map_only(torch.Tensor, _as_leaf, (args, kwargs))
         try:
             plain = copy.deepcopy((model, inputs))

@@ -35,7 +35,7 @@ def _leaves(roots: Iterable[torch.Tensor]) -> list[torch.Tensor]:
         if (node := pending.pop()) is not None and node not in nodes:
             nodes[node] = getattr(node, "variable", None)
             pending += [earlier for earlier, _ in node.next_functions]
-    return [leaf for leaf in nodes.values() if leaf is not None]
+    return [leaf for leaf in nodes.values() if leaf is not None and leaf.requires_grad]
 
 
 def _unshared(leaf: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor | None:

@@ -73,7 +73,7 @@ def code_layers(
     with torch.random.fork_rng(devices=[]):
         made = {name: _coded(each, master, update, k=k, **options) for name, each in found.items()}
     if check:
-        FirstBatchCheck(model, master, made)
+        FirstBatchCheck(model, master, made.values())
     return _replace(model, made)
 
 
