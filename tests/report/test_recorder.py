@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 
+from thinwire._base.system.kind import WINDOWS
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report import End, Note, Recorder, read_record
 from thinwire.report.recorder import TrainingRecorder, part_name
@@ -124,6 +125,7 @@ def test_a_training_goes_on_without_its_record_and_the_record_says_what_it_lacks
     assert capsys.readouterr().err.count("The training goes on") == 1
 
 
+@pytest.mark.skipif(WINDOWS, reason="an open file can't be deleted")
 def test_a_record_that_was_deleted_is_told_at_the_end(tmp_path, make_header, make_run, capsys):
     recorder = Recorder(tmp_path)
     _begin(recorder, make_header, make_run)

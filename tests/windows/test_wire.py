@@ -25,7 +25,7 @@ with connect() as comm:
     large = torch.arange(4_000_000)
     comm.post((rank + 1) % 3, Packet((large + rank, large[:5].float())), "large")
     assert comm.wait((rank - 1) % 3, "large").packet.buffers[0].equal(large + (rank - 1) % 3)
-    print("wire", len(CHECKS))
+    print("checks", len(CHECKS))
     if rank:
         try:
             comm.wait(0, "never")
@@ -76,7 +76,7 @@ def test_both_suites_pass_between_the_systems_and_a_death_is_noticed(start, tmp_
         for rank, system in enumerate(["Linux", "Windows", "Linux"])
     ]
     for rank in ranks:
-        print(rank.wait_for(r"backend thinwire \d+")[0], rank.wait_for(r"wire \d+\n")[0])
+        print(rank.wait_for(r"backend thinwire \d+")[0], rank.wait_for(r"checks \d+")[0])
     ranks[0].kill()
     for rank in ranks[1:]:
         assert "noticed: rank 0" in rank.finish()
@@ -91,7 +91,8 @@ def test_a_checkpoint_goes_to_windows_and_back(start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(TRAIN)
     train_on_linux("moved", 3)
-    output = start("Windows", "-m", "thinwire", "run", "..\\train.py", "..\\moved", 8, 1).finish()
+    run = ["-m", "thinwire", "run", "--method", "ssgd"]
+    output = start("Windows", *run, "..\\train.py", "..\\moved", 8, 1).finish()
     assert [line for line in output.splitlines() if line.startswith("step ")] == [
         f"step {step}" for step in range(4, 9)
     ]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -13,6 +12,7 @@ import typer
 from click.core import ParameterSource
 from typer.core import TyperCommand
 
+from thinwire._base.system.shell import command_line
 from thinwire.cli._arguments import refuse_others
 from thinwire.cli.everyday import (
     ConfigOption,
@@ -287,7 +287,7 @@ def _run_program(
     if context.params["split"]:
         method, has_method = "split", True
     if not has_method and "RANK" not in os.environ:
-        script = shlex.join(words[: len(words) - len(program.arguments)])
+        script = command_line(words[: len(words) - len(program.arguments)])
         raise InputError(
             f"{program.target} is a script: thinwire run --hosts 2 {script} trains it on two PCs, "
             f"and thinwire simulate office {script} on a virtual cluster. To give it a method, put "

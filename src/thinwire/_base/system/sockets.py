@@ -117,9 +117,9 @@ def send_some(sock: socket.socket, pieces: Sequence[bytes | memoryview]) -> int:
 
 def receive_interruptibly(sock: socket.socket, size: int) -> bytes:
     """`recv` of a socket with a timeout, which Ctrl-C ends on Windows too. Blocks."""
-    if not kind.WINDOWS:
+    if not kind.WINDOWS or not (timeout := sock.gettimeout()):
         return sock.recv(size)
-    until = time.monotonic() + (timeout := sock.gettimeout() or 0.0)
+    until = time.monotonic() + timeout
     try:
         while (left := until - time.monotonic()) > 0:
             sock.settimeout(interruptible(left))
