@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import io
 import math
-import shutil
 import socket
 
 import pytest
@@ -176,7 +175,6 @@ def test_names_stay_text_in_log_terminal_and_page(lab):
     assert "loss over time" in html
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
 def test_tls_accepts_only_its_own_certificate_and_no_downgrade(lab):
     server_file, worker_file = new_keys(lab.folder / "keys")
     assert server_file.stat().st_mode & 0o077 == 0

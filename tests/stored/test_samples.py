@@ -151,7 +151,6 @@ def test_key_files_are_read(runs):
     assert worker.sign("a", "b") == server.sign("a", "b") == signature
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
 def test_new_key_files_have_the_same_sections(runs, tmp_path):
     for file in new_keys(tmp_path):
         texts = samples.without_secrets(file), (runs / file.name).read_text()

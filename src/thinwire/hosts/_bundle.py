@@ -143,11 +143,11 @@ class _Collector:
 
     def _program(self, command: Sequence[str]) -> list[str]:
         """Read the program's imports. Returns the words that start it on a joiner."""
-        if command[0] == "-m":
-            if not self._imports.read_module(command[1], self._roots):
-                self._imports.modules[command[1].partition(".")[0]] = True
+        if (program := Program.of(command)).is_module:
+            if not self._imports.read_module(program.target, self._roots):
+                self._imports.modules[program.target.partition(".")[0]] = True
             return list(command[:2])
-        if tool := Program.of(command).tool:
+        if tool := program.tool:
             self._imports.modules[tool.module.partition(".")[0]] = True
             return [tool.name]
         script = self._selection.absolute(command[0])

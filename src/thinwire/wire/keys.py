@@ -112,7 +112,7 @@ def keys_from_environment() -> Keys | None:
         if len(token := os.environ[TOKEN].strip()) < _SHORTEST_TOKEN:
             raise InputError(
                 f"{TOKEN} has {len(token)} characters and needs {_SHORTEST_TOKEN} or more; "
-                "openssl rand -hex 16 makes a token"
+                "thinwire serve --new-keys FOLDER makes one, in the first line of each file"
             )
         return Keys(token)
     if TOKEN_FILE not in os.environ:
