@@ -123,9 +123,17 @@ def test_16_bits_halve_the_frozen_weights():
     assert peak_memory(job).weights == 2 * 8_030_261_248 + 4 * 41_943_040
 
 
+def test_an_evaluation_inside_a_round_holds_the_mean_in_the_place_of_the_activations():
+    job = make_workload(params=10**8, step_time=20.0, optimizer="sgd")
+    local, exact = peak_memory(job, "narrow localsgd"), peak_memory(job, "ssgd")
+    assert (local.evaluation, exact.evaluation) == (4e8, 0)
+    assert local.device - exact.device == 4e8 - exact.activations > 0
+    assert "holds the ranks' mean too, and takes 400 MB" in str(local)
+
+
 def test_the_buckets_of_a_trainer_are_counted_and_named_where_they_do_not_fit():
     job = make_workload(params=10**8, step_time=20.0)  # 2 GB in a loop of one's own
-    assert (peak_memory(job).buckets, peak_memory(job, "localsgd").buckets) == (0, 4e8)
+    assert [peak_memory(job, m).buckets for m in ("alone", "localsgd", "ssgd")] == [0, 0, 4e8]
     for memory, tight in ("2.2 GB", True), ("8 GB", False):
         text = str(tw.plan(gpus(*[f'gpu = "t4", memory = "{memory}"'] * 2), params=10**8,
                            step_time=20.0))  # fmt: skip

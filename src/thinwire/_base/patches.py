@@ -65,6 +65,17 @@ COLLECTIVES = (
 )
 """The functions of torch.distributed in which all ranks of a group take part."""
 
+WRITERS = {
+    "torch": "save",
+    "safetensors.torch": "save save_file",
+    "safetensors.numpy": "save save_file",
+    "numpy": "save savetxt savez savez_compressed",
+    "pickle": "dump",
+    "joblib": "dump",
+    "json": "dump",
+}
+"""By module, the functions with which scripts write tensors to files."""
+
 _DISTRIBUTED = (
     f"{COLLECTIVES} all_gather_coalesced all_reduce_coalesced batch_isend_irecv irecv isend recv "
     "recv_object_list send send_object_list init_process_group destroy_process_group "
@@ -98,12 +109,15 @@ register(
         "warn",
     ),
     Row("torch.optim.lr_scheduler.LRScheduler", "step", "to follow steps by speed"),
-    Row("torch", "save", "to check which model a file holds"),
-    Row("safetensors.torch", "save save_file", "to check which model a file holds"),
     Row("schedulefree.Optimizer", "train eval", "to average the weights that it evaluates"),
 )
 register(
+    "With local steps, from the training's start until the model is trained again",
+    *(Row(module, names, "to check which model a file holds") for module, names in WRITERS.items()),
+)
+register(
     "While a method trains inside DDP",
+    Row(_DDP, "reducer logger", "to free the buckets until DDP exchanges gradients again"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(
         "torch.distributed",

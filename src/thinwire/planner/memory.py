@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from thinwire._base.system.shell import quote
 from thinwire.cluster import Node
 from thinwire.errors import InputError
+from thinwire.methods import METHODS, load_method
 from thinwire.planner.options import HOST_BYTES
 from thinwire.planner.workload import OPTIMIZERS, Workload, find_model
 from thinwire.units import format_count, format_size
@@ -22,6 +23,9 @@ _ON_DEVICE = {
     "lags": 12,
 }
 """A method's own state in bytes per trained parameter. Others, except `HOST_BYTES`, keep 4."""
+
+_ON_BUCKETS = ("ddp", "ssgd", "topk", "gtopk")
+"""Under all other methods, DDP's buckets are freed."""
 
 _TEMPORARY = {"topk": 7, "gtopk": 7, "oktopk": 7, "dgc": 7, "demo": 4, "qsgd": 16}
 """What it takes beside that while it compresses. Top-k takes 5, and 9 where magnitudes are tied."""
@@ -39,7 +43,10 @@ class Memory:
         method: its own state on the device.
         host: its own state in main memory.
         buckets: what DistributedDataParallel adds on the device, and so every Trainer of several
-            ranks. A loop with `distribute` has none, so `device` leaves them out.
+            ranks, with a method that works on its buckets. A loop with `distribute` has none, so
+            `device` leaves them out.
+        evaluation: the ranks' mean, with the activations of a forward pass. An evaluation or a
+            checkpoint inside a round of local steps holds them in the place of `activations`.
     """
 
     weights: float
@@ -49,11 +56,13 @@ class Memory:
     method: float
     host: float
     buckets: float = 0.0
+    evaluation: float = 0.0
 
     @property
     def device(self) -> float:
         """All that is on one device."""
-        return self.weights + self.gradients + self.optimizer + self.activations + self.method
+        state = self.weights + self.gradients + self.optimizer + self.method
+        return state + max(self.activations, self.evaluation)
 
     def on(self, node: Node) -> float:
         """All that counts against the node's `memory`."""
@@ -70,8 +79,14 @@ class Memory:
 
     def __str__(self) -> str:
         names = {"method": "method state", "host": "method state in main memory"}
-        parts = [(names.get(k, k), v) for k, v in vars(self).items() if v and k != "buckets"]
+        apart = ("buckets", "evaluation")
+        parts = [(names.get(k, k), v) for k, v in vars(self).items() if v and k not in apart]
         text = ", ".join(f"{name} {format_size(size)}" for name, size in parts)
+        if self.evaluation:
+            text += (
+                f". An evaluation inside a round holds the ranks' mean too, and takes "
+                f"{format_size(self.evaluation)} in the place of the activations"
+            )
         if self.buckets:
             text += (
                 f". Under a Trainer or DDP, buckets add {format_size(self.buckets)}, which makes "
@@ -93,6 +108,8 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
     # On GPUs, torch's Adam takes the square roots of all tensors at once.
     update = trained if job.optimizer in ("adam", "adamw") else 0
     largest = storage.value_bytes * max(t.numel for t in table.tensors) if job.table else 0
+    name = method.removeprefix("narrow ")
+    local = name in METHODS and not load_method(name).traits.lockstep
     return Memory(
         weights=trained + frozen,
         gradients=trained,
@@ -100,7 +117,8 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
         activations=max(passes, update, largest, job.num_params * _TEMPORARY.get(method, 0)),
         method=job.num_params * (0 if method in HOST_BYTES else _ON_DEVICE.get(method, 4)),
         host=job.num_params * HOST_BYTES.get(method, 0),
-        buckets=0 if method == "alone" else trained,
+        buckets=trained if method in _ON_BUCKETS else 0,
+        evaluation=trained + samples * storage.loss_bytes if local else 0,
     )
 
 

@@ -15,6 +15,7 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import as_one_model
 from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
 from thinwire.loop.public import begin_loops, end_loops
@@ -97,6 +98,7 @@ class LoopHook(AbstractHook):
         """Keep DDP from exchanging until the hook is closed."""
         for ddp in (ddp for ddp in self.wrappers if ddp not in self._muted):
             self._muted.append(ddp)
+            free_buckets(ddp)
             self.lasting.enter_context(mute(ddp, self._on_forward))
 
     def end_stage(self) -> None:
