@@ -181,7 +181,7 @@ class AbstractHook(ABC):
             self._warn(
                 f"the checkpoint lacks the per-rank state of some of these {self.comm.size} ranks, "
                 "so all resume from the loaded weights and optimizer and the method's shared "
-                "state. To resume exactly, save on every rank and keep the world size"
+                "state. An exact resume needs a checkpoint from every rank, and as many ranks"
             )
 
     def _objections(self, part: Part | None) -> Iterator[str]:

@@ -21,10 +21,11 @@ from torch.optim import Optimizer
 
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
-from thinwire._base.torch_internals import tree_map_only
+from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
+from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._model_hooks import members
+from thinwire.loop.core._model_hooks import add_forward_pre_hook, members
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import share
@@ -35,6 +36,12 @@ from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
 
 KEY = "thinwire"
+
+_HELD = "thinwire: rank 0 holds "
+"""Travels with a digest in the place of a tensor."""
+
+_gathered: weakref.WeakKeyDictionary[AbstractHook, list[Part]] = weakref.WeakKeyDictionary()
+"""On rank 0, the other ranks' states of the last checkpoint, until the training goes on."""
 
 _loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 """By Accelerator, the folder of a checkpoint that no hook has read yet."""
@@ -66,20 +73,55 @@ def gather_parts(hook: AbstractHook) -> dict[int, Part]:
 
     They go from main memory to main memory over thinwire's own wire, which is opened once more for
     a save after the training's end. NCCL would hold all of them on rank 0's GPU.
+
+    A tensor that rank 0 has is not sent: the weights at the end of a round, and everything in a
+    second checkpoint of the same step, as Lightning writes it with `save_last`.
     """
     own = hook.part()
     if own is None:
         return {}
-    rank, sent = hook.comm.rank, None
-    if rank:
+    rank, simulated = hook.comm.rank, hook.comm.simulated
+    leaves = () if rank else tree_leaves([own, _gathered.get(hook)])
+    held = {fingerprint(x): x for x in leaves if _worth_comparing(x)}
+
+    def unless_held(x: torch.Tensor) -> torch.Tensor | str:
+        digest = fingerprint(x) if _worth_comparing(x) else ""
+        return _HELD + digest if digest in digests else x.cpu()
+
+    def filled_in(text: str) -> torch.Tensor | str:
+        # A copy, because tensors that share memory in the file would share it after a resume.
+        x = held.get(text.removeprefix(_HELD)) if text.startswith(_HELD) else None
+        return text if x is None else x.detach().to("cpu", copy=True)
+
+    with contextlib.ExitStack() as undo:
+        comm = undo.enter_context(hook.reconnect()) if hook.closed and not simulated else hook.comm
+        digests = set((share([*held]) if simulated else Control(comm).share([*held], "held"))[0])
         lean = [state | {"alike": {}} for state in own["state"]]
-        sent = own | {"state": tree_map_only(torch.Tensor, torch.Tensor.cpu, lean)}
-    if hook.comm.simulated:
-        parts = share(sent)
-    else:
-        with hook.reconnect() if hook.closed else contextlib.nullcontext(hook.comm) as comm:
-            parts = _gather(comm, sent)
-    return {} if rank else dict(enumerate([own, *parts[1:]]))
+        sent = own | {"state": tree_map_only(torch.Tensor, unless_held, lean)} if rank else None
+        parts = share(sent) if simulated else _gather(comm, sent)
+    if rank:
+        return {}
+    others = tree_map_only(str, filled_in, parts[1:])
+    _keep_until_next_step(hook, others)
+    return dict(enumerate([own, *others]))
+
+
+def _worth_comparing(x: Any) -> bool:
+    dense = type(x) is torch.Tensor and x.layout is torch.strided
+    return dense and x.nbytes > 256
+
+
+def _keep_until_next_step(hook: AbstractHook, parts: list[Part]) -> None:
+    def on_forward(model: nn.Module, args: Any) -> None:
+        if torch.is_grad_enabled():
+            forget.close()
+
+    forget = contextlib.ExitStack()
+    if hook not in _gathered and not hook.closed:
+        forget.callback(_gathered.pop, hook, None)
+        forget.callback(add_forward_pre_hook(hook.model, on_forward))
+        hook.undo.callback(forget.close)
+    _gathered[hook] = parts
 
 
 def _gather(comm: Comm, sent: Part | None) -> list[Any]:
