@@ -15,6 +15,7 @@ from torch import nn
 import thinwire as tw
 from thinwire._base.flat import for_mean
 from thinwire.loop.core._running import running_loop
+from thinwire.loop.shared import _mean
 from thinwire.loop.shared._sharing import LocalModelWarning
 from thinwire.testing.processes import run_processes
 
@@ -82,6 +83,7 @@ def loaded(method, ranks):
 
 
 def written(folder):
+    _mean._OWN_LOOP_PATIENCE = 60.0  # all ranks come, however busy the machine is
     model, optimizer = pair()
     with (
         warnings.catch_warnings(record=True) as said,
@@ -162,12 +164,11 @@ def test_weights_that_are_loaded_after_distribute_reach_the_server(found):
     assert [each["loaded on all"] for each in found] == [[([1.0] * 4, [])] * 3] * 3
 
 
-def test_each_file_with_a_ranks_own_weights_is_named(found):
+def test_a_file_holds_the_shared_model_or_is_named(found):
     for rank, each in enumerate(found):
-        files = ["step2 at step 2,", "step3 at step 3,", "part at step 5,", "best, and"]
-        for file, text in zip(files, each["written"][0], strict=True):
-            assert file in text
-            assert f"rank {rank} writes" in text
+        (text,) = each["written"][0]
+        assert f"rank {rank} writes" in text
+        assert "best, and" in text
     told = found[0]["written"][1]
     assert [f"checkpoint of step {number} " in told for number in (2, 3, 4)] == [True, True, False]
 

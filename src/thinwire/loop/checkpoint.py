@@ -16,7 +16,7 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop.core._catching_up import catch_up
+from thinwire.loop.core._catching_up import before_waiting, catch_up
 from thinwire.loop.core._extras import Randomness, has_state, inner, restore, state_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loop
@@ -34,6 +34,7 @@ from thinwire.loop.public import finish
 from thinwire.loop.record._stats import own_grads
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._model import holds_shared_model
+from thinwire.loop.shared._own_loop import keep_own_weights, restore_own_weights
 from thinwire.loop.shared._sharing import when_to_save
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.frozen import listed, unwrapped
@@ -145,7 +146,8 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
         torch.save({k: v.state_dict() for k, v in parts.items()}, f"rank{tw.rank()}.pt")
 
     It holds the error feedback, the step count and the method's generators. Each rank must save
-    its own, after an `optimizer.step()`.
+    its own, after an `optimizer.step()`. A file that holds it keeps this rank's own weights, also
+    inside a round of local steps.
 
     Args:
         optimizer: selects one, where several optimizers are distributed.
@@ -166,6 +168,8 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
             "forward pass, and before tw.finish()"
         )
     state = vars(copy.deepcopy(loop.runner.method_state()))
+    if own := keep_own_weights(loop):
+        state["own_weights"] = own
     return {**_identity(loop), **state, "layers": _trained_layers(loop)}
 
 
@@ -203,6 +207,8 @@ def load_state_dict(
         loop.compare_steps(steps)
     _match_layers(loop, state.get("layers"))
     mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
+    if own := state.get("own_weights"):
+        restore_own_weights(loop, own)
     loop.restart(steps, state["state"], state["rng"], state["shared_rng"])
 
 
@@ -270,6 +276,8 @@ class _Training:
         loaders = {k: v for k, v in values.items() if isinstance(v, ShardedLoader)}
         reports = [each.report() for each in loaders.values()]
         places = {k: [v.epoch, v.state_dict()["done"]] for k, v in loaders.items()}
+        for call in before_waiting if every else ():
+            call()
         told = self._savers.share([self._ranks.rank, reports, places, max(steps)])
         # Asynchronous ranks may have skipped different steps, and need one name for the folder.
         going, reports, places, steps = zip(*told, strict=True)

@@ -93,6 +93,9 @@ class _Member:
         return max(self.loop.passes // self._passes_per_step - self._steps, 0)
 
 
+before_waiting: list[Callable[[], None]] = []
+"""Called when the script is about to wait for all ranks."""
+
 _members: list[_Member] = []
 _undo_patch: list[Callable[[], None]] = []
 
@@ -137,6 +140,8 @@ def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> 
 
 def catch_up() -> None:
     """Bring all ranks to the same number of steps. All ranks call. Blocks."""
+    for call in before_waiting:
+        call()
     if not _members:
         return
     first = _members[0]

@@ -135,6 +135,7 @@ class Loop:
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
+        before_finish: called before the method is run to its end.
         after_last_step: called when the method has ended and the ranks are still connected.
         stops: called in reverse order when the loop closes, also after an error.
     """
@@ -166,6 +167,7 @@ class Loop:
 
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
+        self.before_finish: Callable[[], None] = lambda: None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
         self.stops: list[Callable[[], object]] = []
 
@@ -599,6 +601,7 @@ class Loop:
         try:
             if self.runner.error is not None:
                 raise self.runner.error
+            self.before_finish()
             self._run_to_end()
             self.cautions.length(self.steps)
             self.after_last_step(self)

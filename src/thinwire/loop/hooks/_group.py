@@ -27,6 +27,7 @@ from thinwire.loop.shared._equalize import (
     send_missing,
     tensors_in,
 )
+from thinwire.loop.shared._files import note_shared
 from thinwire.units import format_size
 
 
@@ -81,6 +82,7 @@ def end_with_one_model(model: nn.Module) -> None:
         )
     with torch.inference_mode(False):
         send_missing(_channel(), missing)
+    note_shared(list(params.values()))
 
 
 def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[str]) -> None:

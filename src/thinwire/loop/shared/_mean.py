@@ -15,6 +15,7 @@ from __future__ import annotations
 import functools
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -33,6 +34,9 @@ _PATIENCE = 30.0
 """Seconds, beside three steps' time, for which a rank's script may do nothing that thinwire sees
 before the rank is given up. It may be waiting for the very file that is to be written."""
 
+_OWN_LOOP_PATIENCE = 2.0
+"""The same for an own loop, which has no framework's long pauses between its steps."""
+
 
 class Moment(NamedTuple):
     """Between which steps weights are taken, and whether the optimizer is in its eval mode."""
@@ -43,10 +47,17 @@ class Moment(NamedTuple):
 
 @dataclass
 class Weights:
-    """What may differ between the ranks' models, by name."""
+    """What may differ between the ranks' models.
+
+    Attributes:
+        params: the parameters to average, by name.
+        buffers: the tensors to take from rank 0, by name.
+        edited: the share of the trained weights that the script has changed since the last step.
+    """
 
     params: dict[str, torch.Tensor]
     buffers: dict[str, torch.Tensor]
+    edited: float = 0.0
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -64,7 +75,7 @@ class Weights:
             {name: x.detach().to("cpu", copy=True) for name, x in group.items()}
             for group in (self.params, self.buffers)
         )
-        return Weights(params, buffers)
+        return Weights(params, buffers, self.edited)
 
 
 @dataclass
@@ -82,6 +93,12 @@ class Mean:
     sources: list[str]
     params: dict[str, torch.Tensor] = field(default_factory=dict)
     unlike: list[str] = field(default_factory=list)
+
+
+def edited_unlike(edited: Sequence[float]) -> bool:
+    """Whether only some ranks have put other weights into the model, such as a moving average,
+    given each rank's `Weights.edited`. A mean of those and the trained ones would be neither."""
+    return max(edited) - min(edited) > 0.25  # clamping changes about as many on every rank
 
 
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
@@ -118,13 +135,14 @@ class AveragingService:
 
     Args:
         comm: this rank's endpoint; size 2 or more.
+        own_loop: whether the script trains by `distribute`.
 
     Attributes:
         last: the newest mean, however it was found.
         collectives: how many collectives the script has entered.
     """
 
-    def __init__(self, comm: Comm):
+    def __init__(self, comm: Comm, own_loop: bool):
         self.last: Mean | None = None
         self.collectives = 0
         self._comm = comm
@@ -134,7 +152,8 @@ class AveragingService:
         self._answer: Mean | str | None = None
         self._passed = -1
         self._ended = False
-        self._seen, self._step_time = time.monotonic(), 0.0
+        self._patience = _OWN_LOOP_PATIENCE if own_loop else _PATIENCE
+        self._seen, self._step_times = time.monotonic(), (0.0, math.inf)
         self._inner: Comm | None = None
         self._task = comm.start(self._listen, "meetings")
 
@@ -154,10 +173,10 @@ class AveragingService:
         """The weights after so many steps are about to change. No rank is two rounds behind."""
         if self._passed != steps:
             now = time.monotonic()
-            self._passed, self._seen, self._step_time = steps, now, now - self._seen
-            kept = self._published.items()
-            self._published = {at: x for at, x in kept if 0 <= steps - at.steps <= 2 * period}
-            self.last = None
+            self._step_times = self._step_times[1], now - self._seen
+            self._passed, self._seen, self.last = steps, now, None
+            if kept := self._published.items():
+                self._published = {at: x for at, x in kept if 0 <= steps - at.steps <= 2 * period}
 
     def end(self) -> None:
         """This rank publishes nothing further."""
@@ -223,9 +242,13 @@ class AveragingService:
                 if own
                 else self._why_unavailable(moment, entered, began) or "has gone on training"
             )
-            reasons = Control(comm).share(reason, "offered")
+            reports = Control(comm).share([reason, own and own.edited], "offered")
+            reasons, edited = zip(*reports, strict=True)
             if own is None or any(reasons):
                 return next(f"rank {rank} {why}" for rank, why in enumerate(reasons) if why)
+            if edited_unlike(edited):
+                rank = edited.index(max(edited))
+                return f"rank {rank} has put other weights into its model, and not all ranks have"
             mean = find_mean(Control(comm), own, self.last)
             if self._passed < moment.steps:
                 self.last = mean
@@ -243,6 +266,7 @@ class AveragingService:
             return "evaluates or saves at another step"
         if self.collectives > entered:
             return "waits in a collective of torch.distributed"
-        if time.monotonic() - max(began, self._seen) > _PATIENCE + 3 * self._step_time:
+        # The shorter of two steps, because one may have included the start or an evaluation.
+        if time.monotonic() - max(began, self._seen) > self._patience + 3 * min(self._step_times):
             return "is busy with something else"
         return ""

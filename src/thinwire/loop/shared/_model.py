@@ -17,6 +17,9 @@ from thinwire.methods import Method
 _SMALL = 1 << 16
 """Bytes up to which a buffer is compared even if its checksum hasn't changed."""
 
+_SAMPLE = 256
+"""Trained values by which a change between two steps is noticed."""
+
 _REMEMBERED = 200_000
 """Versions of tensors that are recognised as shared."""
 
@@ -75,6 +78,7 @@ class SharedModel:
         self.module, self._loops = module, loops
         self.shared: OrderedDict[int, None] = OrderedDict()
         self._swaps: list[tuple[Swap, dict[str, str]]] = []
+        self._after_step: torch.Tensor | None = None
         untrained = self._untrained()
         self._initial = dict(zip(untrained, checksums(untrained.values()), strict=True))
         self.note_shared(self.trained)
@@ -112,7 +116,28 @@ class SharedModel:
                 for n, x in buffers
                 if n in changed or (n in untrained and x.nbytes <= _SMALL)
             },
+            self.edited(),
         )
+
+    def _sample(self) -> torch.Tensor:
+        params_P = self._loops[-1].flat.params_P.data
+        return params_P[:: params_P.numel() // _SAMPLE | 1]
+
+    def note_step(self) -> None:
+        """The weights are what the training has made them. Doesn't wait for an accelerator."""
+        self._after_step = self._sample().clone()
+
+    def edited(self) -> float:
+        """The share of the trained weights that the script has changed since `note_step`."""
+        then, now = self._after_step, self._sample()
+        return (
+            0.0 if then is None or then.shape != now.shape else int((then != now).sum()) / len(now)
+        )
+
+    @property
+    def digests(self) -> dict[str, str]:
+        """The digests of the means that were swapped in last, by their parameters' names."""
+        return self._swaps[-1][1]
 
     def note_shared(self, tensors: Iterable[torch.Tensor]) -> None:
         """Remember that all ranks have these values."""

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 
+from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.loop.core._catching_up import before_waiting
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.shared._equalize import (
@@ -32,6 +36,9 @@ from thinwire.loop.shared._model import Swap
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.runtime.frozen import listed
 
+sharings: list[Sharing] = []
+"""One for each running `distribute` whose ranks take steps of their own."""
+
 
 def keep_one_model(loops: Sequence[Loop]) -> None:
     """Have the loops of one `distribute` check their model at the first step and at the end, and
@@ -46,7 +53,13 @@ def keep_one_model(loops: Sequence[Loop]) -> None:
     if not last.method.traits.lockstep:
         undo = contextlib.ExitStack()
         last.stops.append(undo.close)
-        undo.callback(watch_files(Sharing(last.model, loops, undo)))
+        sharings.append(sharing := Sharing(last.model, loops, undo))
+        before_waiting.append(sharing.before_collective)
+        undo.callback(sharings.remove, sharing)
+        undo.callback(before_waiting.remove, sharing.before_collective)
+        undo.callback(watch_files(sharing))
+        loops[0].before_finish = partial(sharing.before_end, failed=False)
+        last.after_last_step = partial(_end_alike, sharing=sharing)
 
 
 def _start_alike(loop: Loop) -> None:
@@ -98,10 +111,14 @@ def shared_model(model: nn.Module) -> Iterator[None]:
                 send_missing(channel_of(control, timed=False), missing)
                 mean = find_mean(control, Weights(dict(trained), {}))
                 undo.callback(Swap(trained, mean.params).undo)
+            for sharing in sharings:
+                sharing.model.note_shared(trained.values())
+                if exchanged <= set(map(id, trained.values())):
+                    undo.enter_context(sharing.evaluating())
         yield
 
 
-def _end_alike(loop: Loop) -> None:
+def _end_alike(loop: Loop, sharing: Sharing | None = None) -> None:
     """Leave the same model on all ranks, once the method has ended. All ranks call. Blocks.
 
     Trainable parameters that no loop exchanges stay each rank's own, as a warning has said.
@@ -110,10 +127,47 @@ def _end_alike(loop: Loop) -> None:
     for name, mean in find_mean(loop.control, Weights(dict(trained), {})).params.items():
         trained[name].data.copy_(mean)
     loop.flat.pull()
-    if any(other.model is loop.model for other in running if other is not loop):
-        return  # the model's last loop does the rest
-    rest = {name: x for name, x in named_weights(loop.model) if not x.requires_grad}
-    equalize(channel_of(loop.control, timed=False), rest)
+    if not any(other.model is loop.model for other in running if other is not loop):
+        # The model's last loop does the rest.
+        rest = {name: x for name, x in named_weights(loop.model) if not x.requires_grad}
+        equalize(channel_of(loop.control, timed=False), rest)
+    if sharing is not None:
+        sharing.stop()
+
+
+def keep_own_weights(loop: Loop) -> dict[str, Any]:
+    """For `tw.state_dict()`: let further files of this step hold the rank's own weights.
+
+    Returns:
+        What a file of this step has got the mean of before: by name, the mean's digest and the
+        rank's own values.
+    """
+    own = {}
+    for sharing in (sharing for sharing in sharings if sharing.model.module is loop.model):
+        sharing.resumable_at, (step, digests) = sharing.loop.steps, sharing.saved
+        for name, digest in digests.items() if step == sharing.loop.steps else ():
+            own[name] = [digest, loop.model.get_parameter(name).detach().to("cpu", copy=True)]
+    return own
+
+
+def restore_own_weights(loop: Loop, own: Mapping[str, Any]) -> None:
+    """Replace the mean by what `keep_own_weights` has returned. The script may load its model
+    before or after the method's state, so this happens now and at the first forward pass."""
+
+    def restore() -> None:
+        for name, (digest, values) in own.items():
+            if fingerprint(param := loop.model.get_parameter(name)) == digest:
+                param.data.copy_(values)
+        loop.flat.pull()
+
+    def on_forward(*_: Any) -> None:
+        once.close()
+        restore()
+
+    restore()
+    once = contextlib.ExitStack()
+    once.callback(add_forward_pre_hook(loop.model, on_forward, prepend=True))
+    loop.stops.append(once.close)
 
 
 def _trained(loops: Sequence[Loop]) -> dict[str, nn.Parameter]:

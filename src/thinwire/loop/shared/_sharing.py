@@ -15,6 +15,7 @@
 * TOGETHER: the mean is swapped in on all ranks, until they leave a `with` block.
 * ENDED: the method does its last exchange, and `settle` leaves one model on all ranks.
 
+An own loop sees the mean only while it writes a file or is inside `tw.evaluate`.
 Digests decide what is averaged, and what the script has changed while it saw the mean.
 """
 
@@ -31,6 +32,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.advice import method_words, worded
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
@@ -39,8 +41,14 @@ from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
-from thinwire.loop.launch import current_launch
-from thinwire.loop.shared._mean import AveragingService, Mean, Moment, Weights, find_mean
+from thinwire.loop.shared._mean import (
+    AveragingService,
+    Mean,
+    Moment,
+    Weights,
+    edited_unlike,
+    find_mean,
+)
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
 from thinwire.units import format_size
 
@@ -67,29 +75,32 @@ class Sharing:
         state: see the diagram.
         loop: the last of the loops, whose steps and connections count.
         own: see `SharedModel.own`.
+        resumable_at: the step at which an own loop has last called `tw.state_dict()`.
+        saved: the step whose mean the script has last saved or changed, and the mean's digests.
     """
 
     def __init__(self, module: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
         self.state, self.model = View.OWN, SharedModel(module, loops)
         self.loop, self._loops, self.own = loops[-1], loops, self.model.own
-        hooked = self.loop.inside_ddp
-        served = hooked and not self.loop.comm.simulated
-        self._service = AveragingService(self.loop.comm) if served else None
+        self._hooked = hooked = self.loop.inside_ddp
+        served = not self.loop.comm.simulated and (hooked or self.loop.method.traits.synchronous)
+        self._service = AveragingService(self.loop.comm, own_loop=not hooked) if served else None
+        self.resumable_at = -1
+        self.saved: tuple[int, dict[str, str]] = -1, {}
         self._thread = this_thread()
         self._until_training = contextlib.ExitStack()
         self._optimizer_mode = "train"
         self._said: set[str] = set()
         self._gradients: Any = None  # their versions at the forward pass of the step under way
-        self._refusal: tuple[Moment, str] | None = None
+        self._refusal: tuple[tuple[Moment, float], str] | None = None
         self._num_collectives = [0, 0]  # after the step before the last, and after the last
         self._epoch_began = self._trains_in_train_mode = False
-        self._saved_at = -1  # the step whose mean the script has saved or changed
         self._last_use: dict[str, tuple[int, bool]] = {}
         self._final: Weights | None = None
         for loop in loops:
             loop.before_step.append(self._before_step)
             loop.after_step.append(functools.partial(self._after_step, loop))
-            for mode in ("train", "eval") if hooked and _has_modes(loop.optimizer) else ():
+            for mode in ("train", "eval") if hooked and has_modes(loop.optimizer) else ():
                 switch = self._switching(loop.optimizer, mode)
                 target = f"schedulefree.Optimizer.{mode}"
                 undo.callback(substitute(target, switch, on=loop.optimizer))
@@ -132,11 +143,12 @@ class Sharing:
         grads = (param.grad for param in (params[0], params[len(params) // 2], params[-1]))
         return [None if grad is None else (id(grad), version(grad)) for grad in grads]
 
-    def _ranks_agree(self) -> bool:
+    def ranks_agree(self) -> bool:
         """Whether the method has just made the ranks' parameters equal."""
         if not all(map(holds_shared_model, self._loops)) or self._optimizer_mode == "eval":
             return False
-        return len(self.model.weights().params) == len(self.model.trained)
+        weights = self.model.weights()
+        return len(weights.params) == len(self.model.trained) and not weights.edited
 
     def _used_every_step(self, use: str) -> bool:
         """Whether a use of the model came after the step before, too. What a script does after
@@ -173,8 +185,15 @@ class Sharing:
             self._swap_in(self._find_mean(self.model.weights()))
             yield
 
+    def evaluating(self) -> contextlib.AbstractContextManager[None]:
+        """Within, `tw.evaluate` has given an own loop's ranks one model."""
+        return self._within(View.TOGETHER)
+
     def _show(self, mean: Mean) -> None:
         self._until_training.enter_context(self._within(View.SHOWN))
+        for name in () if self._hooked else mean.own.buffers:  # an own loop gets its buffers back
+            buffer = self.model.module.get_buffer(name).data
+            self._until_training.callback(buffer.copy_, buffer.clone())
         self._swap_in(mean)
         for loop in self._loops:  # `zero_grad` would take the mean's memory for a moved model
             hiding = patch("torch.optim.Optimizer.zero_grad", self._hiding, on=loop.optimizer)
@@ -196,7 +215,7 @@ class Sharing:
     def _swap_out(self, depth: int = 0) -> None:
         while self.model.depth > depth:
             if self.model.swap_out() and not self.showing:
-                self._saved_at = self.loop.steps
+                self.saved = self.loop.steps, {}
 
     # Finding the mean.
 
@@ -214,20 +233,23 @@ class Sharing:
 
     def _request(self) -> str:
         """Show the mean on this rank alone; returns why that can't be, or "". May block."""
-        if self.showing:
+        if self.showing or self.state is View.TOGETHER:
             return ""
-        if self._refusal is not None and self._refusal[0] == self._moment:
+        situation = self._moment, self.model.edited()
+        if self._refusal is not None and self._refusal[0] == situation:
             return self._refusal[1]
+        if self.resumable_at == self.loop.steps:
+            return "a resume from tw.state_dict() needs it"
         if not self._same_steps:
             return "the ranks take their steps at different speeds"
         if self._service is None:
-            return "a single rank can't fetch the others' weights here"
+            return "on the virtual cluster a single rank can't fetch the others' weights"
         if self._inside_step:
             return "a training step is under way"
         self._publish()
         answer = self._service.request(self._moment)
         if isinstance(answer, str):
-            self._refusal = self._moment, answer
+            self._refusal = situation, answer
             return answer
         self._show(answer)
         return ""
@@ -236,17 +258,20 @@ class Sharing:
 
     def _before_step(self) -> None:
         self.hide()
-        if (service := self._service) is not None:
+        if (service := self._service) is not None and not self.loop.method.traits.lockstep:
             new_epoch, self._epoch_began = self._epoch_began, False
-            if service.wanted(self._moment) or (new_epoch and not self._ranks_agree()):
+            if service.wanted(self._moment) or (new_epoch and not self.ranks_agree()):
                 self._publish()
             service.begin_step(self.loop.steps, self.loop.method.period)
 
     def _after_step(self, loop: Loop) -> None:
         self._trains_in_train_mode, self._gradients = self._gradients is not None, None
         self._num_collectives = [self._num_collectives[1], 0]
-        if holds_shared_model(loop) and not always_equal(loop.method):
-            self.model.note_shared(loop.flat.params)
+        if not always_equal(loop.method):
+            if loop is self.loop:
+                self.model.note_step()
+            if holds_shared_model(loop):
+                self.model.note_shared(loop.flat.params)
 
     def _on_epoch(self, plain: Callable[..., Any], loader: Any) -> Any:
         """Rank 0 may be saving the epoch that has just ended, while this rank goes on."""
@@ -262,7 +287,7 @@ class Sharing:
         elif self._trains_in_train_mode or not torch.is_grad_enabled():
             frequent = self._used_every_step("forward")
             reason = "it evaluates after every step" if frequent else self._request()
-            if reason and not ("evaluation" in self._said or self._ranks_agree()):
+            if reason and not ("evaluation" in self._said or self.ranks_agree()):
                 self._said.add("evaluation")
                 self.warn_of_own("evaluates its own model", reason)
 
@@ -281,11 +306,16 @@ class Sharing:
         block."""
         reason = self._request()
         if self.state is View.SHOWN:
-            self._saved_at = self.loop.steps
-        elif reason and self.loop.method.paced and self._ranks_agree():
+            self.saved = self.loop.steps, self.model.digests
+        elif reason and self.loop.method.paced and self.ranks_agree():
             self.model.note_shared(self.model.trained)  # no step has said that its round ends
             return ""
         return reason
+
+    def after_file(self) -> None:
+        """A file has been written. Nothing tells when an own loop next needs its own weights."""
+        if not self._hooked:
+            self.hide()
 
     def before_collective(self) -> None:
         """The script is about to wait for the other ranks, of which one may be saving."""
@@ -293,7 +323,7 @@ class Sharing:
         service, (before, now) = self._service, self._num_collectives
         if service is not None:
             # A collective that comes in every step must not cost a copy in every step.
-            if service.wanted(self._moment) or (now == before + 1 and not self._ranks_agree()):
+            if service.wanted(self._moment) or (now == before + 1 and not self.ranks_agree()):
                 self._publish()
             service.collectives += 1
 
@@ -303,7 +333,8 @@ class Sharing:
             return
         free = self.local and self._same_steps and self.state in (View.OWN, View.SHOWN)
         free = free and not (self._inside_step or self._used_every_step("barrier"))
-        if all(self.loop.control.share(free, "after a barrier")):
+        edited = self.loop.control.share(self.model.edited() if free else None, "after a barrier")
+        if None not in edited and not edited_unlike(edited):
             self.hide()
             mean = self._find_mean(self.model.weights())
             self._publish()
@@ -323,6 +354,8 @@ class Sharing:
             depth = self.model.depth
             self._swap_out()
             result, self._optimizer_mode = plain(*args, **kwargs), mode
+            if mode == "train":
+                self.model.note_step()
             for _level in range(depth):  # inside `together()`, so on all ranks
                 self._swap_in(self._find_mean(self.model.weights()))
             return result
@@ -352,14 +385,19 @@ class Sharing:
 
     def warn_of_own(self, action: str, reason: str) -> None:
         """Warn that the script uses this rank's own weights, and say how to get the shared ones."""
-        remedy = "do it right after torch.distributed.barrier() or wait_for_everyone()"
-        if not self.loop.inside_ddp:
-            remedy = when_to_save(self.loop)
-        elif current_launch().method is None:
-            remedy += ", or on all ranks inside `with hook.shared():`"
+        method = self.loop.method
+        code = (
+            "do it right after torch.distributed.barrier() or wait_for_everyone(), or on all ranks "
+            "inside `with hook.shared():`"
+        )
+        rounds = f"set every=N in --method so that N divides {self.loop.steps}, or "
+        remedy = worded(
+            code=code if self._hooked else when_to_save(self.loop),
+            flags=f"{rounds if method.agrees_after_rounds else ''}use {method_words('ssgd')}",
+        )
         warn(
             f"rank {self.loop.comm.rank} {action} at step {self.loop.steps}, because {reason}. "
-            f"Under {type(self.loop.method).__name__} it differs from the other ranks' models. "
+            f"Under {type(method).__name__} it differs from the other ranks' models. "
             f"For one model, {remedy}"
         )
 
@@ -369,23 +407,29 @@ class Sharing:
         """The method is about to end. Rank 0 may still want to save the last step."""
         self.hide()
         self._swap_out()
-        if self.local and not failed:
+        if self.local and not failed and (self._hooked or self._service):
             with torch.inference_mode(False):
                 self._final = self.model.weights().on_host()
             if self._service is not None:
                 self._service.publish(self._moment, self._final)
-        self._saved_at = self._saved_at if self._saved_at == self.loop.steps else -1
+        self.saved = self.saved if self.saved[0] == self.loop.steps else (-1, {})
         self.state = View.ENDED
         if self._service is not None:
             self._service.end()
+
+    def stop(self) -> None:
+        """All ranks have the final model, so none can make a request any more. All ranks call."""
+        if self._service is not None:
+            self._service.stop()
+        self._final = self._service = None
+        if not always_equal(self.loop.method):
+            self.model.note_shared(self.model.weights().params.values())
 
     def settle(self) -> None:
         """Leave one model on all ranks, after the method's last exchange. If the script has saved
         or changed the mean after its last step, that is the model. All ranks call. Blocks."""
         final, module = self._final, self.model.module
-        reports = self.loop.control.share([self._saved_at >= 0, final is not None], "last save")
-        if self._service is not None:
-            self._service.stop()
+        reports = self.loop.control.share([self.saved[0] >= 0, final is not None], "last save")
         pinned = any(saved for saved, _ in reports) and all(kept for _, kept in reports)
         own = final if pinned and final is not None else self.model.weights()
         mean = self._find_mean(own)
@@ -396,9 +440,9 @@ class Sharing:
                 tensors[name].data.copy_(values)
             for loop in self._loops:
                 loop.flat.pull()
-                if _has_modes(loop.optimizer) and not loop.method.traits.lockstep:
+                if has_modes(loop.optimizer) and not loop.method.traits.lockstep:
                     self._average_state(loop.optimizer)
-        self._final = self._service = None
+        self.stop()
 
     def _average_state(self, optimizer: torch.optim.Optimizer) -> None:
         """Its `eval()` computes the weights from this state, also after the training."""
@@ -412,7 +456,8 @@ class Sharing:
             state[name].copy_(values)
 
 
-def _has_modes(optimizer: Any) -> bool:
+def has_modes(optimizer: Any) -> bool:
+    """Whether an optimizer is schedule-free, and so has other weights for evaluating."""
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 

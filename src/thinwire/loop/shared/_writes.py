@@ -1,7 +1,7 @@
-"""Notices the files of tensors that a script writes.
+"""Notices the files that a script writes, and finds the tensors in them.
 
 `save_pretrained`, Accelerate, Lightning and the Trainer all write by `torch.save` or by
-safetensors, so these two are watched.
+safetensors. Scripts also write arrays and lists by NumPy, pickle, joblib and json.
 """
 
 from __future__ import annotations
@@ -9,88 +9,142 @@ from __future__ import annotations
 import contextlib
 import copy
 import importlib
+import io
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
+from thinwire._base.patches import WRITERS
 from thinwire._base.patching import patch_everywhere
 
-_FIRST = ("obj", "tensors"), ("f", "filename")
-"""What torch and safetensors call their first two arguments."""
+_DEPTH = 16
+"""Levels of containers and objects that are searched for tensors."""
+
+_NO_TENSORS = (str, bytes, int, float, type(None), type, FunctionType, ModuleType, io.IOBase)
 
 
-def watch_writes(before: Callable[[Any, str], Any]) -> Callable[[], None]:
-    """Call `before(content, file)` for each file that others than thinwire write.
+class Item(NamedTuple):
+    """Numbers that are about to be written.
 
     Args:
-        before: returns the content to write. `file` is the file's name, or "a file".
+        key: the keys of the containers around them, joined by dots.
+        tensor: the numbers as a dense tensor.
+        source: the tensor, array or list that holds them.
+    """
+
+    key: str
+    tensor: torch.Tensor
+    source: Any
+
+
+def watch_writes(
+    around: Callable[[Any, str], contextlib.AbstractContextManager[Any]],
+) -> Callable[[], None]:
+    """Write each file that others than thinwire write inside `with around(content, file)`.
+
+    Args:
+        around: gives the content to write. `content` is the list of the writer's arguments, and
+            `file` is the file's name, or "a file".
 
     Returns:
         How to stop.
     """
+    writing: list[str] = []
 
-    def around(name: str, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        by_name = [key for keys in _FIRST[len(args) :] for key in keys if key in kwargs]
-        given = [*args, *map(kwargs.pop, by_name)]
-        if given:
-            file = given[1] if len(given) > 1 else None
-            file = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
-            named = isinstance(file, str | os.PathLike)
-            given[0] = before(given[0], str(file) if named else "a file")
-        return write(*given, **kwargs)
+    def watched(name: str, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if writing:  # one writer calls another
+            return write(*args, **kwargs)
+        arguments = [*args, *kwargs.values()]
+        names = (getattr(x, "name", None) if isinstance(x, io.IOBase) else x for x in arguments)
+        file = next((str(x) for x in names if isinstance(x, str | os.PathLike)), "a file")
+        writing.append(file)
+        try:
+            with around(arguments, file) as content:
+                by_name = dict(zip(kwargs, content[len(args) :], strict=True))
+                return write(*content[: len(args)], **by_name)
+        finally:
+            writing.clear()
 
-    stops = contextlib.ExitStack()
-    stops.callback(patch_everywhere("torch", ["save"], around))
-    with contextlib.suppress(ImportError):
+    with contextlib.suppress(ImportError):  # libraries import these only when they save
         importlib.import_module("safetensors.torch")
-        stops.callback(patch_everywhere("safetensors.torch", ["save_file", "save"], around))
+        importlib.import_module("safetensors.numpy")
+    stops = contextlib.ExitStack()
+    for module, names in WRITERS.items():
+        if module in sys.modules:
+            stops.callback(patch_everywhere(module, names.split(), watched))
     return stops.close
 
 
-def weights_in(content: Any, path: str = "") -> Iterator[tuple[str, torch.Tensor]]:
-    """The dense tensors in nested containers and modules, with their keys joined by dots. An
-    optimizer's state dict and thinwire's own state are left out.
+def items_in(content: list[Any]) -> list[Item]:
+    """The dense tensors, arrays and lists of floats in a writer's arguments, through containers,
+    modules and other objects. An optimizer's state and thinwire's own state are left out.
 
-    >>> [key for key, _ in weights_in({"net": nn.Linear(1, 1), "best": [torch.ones(1)], "n": 3})]
+    >>> [x.key for x in items_in([{"net": nn.Linear(1, 1), "best": [np.ones(1)], "n": 3}, "a.pt"])]
     ['net.weight', 'net.bias', 'best.0']
     """
-    if isinstance(content, torch.Tensor):
-        if content.layout is torch.strided and type(content.data) is torch.Tensor:
-            yield path, content
-    elif isinstance(content, nn.Module):
-        yield from weights_in(dict(content.named_parameters()), path)
-    elif isinstance(content, Mapping | list | tuple) and not _of_optimizer(content):
-        for key, value in content.items() if isinstance(content, Mapping) else enumerate(content):
-            if key != "thinwire":
-                yield from weights_in(value, f"{path}.{key}" if path else str(key))
+    seen: dict[int, Any] = {}
+    return [item for argument in content for item in _search(argument, (), seen)]
 
 
-def with_tensors(content: Any, new: Mapping[int, torch.Tensor]) -> Any:
-    """Nested containers with other tensors in the place of those whose `id` is in `new`. The given
-    containers stay as they are, and a state dict keeps its class and its metadata."""
-    if isinstance(content, torch.Tensor):
-        return new.get(id(content), content)
-    if not any(id(tensor) in new for _, tensor in weights_in(content)):
+def _search(value: Any, path: tuple[Any, ...], seen: dict[int, Any]) -> Iterator[Item]:
+    if isinstance(value, _NO_TENSORS) or id(value) in seen or len(path) > _DEPTH:
+        return
+    seen[id(value)] = value
+    if (tensor := _as_tensor(value)) is not None:
+        yield Item(".".join(map(str, path)), tensor, value)
+    elif isinstance(value, Mapping | list | tuple):
+        if isinstance(value, Mapping) and "param_groups" in value and "state" in value:
+            return
+        for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+            if not (isinstance(inner, _NO_TENSORS) or (isinstance(key, str) and key == "thinwire")):
+                yield from _search(inner, (*path, key), seen)
+    elif isinstance(value, nn.Module):
+        yield from _search(dict([*value.named_parameters(), *value.named_buffers()]), path, seen)
+    elif not isinstance(value, torch.Tensor | np.ndarray):
+        try:
+            state = value.__getstate__()
+        except Exception:  # the writer will say what is wrong with it
+            return
+        yield from _search(state, path, seen)
+
+
+def _as_tensor(value: Any) -> torch.Tensor | None:
+    if isinstance(value, torch.Tensor):
+        dense = value.layout is torch.strided and type(value.data) is torch.Tensor
+        return value.data if dense and not (value.is_meta or value.is_quantized) else None
+    first = value
+    for _ in range(_DEPTH):
+        first = first[0] if type(first) is list and first else first
+    with contextlib.suppress(TypeError, ValueError, OverflowError):  # not all of them are numbers
+        if type(value) is list and isinstance(first, float):
+            return torch.tensor(value, dtype=torch.float64, device="cpu")
+        if isinstance(value, np.ndarray):
+            return torch.from_numpy(np.require(value, requirements="CWE"))
+    return None
+
+
+def with_tensors(content: Any, new: Mapping[int, torch.Tensor], depth: int = 0) -> Any:
+    """Nested containers with other values in the place of the items whose source's `id` is in
+    `new`. The given containers stay as they are, and a state dict keeps its class and metadata."""
+    if (tensor := new.get(id(content))) is not None:
+        if isinstance(content, torch.Tensor):
+            return tensor
+        return tensor.tolist() if isinstance(content, list) else tensor.numpy()
+    if not (new and isinstance(content, dict | list | tuple)) or depth > _DEPTH:
         return content
-    if isinstance(content, list | tuple):
-        make = getattr(content, "_make", type(content))
-        return make([with_tensors(value, new) for value in content])
-    if isinstance(content, dict):
-        content = copy.copy(content)
-        for key, value in content.items():
-            content[key] = with_tensors(value, new)
+    old = dict(content.items() if isinstance(content, dict) else enumerate(content))
+    values = {key: with_tensors(value, new, depth + 1) for key, value in old.items()}
+    if all(values[key] is old[key] for key in old):
+        return content
+    if not isinstance(content, dict):
+        return getattr(content, "_make", type(content))(list(values.values()))
+    content = copy.copy(content)
+    for key, value in values.items():
+        content[key] = value
     return content
-
-
-def _of_optimizer(content: Any) -> bool:
-    return isinstance(content, Mapping) and "param_groups" in content and "state" in content
-
-
-def has_method_state(content: Any) -> bool:
-    """Whether nested containers hold what `tw.state_dict()` has returned."""
-    if isinstance(content, Mapping):
-        return "shared_rng" in content or any(map(has_method_state, content.values()))
-    return isinstance(content, list | tuple) and any(map(has_method_state, content))
