@@ -20,6 +20,7 @@ from thinwire.loop.core._model_hooks import members
 from thinwire.loop.core._running import at_exit
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Values
+from thinwire.loop.shared._files import end_last_watch
 from thinwire.methods import SSGD, Method
 from thinwire.methods.harm import Cautions
 
@@ -103,6 +104,7 @@ class AbstractHook(ABC):
 
     def open(self) -> None:
         """Have `tw.finish()` and the program's end close it."""
+        end_last_watch()
         open_hooks.append(self)
         at_exit(close_hooks)
 
