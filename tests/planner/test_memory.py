@@ -14,6 +14,7 @@ from thinwire.cluster import cluster_from_toml, cluster_to_toml
 from thinwire.models import describe
 from thinwire.models._pretrained import with_lora
 from thinwire.planner import Workload, make_workload, plan
+from thinwire.planner.explain import _memory
 from thinwire.planner.memory import peak_memory
 from thinwire.tasks.decoder import Decoder, Shape
 from thinwire.testing.processes import run_processes
@@ -124,7 +125,7 @@ def test_16_bits_halve_the_frozen_weights():
 
 
 def test_an_evaluation_inside_a_round_holds_the_mean_in_the_place_of_the_activations():
-    job = make_workload(params=10**8, step_time=20.0, optimizer="sgd")
+    job = replace(make_workload(params=10**8, step_time=20.0), optimizer="sgd")
     local, exact = peak_memory(job, "narrow localsgd"), peak_memory(job, "ssgd")
     assert (local.evaluation, exact.evaluation) == (4e8, 0)
     assert local.device - exact.device == 4e8 - exact.activations > 0
@@ -135,7 +136,9 @@ def test_the_buckets_of_a_trainer_are_counted_and_named_where_they_do_not_fit():
     job = make_workload(params=10**8, step_time=20.0)  # 2 GB in a loop of one's own
     assert [peak_memory(job, m).buckets for m in ("alone", "localsgd", "ssgd")] == [0, 0, 4e8]
     for memory, tight in ("2.2 GB", True), ("8 GB", False):
-        text = str(tw.plan(gpus(*[f'gpu = "t4", memory = "{memory}"'] * 2), params=10**8,
-                           step_time=20.0))  # fmt: skip
-        assert "buckets add 400 MB" in " ".join(text.split())
+        cluster = gpus(*[f'gpu = "t4", memory = "{memory}"'] * 2)
+        advice = plan(job, cluster)
+        text = _memory(advice, next(x for x in advice.predictions if x.method == "ssgd"), cluster)
+        assert "buckets add 400 MB" in text
+        assert "buckets" not in _memory(advice, advice.chosen, cluster)  # local steps free them
         assert ("too much for n0, n1" in " ".join(text.split())) == tight
