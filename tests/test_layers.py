@@ -215,6 +215,21 @@ def test_one_file_has_the_private_names_of_transformers_trainer():
     assert {file: names for file, names in users.items() if names} == {}
 
 
+def test_the_design_says_what_the_core_imports():
+    page = (SRC.parent / "docs/design.md").read_text()
+    core = set(re.findall(r"`(\w+)`", re.search(r"The core is (.*?)\.\s", page, re.S)[1]))
+    table = page.partition("| the core imports |")[2].partition("\n\n")[0]
+    listed = set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|(.*?)\|", table, re.M))))
+    imported = {
+        layer(name.split(".")[1])
+        for path in FILES
+        if place(path) in core
+        for _, name in imports(path.read_text(), path)
+        if name.startswith("thinwire.")
+    }
+    assert imported - core - set(LAYERS[: LAYERS.index("cluster")]) == listed
+
+
 def test_modules_lie_in_packages():
     loose = {path.stem for path in ROOT.glob("[!_]*.py")}
     assert loose == {"errors", "extras", "optim", "seeds", "units", *FORWARDING}
