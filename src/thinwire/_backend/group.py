@@ -4,6 +4,9 @@ It is a process group and no `Backend`, because torch 2.9 lets Python subclass o
 torch has renamed several methods between 2.9 and 2.14, so these have both names.
 """
 
+# torch's stubs describe overloads whose parameters differ between releases; it calls by position.
+# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
+
 from __future__ import annotations
 
 import functools
@@ -214,7 +217,8 @@ class WireGroup(dist.ProcessGroup):
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         into = self._by_rank("all_gather", outputs if torch.is_tensor(inputs) else _one(outputs))
-        return self._exchange("all_gather", dict.fromkeys(into, _one(inputs)), into, opts)
+        own: torch.Tensor = _one(inputs)
+        return self._exchange("all_gather", dict.fromkeys(into, own), into, opts)
 
     def all_gather_single(self, output: Any, input: Any, opts: Any = None) -> Work:
         return self.all_gather_single_coalesced([output], [input], opts)

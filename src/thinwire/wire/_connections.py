@@ -15,6 +15,7 @@ from thinwire.wire._channel import tune
 from thinwire.wire._generation import Card, Notes
 from thinwire.wire._place import is_invited
 from thinwire.wire.handshake import admit, prove
+from thinwire.wire.store import NO_WAY
 
 _SLICE = 0.25
 _PROVING = 5.0
@@ -25,7 +26,8 @@ _DIALLING = 8.0
 
 FIREWALL = (
     "a firewall, or the wrong interface? MASTER_PORT and the ports at which the processes listen "
-    f"must be open between the hosts ({PORTS}=29600-29631 chooses them); {HOW_TO_CHOOSE}"
+    f"must be open between the hosts ({PORTS}=29600-29631 chooses them); {HOW_TO_CHOOSE}. "
+    f"{NO_WAY}"
     if not is_invited()
     else "a firewall must let in all the ports that the launchers have named"
 )

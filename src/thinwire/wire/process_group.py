@@ -42,7 +42,7 @@ from thinwire.wire._connections import Contact
 from thinwire.wire._place import Place
 from thinwire.wire.backend_choice import WIRE, Choice, Offer, choose, own_offer, resolved
 from thinwire.wire.rendezvous import Meeting, Share, confer, meet_in
-from thinwire.wire.store import NO_WAY, await_store
+from thinwire.wire.store import await_store
 
 __all__ = [
     "Agreement",
@@ -112,11 +112,7 @@ def agree(
         tell(f"torch.distributed runs on {taken}, because {choice.reason}")
     if choice.backend != WIRE:
         return Agreement(backend=choice.backend)
-    try:
-        meeting = meet_in(store, place, interface, deadline) if size > 1 else Meeting()
-    except RendezvousError as error:
-        advice = "" if place.one_host or NO_WAY in str(error) else f". {NO_WAY}"
-        raise RendezvousError(f"{error}{advice}") from None
+    meeting = meet_in(store, place, interface, deadline) if size > 1 else Meeting()
     return Agreement(backend=WIRE, meeting=meeting)
 
 
