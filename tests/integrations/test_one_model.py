@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import shutil
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -363,6 +364,18 @@ def test_an_old_trainer_is_warned_of_its_broadcast():
     assert sum("DDP sends the whole model" in text for text in told()) == (tw.rank() == 0)
 
 
+@pytest.mark.parametrize("twice", [False, True])
+def test_a_trainer_that_divides_accumulated_gradients_twice_is_warned_of(twice):
+    """As that of transformers 5.3 does, which gives Accelerate its number of batches."""
+    trainer = trainer_for(max_steps=1, gradient_accumulation_steps=2)
+    if twice:
+        trainer.accelerator.gradient_accumulation_steps = 2
+    with said() as told:
+        trainer.train()
+    trainer.accelerator.gradient_accumulation_steps = 1  # all Accelerators share it
+    assert sum("2 times too small" in text for text in told()) == (twice and tw.rank() == 0)
+
+
 # Lightning and Accelerate.
 
 
@@ -378,6 +391,7 @@ def test_lightning_resumes_from_rank_0s_file(monkeypatch):
         assert one_model(resumed) == close_to(mean_after(9))
 
 
+@pytest.mark.skipif(version("lightning").startswith("2.5."), reason="no WeightAveraging yet")
 def test_lightning_averages_weights():
     """The callback validates each rank's own moving average, and ends with it."""
     from lightning.pytorch.callbacks import WeightAveraging

@@ -133,6 +133,7 @@ class _RankEvents(TrainerCallback):
             _resume(trainer, hook, Path(checkpoint), loader)
         if hook.comm.size > 1 and not hook.comm.rank:
             _warn_of_broadcast(trainer)
+            _warn_of_double_division(trainer)
         hook.expect(state.max_steps, pacing_hint(loader), _eval_save_periods(args, state, loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
@@ -263,6 +264,17 @@ def _warn_of_broadcast(trainer: Any) -> None:
             f"thinwire: with transformers {__version__}, DDP sends the whole model ({size}) to "
             "every rank at each start, frozen weights too. With 5.3 or later only weights that "
             "differ are sent: pip install -U transformers",
+            stacklevel=2,
+        )
+
+
+def _warn_of_double_division(trainer: Any) -> None:
+    """The Trainer divides the loss by the number of batches, so Accelerate must not."""
+    if (batches := trainer.accelerator.gradient_accumulation_steps) > 1:
+        warnings.warn(
+            f"thinwire: the Trainer of transformers {__version__} divides gradients by "
+            f"gradient_accumulation_steps twice, with or without thinwire, so they are {batches} "
+            "times too small: pip install -U 'transformers>=5.5.4'",
             stacklevel=2,
         )
 

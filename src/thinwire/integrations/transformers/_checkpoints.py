@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any
+
+import torch
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
@@ -67,7 +70,19 @@ def train_from_agreed(trainer: Any, train: Callable[..., Any], checkpoint: Any) 
         # wrap it in DDP.
         vars(trainer.model).pop("_is_accelerate_prepared", None)
         trainer.model_wrapped = trainer.model
+    _load_onto_numbered_cpus()
     return train(_agreed_checkpoint(trainer.args.output_dir, checkpoint))
+
+
+@functools.cache
+def _load_onto_numbered_cpus() -> None:
+    """With several ranks, transformers 5.15 and earlier load the optimizer onto the device "cpu:0",
+    which `torch.load` doesn't know."""
+    torch.serialization.register_package(
+        11,  # after torch's own entry for "cpu"
+        lambda storage: None,
+        lambda storage, location: storage if location.startswith("cpu:") else None,
+    )
 
 
 def _agreed_checkpoint(output_dir: str, asked: Any) -> Any:
