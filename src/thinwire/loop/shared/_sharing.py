@@ -469,4 +469,4 @@ def when_to_save(loop: Loop) -> str:
 
 def warn(text: str) -> None:
     """Give a `LocalModelWarning`, each time: a script may write one file again and again."""
-    warnings.warn_explicit(f"thinwire: {text}", LocalModelWarning, __file__, 0)
+    warnings.warn_explicit(f"thinwire: {text}", LocalModelWarning, "thinwire", 0)
