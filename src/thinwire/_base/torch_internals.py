@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from thinwire.errors import InputError
 
 CLIP = "torch.nn.utils.clip_grad._group_tensors_by_device_and_dtype"
+NEXT_BATCH = "torch.utils.data.dataloader._BaseDataLoaderIter.__next__"
 UNSCALE = "torch.GradScaler._unscale_grads_"
 NORMS = ("torch.nn.utils.clip_grad._get_total_norm", "torch.nn.utils.get_total_norm")
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire._base.patching import Patch, patch
+from thinwire._base.torch_internals import NEXT_BATCH
 
 
 class LoadingClock:
@@ -26,7 +27,7 @@ class LoadingClock:
 
     def start(self) -> Patch:
         """Measure until the result is undone."""
-        return patch("torch.utils.data.dataloader._BaseDataLoaderIter.__next__", self._next)
+        return patch(NEXT_BATCH, self._next)
 
     def _next(self, plain: Callable[..., Any], iterator: Any) -> Any:
         if self._inside:  # a dataset that reads from another loader
