@@ -7,7 +7,7 @@ from thinwire.loop.core._control import Control
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import Takeover, optimized
+from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.data._loaders import order_generators, tell_epoch
@@ -52,10 +52,10 @@ __all__ = [
     "Journal",
     "Loop",
     "LoopHook",
+    "OptimizerPatch",
     "Pacer",
     "Part",
     "ShardedLoader",
-    "Takeover",
     "Training",
     "Unsuited",
     "VirtualSink",

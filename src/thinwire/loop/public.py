@@ -22,7 +22,7 @@ from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
-    Unexchanged,
+    UnexchangedCheck,
     check,
     check_free,
     check_method,
@@ -211,7 +211,7 @@ def begin_loops(
         end_loops(loops, error)
         raise
     if loops[0].comm.size > 1:
-        loops[0].after_step.append(Unexchanged(model, _exchanged, lambda: loops[0].inside_ddp))
+        loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     if isinstance(auto := loops[0].method, Auto):
         given = _DEFAULTS | arguments
         chooser = Chooser(loops, auto, given["clipping"], given["non_finite"])

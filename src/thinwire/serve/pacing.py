@@ -32,8 +32,8 @@ from thinwire._base.torch_internals import CLIP, inner_schedulers, mark_stepped
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop.interface import (
     Loop,
+    OptimizerPatch,
     ShardedLoader,
-    Takeover,
     add_forward_pre_hook,
     optimized,
     order_generators,
@@ -90,7 +90,7 @@ class Pacing:
         self._passed, self._first_batch, self._ended = False, "", math.inf
         self._trained = [p.requires_grad for p in optimized(loop.optimizer)]
         self._undo = undo = contextlib.ExitStack()
-        self._optimizer = Takeover(loop.optimizer)
+        self._optimizer = OptimizerPatch(loop.optimizer)
         self._optimizer.begin(self._step, self._optimizer.plain_zero_grad, True)
         undo.callback(self._optimizer.end)
         undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iterate))

@@ -53,8 +53,8 @@ class Chooser:
     """Chooses one method for the loops of a model. See `Choosing` for when it is called.
 
     Args:
-        loops: one for each optimizer, all just begun with `auto`.
-        auto: that method.
+        loops: the model's loops, one per optimizer, which have just begun with `auto`.
+        auto: that method, with its settings.
         clipping: the argument of `distribute`.
         non_finite: the argument of `distribute`.
     """
@@ -71,7 +71,7 @@ class Chooser:
         self.shown_every: Sequence[int] = ()
         self.gathered_every: Sequence[int] = ()
         self._gather = self._first.control.gather("auto")
-        self._apart = self._checked = self._in_step = False
+        self._local_steps = self._surveyed = self._in_step = False
         self._stepped: set[Loop] = set()
         self._times: list[float] = []
         self._loading, self._loaded_at = LoadingClock(self._comm.now), []
@@ -87,7 +87,7 @@ class Chooser:
         if method is None or (method == self._first.method and not self.pending):
             return
         self._switch(method)
-        self._apart = size > 1 and steps > 0 and not method.exact
+        self._local_steps = size > 1 and steps > 0 and not method.exact
         undecided = isinstance(method, Auto) or (method.exact and steps < TIMED_STEPS)
         self.pending = undecided or self._comm.size == 1
         if not self.pending:
@@ -95,25 +95,25 @@ class Chooser:
 
     def on_forward(self) -> None:
         """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
-        skipped = self._checked and not self._stepped
+        skipped = self._surveyed and not self._stepped
         if self.pending and (skipped or not self._in_step):
-            self._began, self._in_step, self._checked = self._busy(), True, False
+            self._began, self._in_step, self._surveyed = self._busy(), True, False
 
     def before_step(self) -> None:
         """See `Choosing`."""
         if self.pending and self._comm.size == 1:  # resumed from several ranks
             self.pending = False
             self._switch(self._auto)
-        if not self.pending or self._apart or self._checked:
+        if not self.pending or self._local_steps or self._surveyed:
             return
-        self._checked, seconds = True, self._busy() - self._began
+        self._surveyed, seconds = True, self._busy() - self._began
         # Twice the time: one quick step shouldn't rule exact training out.
-        if found := self._survey(2 * seconds):
-            situation, room = found
-            best = self._advise(replace(situation, by_speed=False), room).best
-            self._apart = best.every > 1
-            method = self._auto if self._apart else build_method(best.method, best.settings)
-            self._switch(method, keep_model=self._apart and room > 8)
+        if survey := self._survey(2 * seconds):
+            situation, spare_bytes = survey
+            best = self._advise(replace(situation, by_speed=False), spare_bytes).best
+            self._local_steps = best.every > 1
+            method = self._auto if self._local_steps else build_method(best.method, best.settings)
+            self._switch(method, keep_model=self._local_steps and spare_bytes > 8)
         self._began = self._busy() - seconds
 
     def after_step(self, loop: Loop) -> None:
@@ -123,14 +123,14 @@ class Chooser:
             return
         self._times.append((now := self._busy()) - self._began)
         self._loaded_at.append(self._loading.steady)
-        self._began, self._in_step, self._checked, self._stepped = now, False, False, set()
+        self._began, self._in_step, self._surveyed, self._stepped = now, False, False, set()
         if len(self._times) < TIMED_STEPS:
             return
         # The median of the last five ignores up to four slow steps of warm-up.
         loading = (self._loaded_at[-1] - self._loaded_at[-6]) / 5
         self._stop_loading()
-        if found := self._survey(statistics.median(self._times[-5:]) + loading):
-            self._choose(*found)
+        if survey := self._survey(statistics.median(self._times[-5:]) + loading):
+            self._choose(*survey)
 
     def leave(self) -> None:
         """See `Choosing`."""
@@ -141,14 +141,14 @@ class Chooser:
     def _give_up(self) -> None:
         self.pending = False
         if self._times:
-            how = "averages the models" if self._apart else "averages the gradients"
+            how = "averages the models" if self._local_steps else "averages the gradients"
             self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
 
-    def _choose(self, situation: Situation, room: float) -> None:
-        self.pending, self.speeds = False, [1 / each for each in situation.step_times]
-        advice = self._advise(situation, room)
+    def _choose(self, situation: Situation, spare_bytes: float) -> None:
+        self.pending, self.speeds = False, [1 / seconds for seconds in situation.step_times]
+        advice = self._advise(situation, spare_bytes)
         text = advice.announcement
-        paced = self._advise(replace(situation, by_speed=True), room).best
+        paced = self._advise(replace(situation, by_speed=True), spare_bytes).best
         if (gain := advice.best.step_time / paced.step_time) > 1.15:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
         if situation.steps is None and (advice.best.every > 1 or advice.faster):
@@ -158,16 +158,18 @@ class Chooser:
         self._say(text)
         self._first.cautions.begin(self._first.model)
 
-    def _advise(self, situation: Situation, room: float) -> Advice:
+    def _advise(self, situation: Situation, spare_bytes: float) -> Advice:
         has_model = all(loop.worker.models for loop in self._loops)
         has_rate = all(peak_rate(loop.optimizer) for loop in self._loops)
 
         def allowed(option: Option) -> bool:
             if "lr_scale" in option.settings and not has_rate:
                 return False
-            if self._apart and (option.method == "ssgd" or (option.host_bytes and not has_model)):
+            if self._local_steps and (
+                option.method == "ssgd" or (option.host_bytes and not has_model)
+            ):
                 return False
-            return option.host_bytes <= room + 4 * has_model
+            return option.host_bytes <= spare_bytes + 4 * has_model
 
         return advise(situation, allowed)
 
@@ -189,11 +191,11 @@ class Chooser:
             self._weights = size_of_weights(first.model)
         rate = max(peak_rate(loop.optimizer) for loop in self._loops)
         own = [seconds, _spare_memory(), self._length(), self.pacing_hint, rate, self._weights]
-        told = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
-        if len(told) < self._comm.size:
+        reports = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
+        if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, rates, weights, shown, gathered = zip(*told, strict=True)
+        times, spare, lengths, hints, rates, weights, shown, gathered = zip(*reports, strict=True)
         numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
         comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
         if self._links is None:
@@ -202,7 +204,7 @@ class Chooser:
             inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
             self._links = latency, exchange, _time_byte(comm, 4 * numel), inside
         situation = Situation(
-            step_times=tuple(max(each, 1e-9) for each in times),
+            step_times=tuple(max(step_time, 1e-9) for step_time in times),
             num_params=numel,
             value_bytes=nbytes / numel,
             latency=self._links[0],

@@ -1,4 +1,4 @@
-"""What a method works on in somebody's own loop: their model and their optimizer.
+"""The model and the optimizer of a script's own loop, as a method sees them.
 
 Shape suffixes: P all parameters.
 """
@@ -21,7 +21,7 @@ from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
-from thinwire.loop.core._optimizer import Takeover
+from thinwire.loop.core._optimizer import OptimizerPatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.record._journal import Journal, Values
@@ -43,18 +43,18 @@ class LoopBody:
     come so far.
 
     Args:
-        model: the loop's.
+        model: the script's model.
         flat: the model's parameters that the optimizer steps.
-        plan: how much there is to do; its length becomes known at the end.
-        comm: for error messages.
-        optimizer: the loop's.
+        plan: the steps and shares of the training; its length becomes known at the end.
+        comm: this rank's endpoint, which error messages name.
+        optimizer: the script's optimizer, with its original `step`.
         overlap: gives gradients away during backward; None where the method works at the step.
 
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
         place: where the script is, for a server that must not block the script's barriers.
-        journal: of the loop.
-        served: what the servers beside this rank train.
+        journal: the loop's journal, if it has one.
+        served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
         sums_non_finite: whether an early exchange takes a gradient that isn't finite, as DDP does.
@@ -67,7 +67,7 @@ class LoopBody:
         flat: Flat,
         plan: Plan,
         comm: Comm,
-        optimizer: Takeover,
+        optimizer: OptimizerPatch,
         overlap: Overlap | None = None,
     ):
         self.model = model
@@ -88,7 +88,7 @@ class LoopBody:
         self.non_finite: NonFiniteError | None = None
         self.journal: Journal | None = None
         self.optimizer = optimizer.optimizer
-        self._takeover = optimizer
+        self._optimizer_patch = optimizer
         nothing = torch.empty(0, device="cpu")
         self._work = step_work(flat.grad_P)
         self._batch = Batch(
@@ -97,7 +97,7 @@ class LoopBody:
 
     @property
     def loss(self) -> float:
-        """That the loop has logged last; read only here, for that may wait for an accelerator."""
+        """The loss that was logged last. Reading it may wait for an accelerator."""
         return float(self._loss)
 
     @property
@@ -217,14 +217,14 @@ class LoopBody:
         before = "" if phases is None else phases.enter("apply")
         self.flat.push()  # the program may have written them
         with rates_times(self.optimizer, lr_scale):
-            self._takeover.plain_step(**self._takeover.keywords)
+            self._optimizer_patch.plain_step(**self._optimizer_patch.keywords)
         self.flat.pull()
         if phases is not None:
             phases.enter(before)
         self.comm.spend(self._work)
 
     def evaluate(self, steps: int, samples: int, *, final: bool = False) -> None:
-        """Nothing: the loop tests its model when it likes."""
+        """Do nothing, because the script evaluates its model itself."""
 
     def see(self, values: Values) -> None:
         """Take note of the loss, if it is among what the loop has logged."""
@@ -260,14 +260,14 @@ class ServedBody:
     """A server's copy of the parameters, stepped by a copy of the optimizer.
 
     Args:
-        flat: the parameters of the model beside which the server runs.
-        plan: how much there is to do.
+        flat: the parameters of the rank in whose process the server runs.
+        plan: the steps and shares of the training.
         optimizer: its settings, such as the learning rate, are followed at each step; its state is
             copied here once.
 
     Attributes:
-        comm: the server's, charged with the steps.
-        journal: of the loop.
+        comm: the server's endpoint, which is charged with the steps.
+        journal: the loop's journal, if it has one.
     """
 
     comm: Comm
@@ -304,7 +304,7 @@ class ServedBody:
         self.comm.spend(step_work(self._grad_P))
 
     def evaluate(self, steps: int, samples: int, *, final: bool = False) -> None:
-        """Nothing: the loop tests its model when it likes."""
+        """Do nothing, because the script evaluates its model itself."""
 
     def log(self, values: dict[str, float]) -> None:
         """See `LoopBody.log`."""
@@ -318,10 +318,10 @@ class ServedBody:
         method.server(Server(comm, self))
 
     def state_dict(self) -> dict[str, Any]:
-        """Parameters and optimizer, in tensors that it goes on to write."""
+        """Return the parameters and the optimizer's state, without a copy."""
         return {"params": self.params, "optimizer": self._optimizer.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from there; called while no worker has sent anything."""
+        """Restore that state, before any worker has sent anything."""
         self.params.copy_(state["params"])
         self._optimizer.load_state_dict(state["optimizer"])

@@ -33,7 +33,7 @@ from thinwire._base.patching import patch_everywhere
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._optimizer import state_tensors
 from thinwire.loop.core._states import State
-from thinwire.loop.core._unequal_lengths import ANSWER, WireEnds
+from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
 from thinwire.runtime.control import packed, unpacked
 
 _SPARE_STEPS, _PATIENCE = 16, 15.0
@@ -61,8 +61,8 @@ class _Notice(msgspec.Struct, array_like=True):
 class _Member:
     """A loop that can take empty steps. The first member's connections carry all notices."""
 
-    def __init__(self, loop: Loop, ends: WireEnds):
-        self.loop, self.ends = loop, ends
+    def __init__(self, loop: Loop, join: WireJoin):
+        self.loop, self.join = loop, join
         self.begun = self.collectives = 0
         self.caught_up = False
         self.others = [rank for rank in range(loop.comm.size) if rank != loop.comm.rank]
@@ -71,7 +71,7 @@ class _Member:
     def before_step(self) -> None:
         if self.loop.state is not State.STEP_TAKEN and self.loop.decisions.steps_for_sure:
             self.begun = self.loop.steps + 1
-            if _members[0].ends.notices:
+            if _members[0].join.notices:
                 _answer_waiting()
 
     def after_step(self) -> None:
@@ -102,13 +102,13 @@ _undo_patch: list[Callable[[], None]] = []
 
 def allow_skipping(loop: Loop) -> None:
     """Let a loop that has just begun catch up at the script's collectives, until it closes."""
-    if not isinstance(loop.ends, WireEnds) or loop.method.traits.kind != "at-step":
+    if not isinstance(loop.join, WireJoin) or loop.method.traits.kind != "at-step":
         return
-    member = _Member(loop, loop.ends)
+    member = _Member(loop, loop.join)
     _members.append(member)
     loop.before_step.insert(0, member.before_step)
     loop.after_step.append(member.after_step)
-    loop.ends.on_notice = _answer_waiting
+    loop.join.on_notice = _answer_waiting
     if not _undo_patch and dist.is_available() and dist.is_initialized():
         _undo_patch.append(patch_everywhere("torch.distributed", COLLECTIVES.split(), _around))
 
@@ -146,12 +146,12 @@ def catch_up() -> None:
         return
     first = _members[0]
     first.collectives += 1
-    comm = first.ends.task_comm()
+    comm = first.join.task_comm()
     steps = [m.loop.steps + (m.loop.state is State.EXCHANGED) for m in _members]
     others = list(first.others)
     packet, arrivals = packed(_Notice(first.collectives, True, steps)), {comm.rank: steps}
     for rank in others:
-        first.ends.notify(rank, packet)
+        first.join.notify(rank, packet)
         comm.post(rank, packet, ANSWER)
     limits, until = [m.loop.steps + m.skipped + _SPARE_STEPS for m in _members], math.inf
     for rank in others:
@@ -183,12 +183,12 @@ def _answer_waiting() -> None:
         return
     first, begun = members[0], [member.begun for member in members]
     steps = [max(step, member.loop.steps) for step, member in zip(begun, members, strict=True)]
-    for rank, value in list(first.ends.notices.items()):
+    for rank, value in list(first.join.notices.items()):
         theirs = _Notice(*value)
         behind = any(own > other for own, other in zip(steps, theirs.steps, strict=False))
         if behind and theirs.collective > first.collectives:
             notice = _Notice(theirs.collective, False, steps, begun.index(max(begun)))
-            first.ends.task_comm().post(rank, packed(notice), ANSWER)
+            first.join.task_comm().post(rank, packed(notice), ANSWER)
 
 
 def _take_empty_steps(notice: _Notice) -> None:

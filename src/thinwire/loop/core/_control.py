@@ -26,10 +26,10 @@ DIFFER = (
     "the optimizers differ: {key} is {a} on rank {rank_a} and {b} on rank {rank_b}; load the same "
     "checkpoint on every rank, or on none"
 )
-"""What is said where settings are not equal."""
+"""The message for optimizers whose settings differ between ranks."""
 
 LoopComm = SocketComm | RemoteComm
-"""What a loop needs beyond `Comm`: servers beside it, and an end."""
+"""The communicators that can also run servers and be closed, as a loop needs."""
 
 
 def connect_ranks(
@@ -38,10 +38,10 @@ def connect_ranks(
     """Meet the other ranks, on the virtual cluster if this process is part of one. Blocks.
 
     Args:
-        method: says how many servers there are.
-        num_params: for the virtual cluster's record.
+        method: the training method, which gives the number of servers.
+        num_params: the number of parameters, for the virtual cluster's record.
         expected: what must be equal on all ranks.
-        options: of `connect`, for the real wire.
+        options: further arguments of `connect`, for the real wire.
     """
     if (virtual := session()) is None:
         return connect(num_servers=method.servers, expected=expected, **options)
@@ -58,7 +58,7 @@ def disconnect(comm: LoopComm, error: BaseException | None) -> None:
 
 
 def _settings_by_name(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """What must be equal on all ranks, by its name in messages."""
+    """Return the settings that must be equal on all ranks, by their names in messages."""
     groups = settings_of(optimizer)
     return {
         "the number of groups": len(groups),
@@ -96,7 +96,7 @@ class AbstractGather(ABC):
 
 
 class OwnGather(AbstractGather):
-    """For a rank that waits for no other: it gathers only its own value."""
+    """The gather of a rank that waits for no other. It returns only that rank's value."""
 
     def post(self, value: Any) -> None:
         """See `AbstractGather`."""
@@ -111,11 +111,11 @@ class OwnGather(AbstractGather):
 
 
 class WireGather(AbstractGather):
-    """By messages of the run's own wire.
+    """A gather by messages on the real wire.
 
     Args:
         comm: this rank's endpoint.
-        name: of the messages, one for each purpose.
+        name: the tag of the messages, which differs for each purpose.
     """
 
     def __init__(self, comm: Comm, name: str):
@@ -133,14 +133,14 @@ class WireGather(AbstractGather):
 
     def wait(self) -> list[Any]:
         """See `AbstractGather`."""
-        found = {self._comm.rank: self._value}
+        values = {self._comm.rank: self._value}
         for rank in list(self._others):
-            told = unpacked(self._comm.wait(rank, self._name).packet)
-            if told:
-                found[rank] = told[0]
+            message = unpacked(self._comm.wait(rank, self._name).packet)
+            if message:
+                values[rank] = message[0]
             else:
                 self._others.remove(rank)
-        return [found[rank] for rank in sorted(found)]
+        return [values[rank] for rank in sorted(values)]
 
     def leave(self) -> None:
         """See `AbstractGather`."""
@@ -149,11 +149,11 @@ class WireGather(AbstractGather):
 
 
 class ServerGather(AbstractGather):
-    """Through the clock server: no bytes, and no time but that for which a slower rank is awaited.
+    """A gather through the clock server. It costs no bytes, and only the wait for a slower rank.
 
     Args:
         comm: this rank's endpoint.
-        name: one for each purpose of a meeting.
+        name: the gather's name, which differs for each purpose.
     """
 
     def __init__(self, comm: RemoteComm, name: str):
@@ -199,9 +199,9 @@ class Control:
             return
         own = self.comm.rank == root
         frames = Packet((tensor.detach().reshape(-1),)).frames() if own else ()
-        found = self._server.share(f"tensor {index}", None, frames).frames
+        received = self._server.share(f"tensor {index}", None, frames).frames
         if not own:
-            tensor.copy_(Packet.from_frames(found).buffers[0].view(tensor.shape))
+            tensor.copy_(Packet.from_frames(received).buffers[0].view(tensor.shape))
 
     def compare_settings(self, optimizer: torch.optim.Optimizer) -> None:
         """Hold the optimizers of all ranks to equal settings. Blocks on the real wire; the clock

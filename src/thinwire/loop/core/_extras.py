@@ -1,4 +1,4 @@
-"""What a training has beside model and optimizer: objects with a state, numbers, generators."""
+"""Saves and restores a training's other objects, its numbers and the random generators."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def has_state(value: Any) -> bool:
 
 
 def state_of(value: Any, name: str) -> Any:
-    """What is saved of an object, or the value itself.
+    """Return an object's state, or a plain value itself.
 
     Raises:
         InputError: a loader that can't tell where it is.
@@ -73,7 +73,7 @@ class Randomness:
     """The global random generators: torch's, numpy's, Python's and an accelerator's.
 
     Args:
-        device: that the model is on.
+        device: the model's device.
     """
 
     def __init__(self, device: torch.device):
@@ -81,16 +81,16 @@ class Randomness:
         self._device = DeviceGenerator(device)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where they are."""
+        """Return the generators' states."""
         return {"host": self._host.states(), **self._device.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Bring them there; an accelerator's only where it is of the same kind."""
+        """Restore the states; an accelerator's only on the same kind of device."""
         self._host.restore(state["host"])
         self._device.load_state_dict(state)
 
     def begin_anew(self, steps: int, rank: int) -> None:
-        """For a rank that the run did not have before: draws that no other rank has."""
+        """Seed the generators of a rank that is new to the run, unlike any other rank's."""
         seed = seed_for(steps, "resumed", rank)
         self._host.restore(self._host.seeded(seed))
         self._device.seed(seed)

@@ -13,7 +13,7 @@ import torch
 from thinwire._base.torch_internals import tree_map_only
 
 States: TypeAlias = dict[str, Any]
-"""Of several generators, as numbers, texts, lists and tensors."""
+"""The states of several generators, as numbers, texts, lists and tensors."""
 
 EVERY = ("torch", "numpy", "python")
 """The global generators; torch's on the CPU."""
@@ -23,8 +23,8 @@ class Generators:
     """Some of the global random generators, and some that a script has made.
 
     Args:
-        uses: some of `EVERY`. numpy's takes half a millisecond to be exchanged.
-        made: on the CPU.
+        uses: global generators, of `EVERY`. numpy's takes half a millisecond to be exchanged.
+        made: the script's own generators, which are on the CPU.
     """
 
     def __init__(self, uses: Sequence[str] = EVERY, made: Sequence[torch.Generator] = ()):
@@ -32,37 +32,37 @@ class Generators:
         self._made = tuple(made)
 
     def states(self) -> States:
-        """Where they are."""
-        found: States = {"made": [each.get_state() for each in self._made]}
+        """Return the generators' states."""
+        states: States = {"made": [generator.get_state() for generator in self._made]}
         if "torch" in self._uses:
-            found["torch"] = torch.get_rng_state()
+            states["torch"] = torch.get_rng_state()
         if "numpy" in self._uses:
-            found["numpy"] = _plain(np.random.get_state(legacy=False))
+            states["numpy"] = _plain(np.random.get_state(legacy=False))
         if "python" in self._uses:
-            found["python"] = random.getstate()
-        return found
+            states["python"] = random.getstate()
+        return states
 
     def mark(self) -> int:
         """A number that changes with every draw."""
         return hash(repr(tree_map_only(torch.Tensor, torch.Tensor.tolist, self.states())))
 
     def seeded(self, seed: int) -> States:
-        """Where they would be after this seed, 0..2^63-1."""
+        """Return the states that they would have after this seed, 0..2^63-1."""
         state = torch.Generator().manual_seed(seed).get_state()
-        found: States = {"made": [state] * len(self._made)}
+        states: States = {"made": [state] * len(self._made)}
         if "torch" in self._uses:
-            found["torch"] = state
+            states["torch"] = state
         if "numpy" in self._uses:
             made = np.random.RandomState(seed & 0xFFFFFFFF)
-            found["numpy"] = _plain(made.get_state(legacy=False))
+            states["numpy"] = _plain(made.get_state(legacy=False))
         if "python" in self._uses:
-            found["python"] = random.Random(seed).getstate()
-        return found
+            states["python"] = random.Random(seed).getstate()
+        return states
 
     def restore(self, states: States) -> None:
-        """Bring them to what `states` or `seeded` gave, of these generators or of more."""
-        for each, state in zip(self._made, states["made"], strict=False):
-            each.set_state(state)
+        """Restore what `states` or `seeded` returned, for these generators or for more."""
+        for generator, state in zip(self._made, states["made"], strict=False):
+            generator.set_state(state)
         if "torch" in self._uses:
             torch.set_rng_state(states["torch"])
         if "numpy" in self._uses:
@@ -72,7 +72,7 @@ class Generators:
 
     @contextlib.contextmanager
     def at(self, states: States) -> Iterator[None]:
-        """Within: they are at `states`, which is kept up to date; afterwards where they were."""
+        """Within, the generators have `states`, which is updated. Then they get their own back."""
         outside = self.states()
         self.restore(states)
         try:

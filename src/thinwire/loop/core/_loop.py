@@ -45,15 +45,20 @@ from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._control import Control, LoopComm, disconnect
 from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import Takeover
+from thinwire.loop.core._optimizer import OptimizerPatch
 from thinwire.loop.core._overlap import Overlap
-from thinwire.loop.core._refuse import Changes, follow_moves, refuse_outside_rounds, refuse_wrapped
+from thinwire.loop.core._refuse import (
+    ChangeDetector,
+    follow_moves,
+    refuse_outside_rounds,
+    refuse_wrapped,
+)
 from thinwire.loop.core._settings import adopt, settings_of
 from thinwire.loop.core._states import Request, State
-from thinwire.loop.core._steps import Decisions, Rules
-from thinwire.loop.core._unequal_lengths import AbstractEnds, watch_ends
+from thinwire.loop.core._steps import GradientRules, StepAgreement
+from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
-from thinwire.loop.data._checks import FirstBatches, own_samples, watch_samplers
+from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
 from thinwire.loop.hooks._wrappers import how_to_begin_again
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values
@@ -114,7 +119,7 @@ class Loop:
         optimizer: the script's optimizer. Its `step` and `zero_grad` are replaced until the end.
         flat: the parameters that the optimizer steps.
         comm: this rank's endpoint.
-        seed: of the method's generators.
+        seed: the seed of the method's generators.
         rules: how gradients are accumulated, clipped and checked.
 
     Attributes:
@@ -122,7 +127,7 @@ class Loop:
         body: what the program sees of the model and the optimizer.
         control: carries the ranks' control messages, beside the method's own exchange.
         decisions: what the ranks settle together before a step, such as skipping it.
-        ends: tells a rank whose loop has ended of the others' steps; None where none waits.
+        join: tells a rank whose loop has ended of the others' steps; None where none waits.
         chooser: switches the method under `method="auto"`; otherwise None.
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
@@ -148,7 +153,7 @@ class Loop:
         flat: Flat,
         comm: LoopComm,
         seed: int,
-        rules: Rules,
+        rules: GradientRules,
     ):
         self.method = method
         self.model = model
@@ -177,8 +182,8 @@ class Loop:
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
         self._loss: torch.Tensor | None = None
-        self._changes = Changes(model, optimizer)
-        self._takeover = Takeover(optimizer)
+        self._changes = ChangeDetector(model, optimizer)
+        self._optimizer_patch = OptimizerPatch(optimizer)
         self._plan = Plan(
             shares=(1,) * comm.size,
             steps=float("inf"),  # pyright: ignore[reportArgumentType]
@@ -190,12 +195,12 @@ class Loop:
         self._overlap: Overlap | None = None
         if method.traits.kind == "overlapped":
             self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
-        self.body = LoopBody(model, flat, self._plan, comm, self._takeover, self._overlap)
+        self.body = LoopBody(model, flat, self._plan, comm, self._optimizer_patch, self._overlap)
         self.runner = Runner(method, self.body)
-        self._first_batches = FirstBatches(comm, method.traits.lockstep)
-        self.ends: AbstractEnds | None = None
+        self._first_batches = FirstBatchCheck(comm, method.traits.lockstep)
+        self.join: AbstractJoin | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
-        self.decisions = Decisions(self.control, flat, optimizer, rules, method)
+        self.decisions = StepAgreement(self.control, flat, optimizer, rules, method)
         self._in_lockstep = [self.decisions.exchanged, self._first_batches.exchanged]
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
 
@@ -237,7 +242,7 @@ class Loop:
                 if not isinstance(served, RemoteTask):
                     self.servers.append(served.comm.meter)
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
-            self.ends = watch_ends(self.comm, lambda: settings_of(self.optimizer))
+            self.join = start_join(self.comm, lambda: settings_of(self.optimizer))
         if self.method.weighs_by_data:
             self.decisions.before_first_step.append(self._share_data_sizes)
         self.runner.advance()
@@ -275,7 +280,7 @@ class Loop:
         if self.chooser is not None:
             self.chooser.adopt(saved, size, steps)
 
-    def switch(self, method: Method, rules: Rules) -> None:
+    def switch(self, method: Method, rules: GradientRules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""
         self.method, self._rules, self.stride = method, rules, None if method.paced else 1
         self.cautions = Cautions(method, self.comm.rank, self.comm.size, guessed=not self.length)
@@ -301,8 +306,8 @@ class Loop:
 
     def _attach(self) -> None:
         """Hook into the forward pass, `optimizer.step` and `optimizer.zero_grad`."""
-        self._takeover.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
-        self.stops += [self._takeover.end, watch_samplers(self._training)]
+        self._optimizer_patch.begin(self.on_step, self._on_zero_grad, several := self.comm.size > 1)
+        self.stops += [self._optimizer_patch.end, watch_samplers(self._training)]
         if several or self._overlap is not None:
             self._watch_forward()
         if self.method.takes_loss:
@@ -364,7 +369,7 @@ class Loop:
 
     def _on_zero_grad(self, set_to_none: bool) -> None:
         if self.closed:
-            self._takeover.plain_zero_grad(set_to_none)
+            self._optimizer_patch.plain_zero_grad(set_to_none)
             return
         self._skip_exchanged()
         if self._overlap is not None:
@@ -375,7 +380,7 @@ class Loop:
         self.decisions.zeroed(set_to_none)
 
     def on_step(self, closure: Any) -> Any:
-        """What `optimizer.step()` does now.
+        """Take a step, in place of `optimizer.step()`.
 
         Args:
             closure: computes the loss and its gradient; called once.
@@ -384,7 +389,7 @@ class Loop:
             What the closure returned, or None.
         """
         if self.closed:
-            return self._takeover.plain_step(closure, **self._takeover.keywords)
+            return self._optimizer_patch.plain_step(closure, **self._optimizer_patch.keywords)
         refuse_in_backward("optimizer.step()")
         loss = None
         if closure is not None:
@@ -446,8 +451,8 @@ class Loop:
         if self._loss is not None:
             self.body.see({"loss": self._loss})
             self._loss = None
-        if self.ends is not None and not self.method.paced:
-            self.ends.begin(self.steps + 1)
+        if self.join is not None and not self.method.paced:
+            self.join.begin(self.steps + 1)
         self._advance_step(request)
 
     def _advance_step(self, request: Request) -> None:
@@ -553,7 +558,7 @@ class Loop:
 
     @property
     def worker(self) -> Worker:
-        """What the method's program was given."""
+        """The argument of the method's program."""
         return self.runner.worker
 
     @property
@@ -563,9 +568,9 @@ class Loop:
 
     def compare_steps(self, steps: int) -> None:
         """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
-        told = self.control.share(steps, "resumed steps")
-        if len(set(told)) > 1 and self.method.traits.synchronous:
-            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {told}")
+        counts = self.control.share(steps, "resumed steps")
+        if len(set(counts)) > 1 and self.method.traits.synchronous:
+            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {counts}")
 
     def restart(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
         """Restart the method from a state; see `MethodState`. May block."""
@@ -584,7 +589,7 @@ class Loop:
         if self._overlap is not None:
             self._overlap.watch(self._on_ready)
         self.decisions.forget_unused()
-        self._changes = Changes(self.model, self.optimizer)
+        self._changes = ChangeDetector(self.model, self.optimizer)
         generators = self.worker.rng.get_state(), self.worker.shared_rng.get_state()
         self.restart(self.steps, state, *generators)
 
@@ -626,11 +631,11 @@ class Loop:
             self.chooser.leave()
         self.decisions.leave()
         self._first_batches.end()
-        if self.ends is not None:
-            self._take_empty_steps(self.ends)
+        if self.join is not None:
+            self._take_empty_steps(self.join)
         self._end_program()
-        if self.ends is not None and self.method.traits.agree:
-            self.decisions.bring_together(own_steps)
+        if self.join is not None and self.method.traits.agree:
+            self.decisions.equalize_replicas(own_steps)
 
     def _end_program(self) -> None:
         """Tell the program that no more batches come, and run it to its end. Blocks."""
@@ -645,15 +650,15 @@ class Loop:
             "one; make it return when batches() is exhausted, or at w.plan.steps"
         )
 
-    def _take_empty_steps(self, ends: AbstractEnds) -> None:
+    def _take_empty_steps(self, join: AbstractJoin) -> None:
         """Take empty steps for as long as another rank takes real ones.
 
         If some rank's last forward pass had no `optimizer.step()`, its method has begun a step and
         may have sent messages for it. All ranks complete that step, without an update.
         """
-        ends.leave(self.steps, self.steps + (self.state is State.COMPUTING))
+        join.leave(self.steps, self.steps + (self.state is State.COMPUTING))
         while True:
-            further, settings, begun = ends.wait_for_step(self.steps)
+            further, settings, begun = join.wait_for_step(self.steps)
             if len(settings) != len(self.optimizer.param_groups):
                 raise InputError(
                     f"rank {self.comm.rank} has ended its loop after {self.steps} steps, and "

@@ -1,4 +1,4 @@
-"""Hooks on somebody's model that its copies and files do not have.
+"""Hooks on a script's model that its copies and files do not have.
 
 A hook of ours leads to connections and threads, which can be neither copied nor saved. So a model
 that has such hooks says by itself what a copy of it is made of: everything but them.
@@ -96,7 +96,7 @@ def _hooks_of(model: nn.Module) -> list[dict[int, Any]]:
 
 
 def _reduce(model: nn.Module, protocol: Any) -> Any:
-    """What `copy` and `pickle` ask a model for: as ever, but with a state that lacks our hooks."""
+    """Return a model's usual state for `copy` and `pickle`, without our hooks."""
     reduced = type(model).__reduce_ex__(model, protocol)
     if not isinstance(reduced, tuple) or len(reduced) < 3 or not isinstance(reduced[2], dict):
         return reduced

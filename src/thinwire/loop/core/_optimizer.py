@@ -1,4 +1,4 @@
-"""Somebody's optimizer object with our `step` and `zero_grad` in the place of its own."""
+"""Replaces `step` and `zero_grad` of a script's optimizer."""
 
 from __future__ import annotations
 
@@ -13,16 +13,13 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
 
 
-class Takeover:
+class OptimizerPatch:
     """Replaces `step` and `zero_grad` of one optimizer object, and gives them back.
 
-    Args:
-        optimizer: whose.
-
     Attributes:
-        optimizer: whose.
-        plain_step: the optimizer's own.
-        plain_zero_grad: the optimizer's own.
+        optimizer: the script's optimizer.
+        plain_step: its original `step`.
+        plain_zero_grad: its original `zero_grad`.
         keywords: what the script's last `step` was given beside a closure, such as Sophia's `bs`.
     """
 
@@ -36,10 +33,10 @@ class Takeover:
     def begin(
         self, on_step: Callable[[Any], Any], on_zero_grad: Callable[[bool], None], several: bool
     ) -> None:
-        """From now on.
+        """Route `step` and `zero_grad` to these functions.
 
         Args:
-            on_step: called with the closure or None; its answer is the caller's.
+            on_step: called with the closure or None; `step` returns its result.
             on_zero_grad: called with `set_to_none`.
             several: whether there are other ranks. A GradScaler then unscales and skips by itself
                 also where the optimizer could: it is to do so on all ranks alike.

@@ -1,4 +1,4 @@
-"""Gradients of somebody's own backward passes, given to a method as they become complete.
+"""Gives the gradients of a script's backward passes to a method as they become complete.
 
 On the real wire a parameter's gradient is given away inside the backward pass that completes it.
 On the virtual cluster, where time passes only as it is told, and alone, they are given away
@@ -31,11 +31,11 @@ _NO_WORK = Work()
 
 
 class Overlap:
-    """Between the backward passes of a loop and a method that sends during them.
+    """Connects a loop's backward passes to a method that sends during them.
 
     Args:
-        model: the loop's.
-        flat: its parameters.
+        model: the script's model.
+        flat: the model's trained parameters.
         comm: this rank's endpoint.
         accumulate: backward passes before each step; a gradient is complete in the last of them.
         exact: whether the method only sums gradients, so that they may be scaled or infinite.
@@ -188,7 +188,7 @@ class Overlap:
     # In the method's program.
 
     def arm(self, on_layer: OnLayer | None) -> None:
-        """Whom the gradients of the next backward pass are given to."""
+        """Set the function that gets the gradients of the next backward pass."""
         self._on_layer, self.overflowed = on_layer, False
 
     def complete(self) -> None:

@@ -217,12 +217,12 @@ def check_free(
             )
 
 
-class Changes:
+class ChangeDetector:
     """Notices what a script changes about a model and its optimizer during the training.
 
     Args:
-        model: as it is when the loop begins, or when it has taken in further parameters.
-        optimizer: likewise.
+        model: the model when the loop begins, or when it has taken in further parameters.
+        optimizer: the optimizer at that time.
     """
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer):
@@ -247,7 +247,7 @@ class Changes:
         """See that the optimizer still steps what the model uses.
 
         Args:
-            begin_again: says how the user starts a new stage of the training.
+            begin_again: returns the advice on how the user starts a new stage of the training.
 
         Raises:
             InputError: naming what has changed.
@@ -273,16 +273,16 @@ class Changes:
         return {n: p for n, p in self._model.named_parameters() if id(p) not in self._existing}
 
 
-class Unexchanged:
+class UnexchangedCheck:
     """Warns of parameters that change although no loop exchanges them.
 
     Their sums are compared at the 1st, 2nd, 4th, 8th ... step: version counters miss fused
     optimizers, and reading a sum waits for the accelerator.
 
     Args:
-        model: the loop's.
-        exchanged: gives the parameters of all loops.
-        inside_ddp: tells whether a hook has begun the loop.
+        model: the script's model.
+        exchanged: returns the parameters of all loops.
+        inside_ddp: returns whether a hook has begun the loop.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The loops between `distribute` and `finish`, and a process that ends among them."""
+"""Keeps the loops between `distribute` and `finish`, and closes them when the process ends."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class Ended(NamedTuple):
 
 
 running: list[Loop] = []
-"""In the order of their `distribute`."""
+"""The open loops, in the order in which they began."""
 
 ended: list[Ended] = []
-"""Since the last `distribute` on its own."""
+"""The loops that have ended since one last began while no other was open."""
 
 _registered: set[tuple[int, object]] = set()
 

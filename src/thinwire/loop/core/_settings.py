@@ -63,12 +63,12 @@ def note_settings(optimizer: Optimizer, anew: bool = False) -> Settings:
 
 def _unscheduled(group: Mapping[str, Any]) -> dict[str, Any]:
     cycled = ("momentum", "betas") if "max_momentum" in group else ()
-    found = {key: value for key, value in group.items() if key not in cycled}
-    if "initial_lr" in found and "max_lr" in found:  # OneCycleLR ignores the optimizer's rate
-        del found["initial_lr"], found["lr"]
-    elif "initial_lr" in found:
-        found["lr"] = found.pop("initial_lr")
-    return found
+    settings = {key: value for key, value in group.items() if key not in cycled}
+    if "initial_lr" in settings and "max_lr" in settings:  # OneCycleLR ignores the optimizer's rate
+        del settings["initial_lr"], settings["lr"]
+    elif "initial_lr" in settings:
+        settings["lr"] = settings.pop("initial_lr")
+    return settings
 
 
 def apply_settings(
@@ -127,13 +127,13 @@ def ignored_arguments(value: Any, saved: Any, saved_class: str | None = None) ->
         return ""
     if saved_class not in (None, type(value).__name__):
         return f"its state is that of a {saved_class}, not of a {type(value).__name__}"
-    arguments, found = inspect.signature(type(value)).parameters, []
+    arguments, differences = inspect.signature(type(value)).parameters, []
     for key, new in value.state_dict().items():
         old, name = saved.get(key, new), key.lstrip("_")
         if name == "schedulers":
-            found += map(ignored_arguments, getattr(value, key), old)
+            differences += map(ignored_arguments, getattr(value, key), old)
         elif name == "lr_lambdas" or name == "last_epoch" or callable(new):
             continue
         elif (name in arguments or name[:-1] in arguments) and repr(old) != repr(new):
-            found.append(f"{name} is {old}, not {new}")
-    return "; ".join(filter(None, found))
+            differences.append(f"{name} is {old}, not {new}")
+    return "; ".join(filter(None, differences))

@@ -15,12 +15,12 @@ from thinwire.errors import InputError, nearest
 from thinwire.loop.core._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
 
-_ONLY = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
-"""What some ranks may do and others not, by the kind of fact that comes of it."""
+_ON_ALL_RANKS = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
+"""What a script must do on all ranks or on none, by the kind of value that it makes them share."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rules:
+class GradientRules:
     """How a loop treats its gradients.
 
     Args:
@@ -34,7 +34,7 @@ class Rules:
     non_finite: Literal["raise", "skip"] = "raise"
 
 
-def rules_for(method: Method, accumulate: int, clipping: str, non_finite: str) -> Rules:
+def rules_for(method: Method, accumulate: int, clipping: str, non_finite: str) -> GradientRules:
     """How gradients are treated, if it can be done with this method."""
     for name, value, valid in (
         ("clipping", clipping, ("auto", "exchanged", "own")),
@@ -54,28 +54,28 @@ def rules_for(method: Method, accumulate: int, clipping: str, non_finite: str) -
             f'clipping = "exchanged": with {what} a server takes the steps; valid: auto, own'
         )
     exchanged = clipping == "exchanged" or (clipping == "auto" and (method.exact or early))
-    return Rules(
+    return GradientRules(
         accumulate=accumulate,
         clipping="exchanged" if exchanged else "own",
         non_finite="skip" if non_finite == "skip" else "raise",
     )
 
 
-class Decisions:
+class StepAgreement:
     """Whether a step is taken, what each rank's gradient weighs, which layers none has used.
 
     Args:
-        control: between the ranks.
+        control: carries the ranks' control messages.
         flat: the parameters and gradients.
-        optimizer: whose settings are to be equal.
-        rules: for gradients that aren't finite.
-        method: where its ranks don't take their steps together, each rank decides by itself.
+        optimizer: the optimizer, whose settings must be equal on all ranks.
+        rules: say what a gradient that isn't finite does.
+        method: the training method. If its ranks don't step together, each decides by itself.
 
     Attributes:
         skipping: whether no rank takes the step that is under way.
         own_overflow: whether this rank's scaler leaves out the update of a local step.
         skipped: updates that this rank has left out for gradients that weren't finite.
-        savers: told when this rank's loop ends, where checkpoints are saved.
+        savers: the gather of `tw.save`, which this rank leaves when its loop ends.
         round_alike: whether equal steps keep the replicas equal on these processors.
         before_first_step: called on all ranks together, also on one that ends without a step.
     """
@@ -85,7 +85,7 @@ class Decisions:
         control: Control,
         flat: Flat,
         optimizer: torch.optim.Optimizer,
-        rules: Rules,
+        rules: GradientRules,
         method: Method,
     ):
         self.skipping = self.own_overflow = False
@@ -98,10 +98,10 @@ class Decisions:
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
-        self._together = self._scales_compared = False
+        self._synchronized = self._scales_compared = False
         self._gather: AbstractGather = OwnGather()
         self.follow(method)
-        self._telling = False
+        self._pending = False
         self._factor = 1.0
         self._compared = control.comm.size == 1
         self._some_unused: bool | None = None
@@ -110,13 +110,13 @@ class Decisions:
 
     def follow(self, method: Method) -> None:
         """Decide as this method needs from now on. All ranks call, between two steps."""
-        several, before = self._comm.size > 1, self._together
-        self._together = method.traits.synchronous and not method.paced and several
-        self._local = self._together and _steps_locally(method)
-        self._alike = method.traits.lockstep and several
-        if self._together != before:
+        several, before = self._comm.size > 1, self._synchronized
+        self._synchronized = method.traits.synchronous and not method.paced and several
+        self._local = self._synchronized and _steps_locally(method)
+        self._lockstep = method.traits.lockstep and several
+        if self._synchronized != before:
             self._gather = (
-                self._control.gather("facts of a step") if self._together else OwnGather()
+                self._control.gather("facts of a step") if self._synchronized else OwnGather()
             )
 
     @property
@@ -138,28 +138,28 @@ class Decisions:
 
     def _share(self, kind: str, value: Any) -> list[Any]:
         """A value of every rank whose loop goes on. Blocks."""
-        self._drop_told()
+        self._drop_pending()
         self._gather.post([kind, value])
-        return self._heard()
+        return self._receive()
 
-    def _heard(self) -> list[Any]:
-        """What the ranks have told, if all were at the same.
+    def _receive(self) -> list[Any]:
+        """Return the values that the ranks have posted, which must all be of one kind.
 
         Raises:
             InputError: naming those that do what others don't.
         """
-        told = self._gather.wait()
-        for kind, what in _ONLY.items():
-            count = sum(each == kind for each, _ in told)
-            if 0 < count < len(told):
-                ranks = ", ".join(str(r) for r, (each, _) in enumerate(told) if each == kind)
+        facts = self._gather.wait()
+        for kind, what in _ON_ALL_RANKS.items():
+            count = sum(other == kind for other, _ in facts)
+            if 0 < count < len(facts):
+                ranks = ", ".join(str(r) for r, (other, _) in enumerate(facts) if other == kind)
                 raise InputError(f"only rank {ranks} {what}: do so on all ranks, or on none")
-        return [value for _, value in told]
+        return [value for _, value in facts]
 
-    def _drop_told(self) -> None:
-        if self._telling:
-            self._telling = False
-            self._heard()
+    def _drop_pending(self) -> None:
+        if self._pending:
+            self._pending = False
+            self._receive()
 
     def weigh(self, amount: float) -> None:
         """Let this rank's next gradient, a mean over so many samples, count by them. Blocks.
@@ -193,7 +193,7 @@ class Decisions:
         if self._factor != 1.0:
             flat.grad_P.mul_(self._factor)
             self._factor = 1.0
-        flat.unused = self._none_there()
+        flat.unused = self._layers_without_grad()
         finite = not self._skip or is_finite(flat.grad_P)
         if self._local:
             if not finite and not self.own_overflow:
@@ -206,23 +206,23 @@ class Decisions:
         if not finite:
             self.skipping = True
             self._count_skip()
-        elif self._alike and self._some_unused is not False and not self._telling:
+        elif self._lockstep and self._some_unused is not False and not self._pending:
             # Where a method adds up several gradients, those of its first step count.
             self._gather.post(["step", flat.unused])
-            self._telling = True
+            self._pending = True
         return finite
 
     def exchanged(self) -> None:
         """The optimizer is about to step: a layer that has no gradient on any rank is to have none.
         Blocks where there is such a layer, and in the first step."""
-        if not self._telling:
+        if not self._pending:
             return
-        self._telling = False
-        told = self._heard()
-        self._some_unused = any(told)
-        self._flat.unused = [i for i in told[0] if all(i in theirs for theirs in told)]
+        self._pending = False
+        unused = self._receive()
+        self._some_unused = any(unused)
+        self._flat.unused = [i for i in unused[0] if all(i in theirs for theirs in unused)]
 
-    def _none_there(self) -> list[int]:
+    def _layers_without_grad(self) -> list[int]:
         """Layers whose gradient would be None in a plain loop."""
         unused = self._flat.unused
         if self._never_used is None:
@@ -238,7 +238,7 @@ class Decisions:
     def _count_skip(self) -> None:
         self.skipped += 1
         if self.skipped == 1:
-            everywhere = self._together and not self._local
+            everywhere = self._synchronized and not self._local
             warnings.warn(
                 f"rank {self._comm.rank}, step {self._comm.step}: a gradient is not finite"
                 f"{' on some rank; all ranks skip' if everywhere else '; the rank skips'} such "
@@ -246,15 +246,15 @@ class Decisions:
                 stacklevel=6,
             )
 
-    def overflow(self, found: bool) -> bool:
+    def overflow(self, overflowed: bool) -> bool:
         """Whether this rank's GradScaler is to skip the update. Blocks unless steps are local."""
         self.compare()
         if self._local:
-            self.own_overflow = found
+            self.own_overflow = overflowed
         else:
-            self.skipping = found = any(self._share("overflow", found))
-        self.skipped += found
-        return found
+            self.skipping = overflowed = any(self._share("overflow", overflowed))
+        self.skipped += overflowed
+        return overflowed
 
     def compare_scales(self, scale: Callable[[], float]) -> None:
         """Before scaled gradients are first summed, refuse unequal scales. Blocks once."""
@@ -275,12 +275,12 @@ class Decisions:
         if self.savers is not None:
             self.savers.leave()
 
-    def bring_together(self, steps: int) -> None:
+    def equalize_replicas(self, steps: int) -> None:
         """Compare the replicas at the end; where they differ, all take those of the rank that went
         furthest, the lowest of several. All ranks call. Blocks.
 
         Args:
-            steps: that this rank's loop has taken.
+            steps: the number of steps that this rank's loop has taken.
         """
         flat = self._flat
         digests = self._control.share(digest(flat.params_P), "digest")
@@ -291,11 +291,11 @@ class Decisions:
         self._control.broadcast(flat.params_P.data, 0, root)
         flat.push()
         # What a loop has done to exchanged gradients, ranks that ended sooner can't know.
-        astray = [
+        diverged = [
             r for r, d in enumerate(digests) if d != digests[root] and lengths[r] == max(lengths)
         ]
-        if astray and self.round_alike:
-            ranks = ", ".join(map(str, astray))
+        if diverged and self.round_alike:
+            ranks = ", ".join(map(str, diverged))
             warnings.warn(
                 f"the parameters of rank {ranks} differed from rank {root}'s at the end; all ranks "
                 f"have rank {root}'s now. This happens when a script changes parameters, optimizer "

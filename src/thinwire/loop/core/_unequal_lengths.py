@@ -26,12 +26,12 @@ _START = 60.0
 """Seconds that a task may take to begin."""
 
 ANSWER = "before a collective"
-"""The tag of the answers to `WireEnds.notify`. A rank whose loop has ended sends an empty one."""
+"""The tag of the answers to `WireJoin.notify`. A rank whose loop has ended sends an empty one."""
 
 
-def watch_ends(comm: Comm, settings: Callable[[], Settings]) -> AbstractEnds:
+def start_join(comm: Comm, settings: Callable[[], Settings]) -> AbstractJoin:
     """Start to listen for ranks whose loops end; `settings` gives this rank's optimizer's."""
-    return ServerEnds(comm, settings) if isinstance(comm, RemoteComm) else WireEnds(comm, settings)
+    return ServerJoin(comm, settings) if isinstance(comm, RemoteComm) else WireJoin(comm, settings)
 
 
 class _Progress(msgspec.Struct, array_like=True):
@@ -47,7 +47,7 @@ class _Progress(msgspec.Struct, array_like=True):
     settings: Settings
 
 
-class AbstractEnds(ABC):
+class AbstractJoin(ABC):
     """Lets loops of unequal length take equally many steps."""
 
     @abstractmethod
@@ -68,8 +68,8 @@ class AbstractEnds(ABC):
         """
 
 
-class WireEnds(AbstractEnds):
-    """As `AbstractEnds`, by messages.
+class WireJoin(AbstractJoin):
+    """A join by messages on the real wire.
 
     A rank whose loop has ended tells the others and goes on with empty steps for as long as any
     other takes real ones. While no loop has ended nothing is sent and nobody waits: a task listens
@@ -130,7 +130,7 @@ class WireEnds(AbstractEnds):
             self._inner.post(rank, packet, "word")
 
     def begin(self, step: int) -> None:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         self._step = step
         if self._ended_ranks:
             self._post(self._ended_ranks, self._progress())
@@ -139,7 +139,7 @@ class WireEnds(AbstractEnds):
         return _Progress(False, self._step, self._step, self._settings())
 
     def leave(self, step: int, begun: int) -> None:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         comm = self.task_comm()
         others = [r for r in range(comm.size) if r != comm.rank]
         own = self._known[comm.rank] = _Progress(True, step, begun, self._settings())
@@ -149,7 +149,7 @@ class WireEnds(AbstractEnds):
                 comm.post(rank, Packet((), kind="control"), tag)
 
     def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         comm, known = self.task_comm(), self._known
         while all(w.step <= step for w in known.values()):
             if len(known) == comm.size and all(w.ended for w in known.values()):
@@ -167,22 +167,22 @@ class WireEnds(AbstractEnds):
         return furthest.step > step, settings, max(w.begun for w in known.values())
 
 
-class ServerEnds(AbstractEnds):
-    """As `WireEnds`, through the clock server."""
+class ServerJoin(AbstractJoin):
+    """A join through the clock server."""
 
     def __init__(self, comm: RemoteComm, settings: Callable[[], Settings]):
         self._comm = comm
         self._settings = settings
 
     def begin(self, step: int) -> None:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         self._comm.begin_step(step, self._settings())
 
     def leave(self, step: int, begun: int) -> None:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         self._comm.leave_steps(step, begun, self._settings())
 
     def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
-        """See `AbstractEnds`."""
+        """See `AbstractJoin`."""
         further, coming, last, begun = self._comm.beyond(step)
         return further, coming if further else last, begun

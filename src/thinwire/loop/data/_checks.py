@@ -30,7 +30,7 @@ Training = Callable[[], int | None]
 """Steps taken by now; None while the loop is not training."""
 
 sharded_loaders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""What `shard` has made for several ranks, in that order."""
+"""The loaders that `shard` has made for several ranks, in the order in which it made them."""
 
 _ELEMENTS = 4096
 _ITEMS = 16
@@ -44,7 +44,7 @@ class SameOrder(UserWarning):
 _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
     weakref.WeakKeyDictionary()
 )
-"""Epoch and steps at which each was last gone through in training."""
+"""The epoch and the steps at which a training last iterated over each sampler."""
 _last: weakref.ref[DataLoader[Any]] | None = None
 
 
@@ -53,7 +53,7 @@ def watch_samplers(training: Training) -> Callable[[], None]:
     taken, and has had no `set_epoch` between.
 
     Args:
-        training: of one loop.
+        training: returns one loop's steps.
 
     Returns:
         How to stop; with the last loop the classes are as they were.
@@ -69,7 +69,7 @@ def watch_samplers(training: Training) -> Callable[[], None]:
 
 
 def last_loader() -> DataLoader[Any] | None:
-    """The one that a training went through last, if it is still there."""
+    """Return the loader that a training iterated over last, if it still exists."""
     return None if _last is None else _last()
 
 
@@ -81,10 +81,10 @@ def _loader_iter(plain: Callable[..., Any], loader: DataLoader[Any]) -> Any:
 
 
 def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterator[Any]:
-    told = [steps for training in _trainings.users if (steps := training()) is not None]
-    if told and sampler.shuffle:
+    counts = [steps for training in _trainings.users if (steps := training()) is not None]
+    if counts and sampler.shuffle:
         epoch, before = _seen.get(sampler, (None, 0))
-        if epoch == sampler.epoch and 0 <= before < max(told):
+        if epoch == sampler.epoch and 0 <= before < max(counts):
             warnings.warn(
                 f"the DistributedSampler repeats the order of epoch {epoch} because set_epoch() "
                 "was not called, so every epoch has the same batches. Call "
@@ -94,7 +94,7 @@ def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterat
             )
             _seen[sampler] = (sampler.epoch, -1)
         elif epoch != sampler.epoch or before >= 0:
-            _seen[sampler] = (sampler.epoch, max(told))
+            _seen[sampler] = (sampler.epoch, max(counts))
     return plain(sampler)
 
 
@@ -114,11 +114,11 @@ class UnequalDataWarning(UserWarning):
 
 def divided_data(size: int, unused: bool = False) -> list[dict[str, str]]:
     """The fingerprints of the loaders that `shard` or a DistributedSampler divides."""
-    found = [each.report() for each in sharded_loaders.values() if unused or each.in_use]
+    reports = [loader.report() for loader in sharded_loaders.values() if unused or loader.in_use]
     sampler = getattr(last_loader(), "sampler", None)
     if isinstance(sampler, DistributedSampler) and sampler.num_replicas == size:
-        found.append(data_fingerprint(sampler.dataset) | {"sampler's seed": str(sampler.seed)})
-    return found
+        reports.append(data_fingerprint(sampler.dataset) | {"sampler's seed": str(sampler.seed)})
+    return reports
 
 
 def own_samples(size: int) -> int | None:
@@ -131,11 +131,11 @@ def own_samples(size: int) -> int | None:
     return len(sampler) if isinstance(sampler, Sized) else None
 
 
-def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:
+def warn_of_unequal(reports: Sequence[Sequence[Mapping[str, str]]]) -> bool:
     """Warn if the ranks' lists of fingerprints differ, and return whether they do."""
-    for rank, theirs in enumerate(told):
-        differences = map(data_difference, told[0], theirs)
-        if len(theirs) == len(told[0]) and (differ := next(filter(None, differences), "")):
+    for rank, theirs in enumerate(reports):
+        differences = map(data_difference, reports[0], theirs)
+        if len(theirs) == len(reports[0]) and (differ := next(filter(None, differences), "")):
             warnings.warn(
                 f"ranks 0 and {rank} divide different data ({differ}), so samples are repeated or "
                 "never used. Give all ranks the same data in the same order (sort file lists, seed "
@@ -147,11 +147,11 @@ def warn_of_unequal(told: Sequence[Sequence[Mapping[str, str]]]) -> bool:
     return False
 
 
-class FirstBatches:
+class FirstBatchCheck:
     """Compares what the ranks train on in their first step.
 
     Args:
-        comm: of the loop.
+        comm: the loop's endpoint.
         lockstep: whether the method has all ranks wait for each other in every step.
     """
 
@@ -159,42 +159,42 @@ class FirstBatches:
         self._comm = comm
         self._lockstep = lockstep
         self._steps = 0
-        self._marks: list[str] = []
+        self._digests: list[str] = []
         self._first: list[str] = []
         self._repeated = False
-        self._told: list[Any] | None = None
+        self._reports: list[Any] | None = None
         self._task: Task | None = None
         self._gather: AbstractGather | None = None
-        self._over = comm.size == 1
+        self._done = comm.size == 1
 
     def see(self, inputs: Any) -> None:
         """The model is about to be given these inputs, to train on them."""
-        if self._over or torch.compiler.is_compiling():
+        if self._done or torch.compiler.is_compiling():
             return
         tensors = [leaf for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor)]
         if tensors:
-            self._marks.append(mark_of(tensors) or "")
+            self._digests.append(digest_of(tensors) or "")
 
     def step(self) -> None:
         """All passes of a step are done, or the loop ends without one. All ranks call."""
-        if self._over:
+        if self._done:
             return
         self._steps += 1
-        marks, self._marks = self._marks, []
+        digests, self._digests = self._digests, []
         if self._steps == 1:
-            self._first = marks
+            self._first = digests
             divided = divided_data(self._comm.size)
-            self._share({"batch": marks, "loader": _loader_mark(), "divided": divided})
+            self._share({"batch": digests, "loader": _loader_digest(), "divided": divided})
             return
         # A batch that comes again and again is the whole of the data, and meant.
         if self._steps == 2:
-            self._repeated = marks == self._first
-        self._look()
+            self._repeated = digests == self._first
+        self._warn_once()
 
     def exchanged(self) -> None:
         """All ranks have begun their first step."""
-        if self._told is None and self._gather is not None:
-            self._told = self._gather.wait()
+        if self._reports is None and self._gather is not None:
+            self._reports = self._gather.wait()
 
     def end(self) -> None:
         """The loop has ended; all ranks call. Blocks until each has come to a step or its end."""
@@ -202,17 +202,17 @@ class FirstBatches:
         if self._task is not None:
             self._task.wait()
         self.exchanged()
-        self._look()
+        self._warn_once()
 
-    def _look(self) -> None:
-        if self._told is not None and not self._over:
-            self._over = True
+    def _warn_once(self) -> None:
+        if self._reports is not None and not self._done:
+            self._done = True
             if self._comm.rank == 0:
-                _warn(self._told, self._repeated)
+                _warn(self._reports, self._repeated)
 
     def _share(self, value: Any) -> None:
         def share(comm: Comm) -> None:
-            self._told = Control(comm).share(value, "first batches")
+            self._reports = Control(comm).share(value, "first batches")
 
         # On the virtual cluster a task would divide the work of a step, and round its time twice.
         if self._lockstep or isinstance(self._comm, RemoteComm):
@@ -222,18 +222,18 @@ class FirstBatches:
             self._task = self._comm.start(share, "first batches")
 
 
-def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
-    batches, loaders = ([each[key] for each in told] for key in ("batch", "loader"))
-    if warn_of_unequal([each["divided"] for each in told]) or repeated or not all(batches):
+def _warn(reports: Sequence[Mapping[str, Any]], repeated: bool) -> None:
+    batches, loaders = ([report[key] for report in reports] for key in ("batch", "loader"))
+    if warn_of_unequal([report["divided"] for report in reports]) or repeated or not all(batches):
         return
-    if any("seed of tw.shard()" in each for each in told[0]["divided"]):
+    if any("seed of tw.shard()" in report for report in reports[0]["divided"]):
         return  # the last sample of a resumed epoch may go to all ranks
     if all(batch == batches[0] for batch in batches):
-        seen = f"all {len(told)} ranks train on the same batches, and do the work of one"
+        seen = f"all {len(reports)} ranks train on the same batches, and do the work of one"
     elif loaders[0] is not None and all(loader == loaders[0] for loader in loaders):
         seen = (
-            f"each of the {len(told)} ranks iterates over all {loaders[0][0]} samples by itself, "
-            "in its own order, so an epoch takes as long as on one rank"
+            f"each of the {len(reports)} ranks iterates over all {loaders[0][0]} samples by "
+            "itself, in its own order, so an epoch takes as long as on one rank"
         )
     else:
         return
@@ -248,23 +248,23 @@ def _warn(told: Sequence[Mapping[str, Any]], repeated: bool) -> None:
     )
 
 
-def _loader_mark() -> list[Any] | None:
-    """The length and a mark of the dataset and the sampler that are being trained on."""
+def _loader_digest() -> list[Any] | None:
+    """The length and a digest of the dataset and the sampler that are being trained on."""
     loader: DataLoader[Any] | None = last_loader()
     if loader is None or isinstance(loader.dataset, IterableDataset):
         return None
-    mark = mark_of([loader.dataset, loader.sampler, loader.batch_sampler])
+    mark = digest_of([loader.dataset, loader.sampler, loader.batch_sampler])
     return None if mark is None else [len(loader.dataset), mark]  # pyright: ignore
 
 
-def mark_of(value: Any) -> str | None:
+def digest_of(value: Any) -> str | None:
     """16 hex digits that differ where two objects hold different data, or with luck where large
     ones do; None for what can't be looked into. Runs none of the objects' own code."""
-    found = _Mark()
-    return found.hash.hexdigest() if found.take(value) else None
+    digest = _Digest()
+    return digest.hash.hexdigest() if digest.take(value) else None
 
 
-class _Mark:
+class _Digest:
     def __init__(self) -> None:
         self.hash = hashlib.blake2b(digest_size=8)
         self._seen: dict[int, Any] = {}
@@ -312,7 +312,7 @@ class _Mark:
             value = list(value.items())
         if isinstance(value, list | tuple):
             self._add(len(value))
-            return all(self.take(each) for each in value[:: max(1, len(value) // _ITEMS)])
+            return all(self.take(part) for part in value[:: max(1, len(value) // _ITEMS)])
         if isinstance(value, functools.partial):
             return self.take([value.func, value.args, value.keywords])
         if callable(value) and hasattr(value, "__qualname__"):

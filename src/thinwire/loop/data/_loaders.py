@@ -1,4 +1,4 @@
-"""What a DataLoader is made of, and how its items are divided among the ranks."""
+"""Finds a DataLoader's samplers and generators, and divides its items among the ranks."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def check_undivided(loader: DataLoader[Any]) -> None:
     Raises:
         InputError: naming what divides.
     """
-    for each in _samplers(loader):
-        if getattr(each, "num_replicas", 1) > 1:
+    for part in _samplers(loader):
+        if getattr(part, "num_replicas", 1) > 1:
             raise InputError(
-                f"the loader's {type(each).__name__} divides the data among the ranks already, and "
+                f"the loader's {type(part).__name__} divides the data among the ranks already, and "
                 "thinwire would divide them again: leave that sampler out (shuffle=True instead)"
             )
     if getattr(loader.dataset, "_distributed", None) is not None:  # of Hugging Face datasets
@@ -40,29 +40,29 @@ def check_undivided(loader: DataLoader[Any]) -> None:
 
 def _samplers(loader: DataLoader[Any]) -> list[Any]:
     batches = loader.batch_sampler
-    found = [loader.sampler, batches, getattr(batches, "sampler", None)]
-    return [each for each in found if each is not None]
+    samplers = [loader.sampler, batches, getattr(batches, "sampler", None)]
+    return [sampler for sampler in samplers if sampler is not None]
 
 
 def made_generators(loader: DataLoader[Any]) -> list[torch.Generator]:
-    """Those that a script has made for a loader."""
-    found = [getattr(each, "generator", None) for each in (loader, *_samplers(loader))]
-    return list({id(g): g for g in found if isinstance(g, torch.Generator)}.values())
+    """Return the generators that a script has made for a loader."""
+    generators = [getattr(owner, "generator", None) for owner in (loader, *_samplers(loader))]
+    return list({id(g): g for g in generators if isinstance(g, torch.Generator)}.values())
 
 
 def order_generators(loader: DataLoader[Any]) -> Generators:
-    """Those from which a loader's order may be drawn. torch's samplers need no others than its."""
-    torchs = all(type(each).__module__.startswith("torch.") for each in _samplers(loader))
+    """Return the generators that may draw a loader's order. torch's samplers use only torch's."""
+    torchs = all(type(sampler).__module__.startswith("torch.") for sampler in _samplers(loader))
     plain = torchs and not isinstance(loader.dataset, IterableDataset)
     return Generators(("torch",) if plain else EVERY, made_generators(loader))
 
 
 def tell_epoch(loader: DataLoader[Any], epoch: int) -> None:
     """Call `set_epoch` of whatever has one: samplers, datasets of Hugging Face."""
-    for each in (loader.dataset, *_samplers(loader)):
-        tell: Callable[[int], None] | None = getattr(each, "set_epoch", None)
-        if tell is not None:
-            tell(epoch)
+    for owner in (loader.dataset, *_samplers(loader)):
+        set_epoch: Callable[[int], None] | None = getattr(owner, "set_epoch", None)
+        if set_epoch is not None:
+            set_epoch(epoch)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +74,7 @@ class Division:
     single sample for that reason.
 
     Args:
-        rank: whose part.
+        rank: the rank whose part is returned.
         size: number of ranks.
         step: items that all ranks together take at a step; `size` or more.
         whole: an item is a batch already; then `step` is `size`.

@@ -31,7 +31,7 @@ class Position:
         order: the random generators before the epoch's order was drawn; None before its start.
         grouped: whether several ranks drew that order.
         check: a number of items from the order's start, and their checksum.
-        seed: of a stream's random numbers.
+        seed: the seed of a stream's random numbers.
         streams: `done` of each loader worker of a stream.
         turn: the worker whose batch is next.
         doubt: why `done` may not be what was trained on.
@@ -53,8 +53,8 @@ class Pass:
     """One iterator of a loader.
 
     Args:
-        cursor: the loader's.
-        position: after the last batch that it gave.
+        cursor: the loader's cursor.
+        position: the position after the last batch that it gave.
         looking: it began without gradients, so probably not to train.
         twin: it began together with another, as in `zip(loader, loader)`.
         resumed: it gives the rest of a loaded epoch.
@@ -63,8 +63,8 @@ class Pass:
         ended: its epoch is over.
         complete: it has given its last batch.
         zipped: since the last step, the epoch of another loader beside it has ended.
-        batches: given.
-        steps: taken on it.
+        batches: the number of batches that it has given.
+        steps: the number of optimizer steps that were taken on its batches.
         paces: `batches` at the first three steps that had new ones.
     """
 
@@ -113,7 +113,7 @@ class Cursor:
     def go_to(self, position: Position) -> None:
         """Make the next pass start there."""
         _watch_loops()
-        self.passes = [each for each in self.passes if each.open]
+        self.passes = [pass_ for pass_ in self.passes if pass_.open]
         self._move(position)
 
     @property
@@ -128,7 +128,7 @@ class Cursor:
 
     @property
     def position(self) -> Position:
-        """After the last batch that was trained on."""
+        """The position after the last batch that was trained on."""
         last = self.last
         if last is None:
             return self._position
@@ -141,12 +141,12 @@ class Cursor:
     def begin(self, peek: bool) -> Pass:
         """Start a pass. One that is known not to train gets a whole epoch, never a loaded rest."""
         last, looking = self.last, not torch.is_grad_enabled()
-        twin = any(each.open and not each.batches for each in self.passes)
+        twin = any(pass_.open and not pass_.batches for pass_ in self.passes)
         position = replace(self._position) if last is None else Position(last.position.epoch + 1)
         if position.order is not None and (looking or peek or twin):
             position = Position(position.epoch + 1)
         new = Pass(self, position, looking, twin, position.order is not None, _gradient_mark())
-        fresh = [each for each in self.passes if each in _fresh]
+        fresh = [pass_ for pass_ in self.passes if pass_ in _fresh]
         if fresh and not any(p.open or p.ended or p.looking or p is self._owner for p in fresh):
             backward = not new.resumed and new.gradients != fresh[-1].gradients
             self._accumulated = fresh[-1] if backward else self._accumulated
@@ -215,17 +215,17 @@ class Cursor:
             self._move(replace(this.position), this)
         if self._owner is not None and (this is not None or latest is None):
             self._owner.steps += 1
-        for each in self.passes:
-            each.zipped = False
+        for pass_ in self.passes:
+            pass_.zipped = False
 
     def _feeding(self, latest: Pass | None) -> Pass | None:
-        fresh, owner = [each for each in self.passes if each in _fresh], self._owner
+        fresh, owner = [pass_ for pass_ in self.passes if pass_ in _fresh], self._owner
         if not fresh:
             return None
         this = max(reversed(fresh), key=lambda p: (p.open, p is owner, not (p.twin or p.looking)))
         if this.open or this is owner:
             return this
-        beside = (owner and owner.open) or (this.ended and any(each.open for each in _fresh))
+        beside = (owner and owner.open) or (this.ended and any(pass_.open for pass_ in _fresh))
         if this is latest and not (this.looking or beside):
             return this
         if this.ended:
@@ -254,8 +254,8 @@ def _watch_loops() -> None:
         if before is None and not loop.closed:
             loop.after_step.append(_stepped)
             loop.stops.append(patch("torch.GradScaler.update", _scaler_updated))
-            for each in [each for each in _fresh if not each.open]:
-                del _fresh[each]
+            for pass_ in [pass_ for pass_ in _fresh if not pass_.open]:
+                del _fresh[pass_]
         if loop.steps if before is None else before != loop.decisions.skipped:
             _stepped()
 
@@ -274,7 +274,7 @@ def _watch_optimizers() -> None:
 
 def _some_gradients() -> list[tuple[torch.Tensor, float]]:
     """A few parameters whose gradient isn't zero, with its size."""
-    models = [each.model for each in (*running, *open_hooks)]
+    models = [training.model for training in (*running, *open_hooks)]
     grads = [(p, p.grad) for model in models for p in model.parameters() if p.requires_grad]
     grads = [(param, grad) for param, grad in grads if grad is not None]
     sizes = [(p, float(grad.detach().abs().sum())) for p, grad in grads[:2] + grads[-2:]]
@@ -287,9 +287,9 @@ def _gradient_mark() -> str:
 
 def _accumulate_into(this: Pass, epoch: int) -> None:
     """Count earlier passes whose gradients await a step, unless the loop then zeroes them."""
-    if not (found := _some_gradients()):
+    if not (gradients := _some_gradients()):
         return
-    param, without, this.position.epoch = found[-1][0], this.position.epoch, epoch
+    param, without, this.position.epoch = gradients[-1][0], this.position.epoch, epoch
 
     def check(_: torch.Tensor) -> None:
         handle.remove()

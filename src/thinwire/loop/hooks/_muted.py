@@ -199,7 +199,7 @@ class LoopHook(AbstractHook):
             sharing.before_end(failed=error is not None)
             self.loops[-1].after_last_step = lambda _: sharing.settle()
             if error is None:
-                waits.tell_cost()
+                waits.report_cost()
         end_loops(self.loops, error)
 
 

@@ -65,7 +65,7 @@ class Waits:
     """Watches torch.distributed for one hook.
 
     Args:
-        loop: the hook's last, with two ranks or more.
+        loop: the hook's last loop, with two ranks or more.
         sharing: is told of collectives and barriers.
         close: ends the hook, with the error that ends the script or None.
         undo: takes what is to be undone at the hook's end.
@@ -88,7 +88,7 @@ class Waits:
         self._seconds, self._steps, self._steps_with = 0.0, 0, 0
         self._began: float | None = None
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
-        self._told = bool(loop.comm.rank)
+        self._reported = bool(loop.comm.rank)
         loop.after_step.append(self._after_step)
         names = (*COLLECTIVES.split(), "destroy_process_group")
         undo.callback(patch_everywhere("torch.distributed", names, self._around))
@@ -96,7 +96,7 @@ class Waits:
     @property
     def _quiet(self) -> bool:
         """Whether nothing is counted: all has been said, or the script evaluates or saves."""
-        return self._told or self._sharing.showing
+        return self._reported or self._sharing.showing
 
     def _around(self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         arguments = (*args, *kwargs.values())
@@ -131,7 +131,7 @@ class Waits:
     def _after_step(self) -> None:
         """Count what came since the step before. What follows the last step costs nothing."""
         calls, self._this_step = self._this_step, []
-        if self._told or self._loop.method.traits.lockstep or self._loop.method.period == 1:
+        if self._reported or self._loop.method.traits.lockstep or self._loop.method.period == 1:
             return
         if self._began is None:
             self._began = time.monotonic()
@@ -141,13 +141,13 @@ class Waits:
         self._sites.update(site for site, _ in calls)
         self._seconds += sum(seconds for _, seconds in calls)
         if self._steps >= _WATCHED:
-            self.tell_cost()
+            self.report_cost()
 
-    def tell_cost(self) -> None:
+    def report_cost(self) -> None:
         """Say what was counted, once, unless the ranks have waited only now and then."""
-        if self._told or self._steps_with < max(2, _RARE * self._steps) or self._began is None:
+        if self._reported or self._steps_with < max(2, _RARE * self._steps) or self._began is None:
             return
-        self._told = True
+        self._reported = True
         (name, place, remedy), _ = self._sites.most_common(1)[0]
         cost = ""
         if not self._loop.comm.simulated:

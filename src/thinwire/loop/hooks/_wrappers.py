@@ -38,7 +38,7 @@ _LINES = {
     "fabric": "with Fabric, call tw.ddp_hook(model, method=...) after setup()",
     "ddp": "call tw.ddp_hook(model, method=...) on the DistributedDataParallel model",
 }
-"""What takes the place of `distribute`."""
+"""The line that takes the place of `distribute`, by framework."""
 
 _PREPARED = {
     "AcceleratedOptimizer": "accelerate",
@@ -96,15 +96,15 @@ def alive(module: str, name: str, beside: object = None) -> list[Any]:
     if kind is None:
         return []
     kinds = [kind]
-    for each in kinds:
-        kinds += type.__subclasses__(each)
+    for item in kinds:
+        kinds += type.__subclasses__(item)
     # Every instance refers to its class. `isinstance` would wake lazy proxies.
-    found = gc.get_referrers(*kinds, *([] if beside is None else [type(beside)]))
-    if beside is not None and not any(each is beside for each in found):
+    referrers = gc.get_referrers(*kinds, *([] if beside is None else [type(beside)]))
+    if beside is not None and not any(item is beside for item in referrers):
         gc.unfreeze()
-        found = gc.get_referrers(*kinds)
+        referrers = gc.get_referrers(*kinds)
         gc.freeze()
-    return [each for each in found if type(each) in kinds]
+    return [item for item in referrers if type(item) in kinds]
 
 
 def ddp_in(model: nn.Module) -> DistributedDataParallel | None:
@@ -124,19 +124,19 @@ def optimizers_of(model: nn.Module) -> list[Optimizer]:
     places = {id(p): place for place, p in enumerate(model.parameters()) if p.requires_grad}
 
     def search() -> list[Optimizer]:
-        found = []
-        for each in alive("torch.optim", "Optimizer", model):
-            if "param_groups" in vars(each) and unwrapped(each) is each:
-                own = [places[id(p)] for p in optimized(each) if id(p) in places]
-                found += [(min(own), each)] if own else []
-        return [each for _, each in sorted(found, key=lambda pair: pair[0])]
+        optimizers = []
+        for optimizer in alive("torch.optim", "Optimizer", model):
+            if "param_groups" in vars(optimizer) and unwrapped(optimizer) is optimizer:
+                own = [places[id(p)] for p in optimized(optimizer) if id(p) in places]
+                optimizers += [(min(own), optimizer)] if own else []
+        return [optimizer for _, optimizer in sorted(optimizers, key=lambda pair: pair[0])]
 
-    found = search()
-    if len(found) > 1:  # an earlier stage's may be garbage
-        found.clear()
+    optimizers = search()
+    if len(optimizers) > 1:  # an earlier stage's may be garbage
+        optimizers.clear()
         gc.collect()
-        found = search()
-    return found
+        optimizers = search()
+    return optimizers
 
 
 def refresh_scaled_steps(optimizer: Optimizer) -> None:
@@ -203,18 +203,14 @@ def asked_by_thinwire() -> bool:
 
 
 def advice(model: nn.Module, optimizer: torch.optim.Optimizer) -> str | None:
-    """What to do instead of `distribute` with what a framework has prepared.
-
-    Args:
-        model: that `distribute` was given.
-        optimizer: that `distribute` was given.
+    """Return what to do instead of `distribute`, if a framework has prepared its arguments.
 
     Returns:
         A clause such as "call tw.ddp_hook(...) ..."; None where both are plain.
     """
-    found = next(_frameworks(model, optimizer), None)
+    framework = next(_frameworks(model, optimizer), None)
     # The Trainer of transformers prepares by Accelerate: what is loaded tells them apart.
-    return remedy() if found in ("accelerate", "ddp") else _LINES.get(found or "")
+    return remedy() if framework in ("accelerate", "ddp") else _LINES.get(framework or "")
 
 
 def remedy() -> str:
