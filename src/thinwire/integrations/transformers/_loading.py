@@ -24,7 +24,7 @@ class BatchQueue:
     """
 
     def __init__(self, loader: Any):
-        self._waiting: deque[tuple[int, Sequence[int]]] = deque()
+        self._waiting: deque[tuple[int, list[int]]] = deque()
         self._loading: deque[int | None] = deque()
         self._loaded: dict[int | None, Any] = {}
         self._requested: set[int] = set()
@@ -36,7 +36,7 @@ class BatchQueue:
         )
         self._batches: Iterator[Any] | None = None
 
-    def request(self, number: int, indices: Sequence[int]) -> None:
+    def request(self, number: int, indices: list[int]) -> None:
         """Have a batch loaded, unless that was asked for before."""
         if number not in self._requested:
             self._requested.add(number)
@@ -60,7 +60,7 @@ class BatchQueue:
         for store in (self._waiting, self._loading, self._loaded, self._requested):
             store.clear()
 
-    def _next_indices(self) -> Sequence[int]:
+    def _next_indices(self) -> list[int]:
         number, indices = self._waiting.popleft() if self._waiting else (None, [])
         self._loading.append(number)
         return indices

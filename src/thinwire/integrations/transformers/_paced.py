@@ -211,8 +211,8 @@ class PacedTrainer:
         """Show the Trainer the tokens that this rank has trained on, as those of its last pass."""
         for key in (self._main_input, "attention_mask"):
             values = [batch.get(key) if isinstance(batch, Mapping) else None for batch in batches]
-            if values and all(isinstance(value, torch.Tensor) for value in values):
-                self._fetched[-1][key] = torch.cat([value.flatten() for value in values])
+            if tensors := [value.flatten() for value in values if isinstance(value, torch.Tensor)]:
+                self._fetched[-1][key] = torch.cat(tensors)
 
     def _local_step(self, backward: Any, model: Any, batches: list[Any]) -> None:
         trainer = self._trainer

@@ -98,8 +98,9 @@ class ScriptOptimizers:
         self._watched: list[nn.Module] = []
         self._watch(ddp_in(wrapped) or wrapped)
         hook.lasting.callback(patch("torch.optim.Optimizer.add_param_group", self._on_group))
-        if given or holds_all(hook.model, optimizers := optimizers_of(hook.model)):
-            self._begin(given or optimizers)
+        optimizers = given or optimizers_of(hook.model)
+        if given or holds_all(hook.model, optimizers):
+            self._begin(optimizers)
         else:
             hook.mute_ddp()
             hook.before_training = self._begin_late
