@@ -90,14 +90,17 @@ model = torch.nn.Sequential(torch.nn.Linear(1, 100_000, bias=False), torch.nn.Li
 torch.nn.init.zeros_(model[0].weight)
 model[1].requires_grad_(False).weight.fill_(5)
 optimizer = torch.optim.SGD(model[0].parameters(), lr=1)
-with tw.distribute(model, optimizer):
-    for _ in range(4):
-        optimizer.zero_grad()
-        model[0](torch.tensor([1.0 + 2 * tw.rank()])).sum().backward()
-        optimizer.step()
-        tw.save("saved")
+for _ in range(2):
+    with tw.distribute(model, optimizer):
         tw.load("saved")
-print("weight", model[0].weight.unique().item())
+        for _ in range(2):
+            optimizer.zero_grad()
+            model[0](torch.tensor([1.0 + 2 * tw.rank()])).sum().backward()
+            optimizer.step()
+            tw.save("saved")
+    weight = model[0].weight.unique().item()
+    torch.nn.init.zeros_(model[0].weight)  # only the checkpoint brings it back
+print("weight", weight)
 """
 
 
@@ -276,5 +279,6 @@ def test_a_rank_on_windows_and_one_on_macos_train_save_and_load(start):
     for rank in ranks:
         rank.kill()
     for code, output in sorted(map(ended, ranks), reverse=True):
-        assert (code, output.splitlines()[-1]) == (0, "weight -8.0"), output
+        assert code == 0, output
+        assert "weight -8.0\n" in output
         assert "IN USE" not in output

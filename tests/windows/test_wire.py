@@ -91,8 +91,8 @@ def test_a_checkpoint_goes_to_windows_and_back(start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(TRAIN)
     train_on_linux("moved", 3)
-    run = ["-m", "thinwire", "run", "--method", "ssgd"]
-    output = start("Windows", *run, "..\\train.py", "..\\moved", 8, 1).finish()
+    words = ["-m", "thinwire", "run", "..\\train.py", "..\\moved", 8, 1]
+    output = start("Windows", *words, RANK="0", WORLD_SIZE="1").finish()
     assert [line for line in output.splitlines() if line.startswith("step ")] == [
         f"step {step}" for step in range(4, 9)
     ]
