@@ -123,7 +123,8 @@ def test_a_split_with_a_stage_on_each_system_gives_the_adapter_of_one_process(
     command = prepare(tmp_path / "Windows", "large_model.md", "finetune_split.py")
     alone = prepare(tmp_path / "alone", "large_model.md", "finetune_split.py")
     reference = start("Linux", *alone, folder="alone", HF_HUB_CACHE=tiny_hub)
-    assert "is split over 2 ranks" in run_on_both(start, "Windows", command, tiny_hub)[1]
+    _, output = run_on_both(start, "Windows", ["--split", *command], tiny_hub)
+    assert "is split over 2 ranks" in output
     reference.finish()
     split, whole = (
         load_file(tmp_path / folder / "adapter/adapter_model.safetensors")
