@@ -170,7 +170,7 @@ class Cutting:
         return real
 
     def _memory_advice(self, real: Pipeline, usage: Usage) -> str:
-        stage = max(range(len(self.order)), key=lambda s: real.memory(s) / real.machines[s].memory)
+        stage = max(range(len(self.order)), key=lambda s: real.memory(s) - real.machines[s].memory)
         better = self._pipeline(usage, self._best_head(usage), None, real.bits)
         way = "use smaller batches or activation checkpointing"
         if better.fits():
