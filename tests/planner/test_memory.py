@@ -138,7 +138,7 @@ def test_the_buckets_of_a_trainer_are_counted_and_named_where_they_do_not_fit():
     for memory, tight in ("2.2 GB", True), ("8 GB", False):
         cluster = gpus(*[f'gpu = "t4", memory = "{memory}"'] * 2)
         advice = plan(job, cluster)
-        text = _memory(advice, next(x for x in advice.predictions if x.method == "ssgd"), cluster)
+        text = _memory(advice, replace(advice.chosen, method="ddp", settings={}), cluster)
         assert "buckets add 400 MB" in text
         assert "buckets" not in _memory(advice, advice.chosen, cluster)  # local steps free them
         assert ("too much for n0, n1" in " ".join(text.split())) == tight
