@@ -93,11 +93,12 @@ def test_auto_takes_no_local_steps_whose_checkpoints_cost_more_than_they_save(mo
     assert [method.traits.lockstep for method in chosen] == [False, True]
 
 
-def test_a_checkpoint_sends_three_models():
+def test_a_checkpoint_after_a_round_sends_adams_moments_and_save_last_nothing_more():
     def sent(saver):
         *_, hook = fit({"method": "localsgd", "every": 8}, saver, limit_val_batches=0, max_steps=20)
         return hook.comm.meter.sent / MODEL_BYTES
 
-    without, once = sent(None), sent({})
+    without, once, twice = sent(None), sent({}), sent({"save_last": True})
     # The checkpoint at the end has connections of its own, so two are counted.
-    assert once - without == pytest.approx(2 * 3 * tw.rank(), abs=1)
+    assert once - without == pytest.approx(2 * 2 * tw.rank(), abs=1)
+    assert twice - once < 1

@@ -146,7 +146,9 @@ def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
 
     # Between two hosts, an exchange takes as long as one copy of the weights in one direction.
     local = "localsgd:every=20"
-    assert step_time(local, 100, 200) - step_time(local) == pytest.approx(3 * 40 / 100)
+    assert step_time(local, 100, 200) - step_time(local) == pytest.approx(2 * 40 / 100)
+    # Every second checkpoint is inside a round, and so has other weights than rank 0's.
+    assert step_time(local, 30) - step_time(local) == pytest.approx(2.5 * 40 / 30)
     assert step_time("ssgd", 100) == step_time("ssgd")
 
 

@@ -293,12 +293,14 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
         cover = compute * settings["delay"] * _FRAGMENTS / every
         hidden = min((latency + transfer) * (1 - shown), cover)
     if method != "ssgd":
-        transfer += at.exchange * _averagings(at, 0 if method == "streaming" else every)
-        # A rank's state is its weights, the optimizer's moments, and any error feedback.
+        equal_every = 0 if method == "streaming" else every
+        transfer += at.exchange * _inside_rounds(at, at.shown_every, equal_every)
+        # Rank 0 fetches the optimizer's moments, any error feedback, and weights that differ.
         feedback = method in ("streaming", "sparseloco") or "up" in settings
-        copies = (size - ranks[0]) * (2 + ("adam" in at.optimizer) + feedback)
         checkpoints = sum(1 / period for period in _distinct(at, at.gathered_every))
-        transfer += checkpoints * copies * dense * byte_time
+        copies = checkpoints * (1 + ("adam" in at.optimizer) + feedback)
+        copies += _inside_rounds(at, at.gathered_every, equal_every)
+        transfer += (size - ranks[0]) * copies * dense * byte_time
     return Option(
         method=method,
         settings=settings,
@@ -312,11 +314,10 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
     )
 
 
-def _averagings(at: Situation, every: int) -> float:
+def _inside_rounds(at: Situation, periods: Sequence[int], every: int) -> float:
     """How often in a step the script evaluates or saves while the ranks' models differ, which
     takes a full exchange. They are equal after `every` steps, or never if that is 0."""
-    periods = _distinct(at, at.shown_every)
-    return sum(1 / each - (1 / math.lcm(each, every) if every else 0) for each in periods)
+    return sum(1 / n - (1 / math.lcm(n, every) if every else 0) for n in _distinct(at, periods))
 
 
 def _distinct(at: Situation, periods: Sequence[int]) -> list[int]:
