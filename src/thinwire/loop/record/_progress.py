@@ -30,13 +30,16 @@ from thinwire.wire.sockets import SocketComm
 _FIRST_LINE, _NEXT_LINE, _SEND = 10.0, 30.0, 4.0
 """Seconds until the first line, between two lines, and between two messages of a rank."""
 
-_PROBE_BYTES = 16 << 20
-"""The link's speed is extrapolated to an exchange of this size."""
+_PROBE_BYTES = 4 << 20
+"""The link's speed is extrapolated to an exchange of this size, from a quarter of it at most."""
 
 _EXCHANGING = ("select", "encode", "send", "wait", "merge")
 """The phases that a rank alone would not have."""
 
 _TAG = "progress"
+
+_met: list[list[str]] = []
+"""The hosts of earlier trainings in this process, whose link needn't be timed again."""
 
 
 class Progress:
@@ -74,7 +77,8 @@ class Progress:
             for name, ranks in zip(names, self._hosts, strict=True)
         ]
         self._folder = printable(by_rank[0][1])
-        if len(self._hosts) > 1:
+        if len(self._hosts) > 1 and self._names not in _met:
+            _met.append(self._names)
             self._say(f"{join_words(self._names)} have met; {self._time_link()}")
         self._sent_before = self._sent()
         self._undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._collective)
