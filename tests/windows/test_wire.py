@@ -92,7 +92,8 @@ def test_a_checkpoint_goes_to_windows_and_back(start, tmp_path, monkeypatch):
     Path("train.py").write_text(TRAIN)
     train_on_linux("moved", 3)
     words = ["-m", "thinwire", "run", "..\\train.py", "..\\moved", 8, 1]
-    output = start("Windows", *words, RANK="0", WORLD_SIZE="1").finish()
+    place = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(free_port())}
+    output = start("Windows", *words, RANK="0", WORLD_SIZE="1", **place).finish()
     assert [line for line in output.splitlines() if line.startswith("step ")] == [
         f"step {step}" for step in range(4, 9)
     ]
