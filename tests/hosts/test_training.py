@@ -255,5 +255,5 @@ def test_a_servers_invitation_brings_the_files_and_outlives_a_restart(pc):
     c.ends_with(2, "the server trains t.py")  # the token is still accepted, and brings no files
     (b.received / "go").touch()
     b.ends_with(0, "bias 3.0")
-    a.ends_with(0, "bias 3.0")
+    a.ends_with(0, "0 commits were lost")
     assert "reconnected" in b.output
