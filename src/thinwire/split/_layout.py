@@ -108,11 +108,19 @@ def layout_of(model: Any) -> Layout:
 def _layers_of(model: Any) -> tuple[str, nn.ModuleList]:
     count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     inside = set(model.get_decoder().modules())
-    for name, module in model.named_modules():
-        listed = isinstance(module, nn.ModuleList) and len(module) == count
-        if listed and module in inside and "." in name:
-            return name, module
-    raise InputError(f"{type(model).__name__} can't be split: it has no single list of layers")
+    lists = [
+        (name, module)
+        for name, module in model.named_modules()
+        if isinstance(module, nn.ModuleList)
+        and (len(module) > 1 or count == 1)
+        and module in inside
+        and "." in name
+    ]
+    # A config may count sublayers. The list with most weights is then tried, and the proof judges.
+    largest = sorted(lists, key=lambda named: -sum(p.numel() for p in named[1].parameters()))
+    if candidates := [named for named in lists if len(named[1]) == count] or largest:
+        return candidates[0]
+    raise InputError(f"{type(model).__name__} can't be split: it has no list of layers")
 
 
 def _outer_modules(module: nn.Module, prefix: str, layers: str) -> list[tuple[str, nn.Module]]:

@@ -148,6 +148,10 @@ def _shrink(config: Any, heads: int | None, width: int | None, text_config: Any)
                 return max(min(value, 1), round(value * share))
         if key == "rotary_dim" and width and not values.get("head_dim"):  # heads are narrower now
             return min(value, 8)
+        if key == "d_head":  # XLNet's config checks it against the width and the heads
+            return round(value * width_share / head_share)
+        if re.fullmatch(r"linear_(key_|value_)?head_dim", key):  # its chunks take much memory
+            return min(value, 8)
         if is_tower and _DEPTHS.fullmatch(key):  # text never runs through images' or sounds' layers
             return min(value, 1)
         limits = {
