@@ -52,7 +52,7 @@ if __name__ == "__main__":
     torch.nn.init.zeros_(model.weight), torch.nn.init.zeros_(model.bias)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     loader = tw.shard(DataLoader(Rows(), batch_size=4, shuffle=True, num_workers=workers))
-    with tw.distribute(model, optimizer):
+    with tw.distribute(model, optimizer, method="ssgd"):
         for step, (x, in_worker) in enumerate(loader, tw.load(folder, loader=loader).steps + 1):
             assert in_worker.all() == bool(workers)
             optimizer.zero_grad()
