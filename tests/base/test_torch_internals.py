@@ -23,8 +23,9 @@ def test_this_torch_has_every_name_that_a_simulated_ddp_needs():
 def test_no_other_file_imports_a_private_name_of_torch():
     private = re.compile(r"\btorch(\.\w+)*\._[a-zA-Z]|from torch\S* import (.*, )?_")
     files = Path(thinwire.__file__).parent.rglob("*.py")
-    naming = {f.name for f in files if private.search(f.read_text())}
-    assert naming - {"patches.py"} == {"torch_internals.py"}
+    # A quoted name is the target of a patch, whose row in the registry says what its absence costs.
+    texts = {f.name: re.sub(r'"torch\.[\w.]+"', "", f.read_text()) for f in files}
+    assert [name for name, text in texts.items() if private.search(text)] == ["torch_internals.py"]
 
 
 def test_without_private_names_the_module_imports_and_says_what_is_lost():
