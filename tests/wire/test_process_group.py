@@ -155,14 +155,13 @@ def test_torchrun_needs_no_variable(form, tmp_path):
 
 ATTEMPTS = f"""{SUM}
 import json, sys
-from thinwire.wire import process_group, rendezvous
-process_group._ANSWER = 2.0
+from thinwire.wire import _connections, process_group, rendezvous
+process_group._ANSWER = _connections._DIALLING = 2.0
 rendezvous._FAREWELL = 60.0  # rank 0 keeps the store until a stalled rank 1 has read the error
 os.environ["NCCL_SOCKET_IFNAME"] = "^docker"
 for variables in json.loads(sys.argv[1]):
     os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
     os.environ.update(variables)
-    rendezvous._CONNECTING = float(os.environ.get("CONNECTING", 30))
     try:
         print(total(), torch.distributed.get_backend())
         destroy_process_group()
@@ -177,7 +176,7 @@ def test_behind_firewalls_the_group_needs_only_the_wires_port_and_without_it_say
     def attempts(host):
         wrong_name = {"GLOO_SOCKET_IFNAME": "eth7" * host}
         one_port = {"GLOO_SOCKET_IFNAME": "", "THINWIRE_PORTS": "29600"}
-        no_port = {"THINWIRE_PORTS": "", "CONNECTING": "5"}
+        no_port = {"THINWIRE_PORTS": ""}
         return ["-c", ATTEMPTS, json.dumps([wrong_name, one_port, no_port])]
 
     with netns.Lab(2, "100mbit") as lab:
