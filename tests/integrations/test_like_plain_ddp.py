@@ -24,7 +24,8 @@ from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
-AREA, STEPS = "Frameworks", 6
+AREA = "Frameworks"
+STEPS = 6
 
 
 def sgd(params):
