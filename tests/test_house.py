@@ -31,6 +31,7 @@ PACKAGES = sorted(ROOT.rglob("__init__.py"))
 
 PACKAGE_OF = {
     "PIL": "pillow",
+    "_pytest": "pytest",
     "sklearn": "scikit-learn",
     "huggingface_hub": "huggingface-hub",
     "yaml": "pyyaml",
@@ -55,13 +56,11 @@ OPTIONAL = (
     "timm",
     "safetensors",
     "scikit-learn",
-    "pyyaml",
     "faster-coco-eval",
     "flwr",
     "huggingface-hub",
     "httpx",
     "uvicorn",
-    "cryptography",
     "opacus",
 )
 """Of the extras: imported where it is used, with an error that says what to install."""
@@ -137,9 +136,9 @@ def test_declared_names_are_in_order():
 
 
 def test_a_package_only_reexports():
-    """All but thinwire itself, which does so when asked."""
+    """All but thinwire itself and the wire, which do so when asked, to load torch late."""
     for path in PACKAGES:
-        if path == ROOT / "__init__.py":
+        if path in (ROOT / "__init__.py", ROOT / "wire/__init__.py"):
             continue
         for node in parsed(path).body:
             text = ast.unparse(node)

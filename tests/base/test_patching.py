@@ -150,6 +150,8 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
     on_objects = {
         "PartialState.process_index",
         "BatchSamplerShard.batch_sampler",
+        "DistributedDataParallel.reducer",
+        "DistributedDataParallel.logger",
         "Optimizer.train",
         "Optimizer.eval",
     }

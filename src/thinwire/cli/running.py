@@ -291,7 +291,7 @@ def _run_program(
         raise InputError(
             f"{program.target} is a script: thinwire run --hosts 2 {script} trains it on two PCs, "
             f"and thinwire simulate office {script} on a virtual cluster. To give it a method, put "
-            f"that first: torchrun --nproc-per-node 4 -m thinwire run --method auto {script}"
+            f"that first: thinwire run --hosts 2 --method auto {script}"
         )
     allowed = ("what", "method", "interface", "out", *_FOR_ALL_RANKS)
     refuse_others(context, allowed, "with a script, which torchrun starts")
@@ -318,7 +318,7 @@ def _one_cluster(what: list[str]) -> str:
     if script := next((word for word in what if word.endswith(".py")), None):
         raise InputError(
             f"{script} is a script: thinwire simulate office {script} runs it on a virtual "
-            f"cluster, torchrun --nproc-per-node 4 {script} for real"
+            f"cluster, and thinwire run --hosts 2 {script} on two PCs"
         )
     if len(what) > 1:
         raise click.UsageError(f"Got unexpected extra argument ({' '.join(what[1:])})")

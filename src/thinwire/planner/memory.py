@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from thinwire._base.system.shell import quote
 from thinwire.cluster import Node
 from thinwire.errors import InputError
-from thinwire.methods import METHODS, load_method
 from thinwire.planner.options import HOST_BYTES
 from thinwire.planner.workload import OPTIMIZERS, Workload, find_model
 from thinwire.units import format_count, format_size
@@ -108,8 +107,6 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
     # On GPUs, torch's Adam takes the square roots of all tensors at once.
     update = trained if job.optimizer in ("adam", "adamw") else 0
     largest = storage.value_bytes * max(t.numel for t in table.tensors) if job.table else 0
-    name = method.removeprefix("narrow ")
-    local = name in METHODS and not load_method(name).traits.lockstep
     return Memory(
         weights=trained + frozen,
         gradients=trained,
@@ -118,8 +115,18 @@ def peak_memory(job: Workload, method: str = "alone", samples: int | None = None
         method=job.num_params * (0 if method in HOST_BYTES else _ON_DEVICE.get(method, 4)),
         host=job.num_params * HOST_BYTES.get(method, 0),
         buckets=trained if method in _ON_BUCKETS else 0,
-        evaluation=trained + samples * storage.loss_bytes if local else 0,
+        evaluation=trained + samples * storage.loss_bytes if _replicas_differ(method) else 0,
     )
+
+
+def _replicas_differ(method: str) -> bool:
+    """Whether an evaluation needs the ranks' mean. The methods that `plan` advises are answered
+    without importing torch, which takes longer than the whole plan."""
+    if method in ("alone", "accumulate", "localsgd", *_ON_BUCKETS, *HOST_BYTES):
+        return method == "localsgd" or method in HOST_BYTES
+    from thinwire.methods import METHODS
+
+    return method in METHODS and not METHODS[method].traits.lockstep
 
 
 def memory_by_node(

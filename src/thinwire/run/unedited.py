@@ -107,7 +107,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         script = f"{flag} {script}" if method else script
         raise InputError(
             f"a method needs several processes. On several PCs: thinwire run --hosts 2 {script}. "
-            f"On this machine: torchrun --nproc-per-node 2 -m thinwire run {script}"
+            f"On this machine: thinwire run --hosts 1 --processes 2 {script}"
         )
     report = RunReport(request.out)
     request.out = report.folder
@@ -254,7 +254,7 @@ class _Watch:
     def _refuse_spawn(self, *_: Any, **__: Any) -> NoReturn:
         raise InputError(
             f"{self._program.name} starts ranks of its own by torch.multiprocessing, which "
-            f"{self._spec.name} can't reach. torchrun has started the ranks already: call the "
+            f"{self._spec.name} can't reach. The ranks are started already: call the "
             "worker's function directly, with RANK and WORLD_SIZE from the environment"
         )
 
