@@ -1,6 +1,6 @@
 """The closing line's gain, against trainings whose times are known."""
 
-from thinwire.loop.record._outcome import Counters, Host, closing_line, progress_line
+from thinwire.loop.record._outcome import Counters, Host, aligned, closing_line, progress_line
 
 
 def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
@@ -47,3 +47,9 @@ def test_no_gain_is_claimed_on_one_host_or_after_one_step():
 def test_an_unknown_length_and_a_host_not_yet_heard_of_are_left_out():
     hosts = [Host("a", [rank(10, 1, 20)]), Host("b", [Counters()])]
     assert progress_line(10, 0, -5.0, hosts) == "step 10; a does 100 % and waits 50 %"
+
+
+def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
+    before, now = rank(10, 1, 10), rank(11, 1, 500)
+    own, other = aligned([now, rank(10, 1, 10)], 0, [rank(5, 1, 5), before])
+    assert "a does 50 %" in progress_line(11, 0, 0.0, [Host("a", [own]), Host("b", [other])])

@@ -6,7 +6,7 @@ which it neither waited nor exchanged. The first step is counted apart, because 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -67,6 +67,16 @@ class Host:
         rate = sum(rank.rate_alone for rank in self.ranks)
         rest = samples - sum(rank.first_samples for rank in self.ranks)
         return max(rank.first_busy for rank in self.ranks) + rest / rate if rate else float("inf")
+
+
+def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]) -> list[Counters]:
+    """All ranks' counters, with this rank's as old as the oldest that it has of another.
+
+    After a silent link, its own would hold the whole pause, and the others' none of it.
+    """
+    oldest = min(other.elapsed for other in counters if other.elapsed)
+    own = min([counters[rank], *history], key=lambda earlier: abs(earlier.elapsed - oldest))
+    return [*counters[:rank], own, *counters[rank + 1 :]]
 
 
 def progress_line(step: int, length: int, seconds_left: float, hosts: Sequence[Host]) -> str:

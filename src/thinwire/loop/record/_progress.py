@@ -7,6 +7,7 @@ rank waits for these messages before the training has ended.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -20,7 +21,7 @@ from thinwire._base.printing import printable
 from thinwire.loop.core._auto import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.record._journal import Training
-from thinwire.loop.record._outcome import Counters, Host, closing_line, progress_line
+from thinwire.loop.record._outcome import Counters, Host, aligned, closing_line, progress_line
 from thinwire.loop.record._recording import host_name
 from thinwire.report.words import join_words
 from thinwire.runtime.control import packed, share, unpacked
@@ -60,6 +61,7 @@ class Progress:
         ]
         self._leads_host = any(ranks[0] == comm.rank for ranks in self._hosts)
         self._counters = [Counters() for _ in range(comm.size)]
+        self._history: deque[Counters] = deque(maxlen=64)
         self._names: list[str] = []
         self._folder = ""
         self._start: tuple[float, float] | None = None
@@ -136,11 +138,13 @@ class Progress:
             self._print_at = own.elapsed + _NEXT_LINE
             self._receive(wait=False)
             step_time = (own.elapsed - self._first_step[1]) / (step - self._first_step[0])
+            hosts = self._by_host(aligned(self._counters, self._comm.rank, self._history))
             length = self._training.length() if self._leads_host else 0
-            self._say(progress_line(step, length, (length - step) * step_time, self._by_host()))
+            self._say(progress_line(step, length, (length - step) * step_time, hosts))
 
     def _send(self, own: Counters) -> None:
         own.sent = self._sent() - self._sent_before
+        self._history.append(msgspec.structs.replace(own))
         packet = packed(msgspec.to_builtins(own))
         for peer in self._peers:
             self._comm.post(peer, packet, _TAG)
@@ -155,9 +159,9 @@ class Progress:
                     break
                 self._counters[peer] = msgspec.convert(unpacked(packet), Counters)
 
-    def _by_host(self) -> list[Host]:
+    def _by_host(self, counters: Sequence[Counters]) -> list[Host]:
         return [
-            Host(name, [self._counters[rank] for rank in ranks])
+            Host(name, [counters[rank] for rank in ranks])
             for name, ranks in zip(self._names, self._hosts, strict=True)
         ]
 
@@ -180,7 +184,7 @@ class Progress:
         own.final = True
         self._send(own)
         self._receive(wait=True)
-        line = closing_line(self._by_host(), self._training.method == "split")
+        line = closing_line(self._by_host(self._counters), self._training.method == "split")
         if self._leads_host:
             current_launch().on_end(Ending(line, self._folder, self._names[0]))
         return line
