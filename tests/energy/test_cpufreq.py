@@ -74,7 +74,7 @@ def test_listed_frequencies_are_taken_where_the_driver_has_them(sysfs):
 
 
 def test_files_that_cannot_be_written_are_refused_before_anything_runs(tmp_path, monkeypatch):
-    def refuse(path: Path, text: str) -> None:
+    def refuse(path: Path, text: str, *_) -> None:
         raise PermissionError(13, "Permission denied", str(path))
 
     monkeypatch.setattr(Path, "write_text", refuse)

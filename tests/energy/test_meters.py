@@ -163,7 +163,7 @@ def test_counters_for_root_only_and_machines_without_any_say_so(tmp_path, monkey
     assert not sources
     assert "no energy counter" in reasons[0]
 
-    def refuse(self: Path) -> str:
+    def refuse(self: Path, *_) -> str:
         if self.name == "energy_uj":
             raise PermissionError(13, "Permission denied")
         return self.open().read()

@@ -51,7 +51,9 @@ def fork_context() -> ForkServerContext | SpawnContext:
     Windows can't fork, so each of its processes imports torch.
     """
     start_server()
-    return multiprocessing.get_context("forkserver" if _FORKS else "spawn")
+    if _FORKS:
+        return multiprocessing.get_context("forkserver")
+    return multiprocessing.get_context("spawn")
 
 
 @contextlib.contextmanager

@@ -64,7 +64,7 @@ class _AfterImport:
     """A finder that patches modules as they load: importing them unasked would take seconds."""
 
     def __init__(self) -> None:
-        self.patches: dict[str, list[Callable[[Any], None]]] = {}
+        self.patches: dict[str, list[Callable[[Any], object]]] = {}
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name in self.patches else None
@@ -84,7 +84,7 @@ class _AfterImport:
 _finder = _AfterImport()
 
 
-def when_imported(name: str, patch: Callable[[Any], None]) -> None:
+def when_imported(name: str, patch: Callable[[Any], object]) -> None:
     """Call `patch` with this module as soon as it is loaded, which may be now or never."""
     if name in sys.modules:
         patch(sys.modules[name])

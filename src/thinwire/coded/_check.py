@@ -9,6 +9,7 @@ gradients would differ for a harmless reason.
 from __future__ import annotations
 
 import copy
+import functools
 import math
 import random
 import warnings
@@ -144,7 +145,7 @@ def _gradients(
             for x in outputs
         ]
         if terms:
-            backward(sum(terms[1:], terms[0]))
+            backward(functools.reduce(torch.add, terms))
     leaves = {f"input {i}": x for i, x in enumerate(tree_leaves(inputs)) if _has_gradient(x)}
     leaves |= dict(model.named_parameters())
     return {name: x.grad.to_dense() for name, x in leaves.items() if x.grad is not None}

@@ -69,7 +69,7 @@ def _unguarded() -> str:
 
 
 def _unpicklable(loader: Any) -> str:
-    nowhere = SimpleNamespace(write=lambda _: None)
+    nowhere: Any = SimpleNamespace(write=lambda _: None)
     try:
         pickle.Pickler(nowhere).dump((loader.collate_fn, loader.worker_init_fn, loader.dataset))
     except (pickle.PicklingError, AttributeError) as error:  # a lambda, or a local function

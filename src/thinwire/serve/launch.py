@@ -245,7 +245,7 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
     say = _printer(console)
     # In the run folder, so that the invitation stays valid when the server restarts.
     own = stored_keys(folder / "invitation.key") if request.invites else None
-    inviter = own and Inviter(own, request.files and request.files.hand_out)
+    inviter = own and Inviter(own, request.files.hand_out if request.files else None)
     with contextlib.ExitStack() as stack:
         server = ElasticServer(setup, folder, keys, settings, say, inviter)
         stack.callback(server.close)

@@ -123,7 +123,8 @@ class PlaceholderParameter(Placeholder, nn.Parameter):  # pyright: ignore[report
 
 def mark(x: torch.Tensor, origin: Origin) -> Placeholder:
     """Turn a tensor on the meta device into a placeholder, in place."""
-    x.__class__ = PlaceholderParameter if isinstance(x, nn.Parameter) else Placeholder
+    kind: Any = PlaceholderParameter if isinstance(x, nn.Parameter) else Placeholder
+    x.__class__ = kind
     vars(x)["origin"] = origin
     return x  # pyright: ignore[reportReturnType]
 

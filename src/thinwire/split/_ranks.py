@@ -118,7 +118,8 @@ def _rescue() -> None:
         say(f"the run has failed after {split.num_steps} steps. Saving its model in {folder}…")
         try:
             with leading(split, RESCUING):
-                (split.peft_model if adapted else split.model).save_pretrained(folder)
+                model: Any = split.peft_model if adapted else split.model
+                model.save_pretrained(folder)
         except Exception as error:
             say(f"the model couldn't be saved: {one_line(error)}")
         else:

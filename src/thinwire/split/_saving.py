@@ -150,14 +150,14 @@ def whole_adapters(
     """
     from peft import get_peft_model_state_dict
 
-    state = model.state_dict() if state is None else state
+    weights: Mapping[str, Any] = model.state_dict() if state is None else state
     saved = [
-        get_peft_model_state_dict(model, dict(state), name, save_embedding_layers=embeddings)
+        get_peft_model_state_dict(model, dict(weights), name, save_embedding_layers=embeddings)
         for name in model.peft_config
     ]
     wanted = {id(x) for x in placeholders_in(saved)}
-    remote = {k: x for k, x in state.items() if isinstance(x, Placeholder) and id(x) in wanted}
-    return {**state, **with_values(remote, "save_pretrained")}
+    remote = {k: x for k, x in weights.items() if isinstance(x, Placeholder) and id(x) in wanted}
+    return {**weights, **with_values(remote, "save_pretrained")}
 
 
 def fetch_values(split: Split, weights: list[torch.Tensor]) -> list[torch.Tensor | None]:

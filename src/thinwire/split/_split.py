@@ -125,7 +125,8 @@ class Split:
         names: dict[torch.Tensor, dict[int, str]] = {}
         for name, weight in named:
             if weight.numel():
-                names[weight] = dict.fromkeys(self.ranks_of(name), name) | names.get(weight, {})
+                for rank in self.ranks_of(name):
+                    names.setdefault(weight, {}).setdefault(rank, name)
         return names
 
     def name_of(self, weight: torch.Tensor) -> str | None:

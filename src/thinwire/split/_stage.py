@@ -343,7 +343,7 @@ class Stage:
             raise Sent(self._send(batch), batch.outputs[0].shape[:-1])
         if routed:
             out["router_logits"] = scores
-        if self._first_call == [] and not self.channel.in_call:
+        if self._first_call is not None and not self._first_call and not self.channel.in_call:
             self._first_call.append(batch)
             self.channel.others_left = True
 

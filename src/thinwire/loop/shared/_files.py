@@ -162,7 +162,7 @@ def _shared_content(content: list[Any], file: str) -> Iterator[list[Any]]:
             undo.callback(sharing.after_file)
             copies = _own_copies(sharing, items)
             saves_mean = sharing.showing and any(_are_shared([item.tensor for item in items]))
-            if reason := (copies or saves_mean) and sharing.show_for_file():
+            if (copies or saves_mean) and (reason := sharing.show_for_file()):
                 sharing.warn_of_own(f"writes its own model to {file}", reason)
                 break
             content = with_tensors(content, {source: cut() for source, cut in copies.items()})

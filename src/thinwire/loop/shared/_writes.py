@@ -125,7 +125,7 @@ def _as_tensor(value: Any) -> torch.Tensor | None:
         if type(value) is list and isinstance(first, float):
             return torch.tensor(value, dtype=torch.float64, device="cpu")
         if isinstance(value, np.ndarray):
-            return torch.from_numpy(np.require(value, requirements="CWE"))
+            return torch.from_numpy(np.require(value, requirements=["C", "W", "E"]))
     return None
 
 
