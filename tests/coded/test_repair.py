@@ -55,7 +55,7 @@ def test_a_worker_far_behind_is_sent_no_work_and_is_repaired_when_it_returns(cod
     status, sent = coded(
         program, 6, before_product=freeze, faults=later, max_backlog=8000, announce=lines.append
     )
-    assert lines[2:] == ["repair: workers [3] got new blocks"]
+    assert lines[3:] == ["repair: workers [3] got new blocks"]
     assert [status[rank] for rank in (1, 2, 3)] == ["gone", "gone", "ready"]
     assert sent[3] < 0.85 * sent[4]
 
@@ -66,7 +66,7 @@ def test_a_worker_that_missed_updates_never_answers_from_its_old_blocks(coded, u
     errors = coded(lambda m: train_beside_plain(m, update), 6, faults=cuts, announce=lines.append)
     assert errors == []
     repaired = (1, 2, 3) if update == "workers" else ()  # else every step brings new blocks
-    assert lines[2:] == [f"repair: workers [{i}] got new blocks" for i in repaired]
+    assert lines[3:] == [f"repair: workers [{i}] got new blocks" for i in repaired]
 
 
 @pytest.mark.parametrize("seed", range(3))

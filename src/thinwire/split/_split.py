@@ -125,8 +125,8 @@ class Split:
         names: dict[torch.Tensor, dict[int, str]] = {}
         for name, weight in named:
             if weight.numel():
-                for rank in self.ranks_of(name):
-                    names.setdefault(weight, {}).setdefault(rank, name)
+                own = {rank: name for rank in self.ranks_of(name)}
+                names[weight] = own | names.get(weight, {})
         return names
 
     def name_of(self, weight: torch.Tensor) -> str | None:
