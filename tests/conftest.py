@@ -47,6 +47,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """Processes of tests, and the workers of pytest-xdist, are forked with torch imported."""
     # Where a shell has started this in the background, Ctrl-C is ignored, and by all it starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(signal, "SIGHUP"):  # the same under nohup
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if session.config.option.markexpr != "device":
         # Examples and frameworks take any card that they see, and tests expect the CPU's bits.
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
