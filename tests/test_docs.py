@@ -304,7 +304,7 @@ def test_every_public_name_and_flag_is_in_the_reference():
     import thinwire
     from thinwire.cli.main import app
 
-    api, packages, commands, _ = ((DOCS / f"reference/{x}.md").read_text() for x in REFERENCES)
+    api, packages, commands, *_ = ((DOCS / f"reference/{x}.md").read_text() for x in REFERENCES)
     api = api.replace("\\_", "_")
     assert [name for name in thinwire.__all__ if f"### tw.{name}\n" not in api] == []
     for file in (HOUSE / "src/thinwire").glob("[!_]*/__init__.py"):

@@ -240,7 +240,7 @@ def program(rank, size, root):
             "other compiler": lambda root: train(
                 exact(root / "llama"), root / "no", torch_compile=True
             ),
-            "other trainer": lambda root: twice(exact(root / "llama"), root / "no"),
+            "other trainer": lambda root: twice(exact(root / "llama", head=0), root / "no"),
         }
     else:
         found = {

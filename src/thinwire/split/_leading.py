@@ -126,7 +126,7 @@ def answer_unjoined(call: Call) -> None:
 def _answer(split: Split, optimizer: Any = None, folder: Path | None = None) -> Message:
     channel = split.channel
     trains = any(channel.rank in ranks for ranks in split.holders().values())
-    state = [fingerprint(torch.get_rng_state()), split.num_steps if trains else None]
+    state = [fingerprint(split.stage.random_state), split.num_steps if trains else None]
     channel.post(0, "following", state)
     while (message := channel.wait(0, *_REQUESTS)).kind != "done":
         if message.kind == "forward":
@@ -140,7 +140,7 @@ def _answer(split: Split, optimizer: Any = None, folder: Path | None = None) -> 
             for weights in channel.receive_all(0):
                 split.model.load_state_dict(weights, strict=False)
         elif message.kind == "set random":
-            torch.set_rng_state(message.tensors[0])
+            split.stage.random_state = message.tensors[0]
         elif message.kind == "files":
             assert folder is not None
             _receive_files(split, folder)

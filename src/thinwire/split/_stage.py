@@ -119,6 +119,8 @@ class Stage:
         self._base_seed = 0
         self._input_ids: torch.Tensor | None = None
         self._first_call: list[_Microbatch] | None = None
+        self._outer_random: torch.Tensor | None = None
+        self._trained: list[nn.Parameter] = []
         self._random = contextlib.ExitStack()
         outer = (name for name in layout.places if name not in layout.layers)
         self._remote = [name for name in outer if self.index not in layout.stages_of(name, cuts)]
@@ -215,12 +217,30 @@ class Stage:
         """Around a pass that rank 0 has asked for. It may come in the middle of another one."""
         interrupted = self._microbatch, self._random, self._entry, self._input_ids, self._base_seed
         self._microbatch, self._random, self._entry = None, contextlib.ExitStack(), None
+        outer_random, self._outer_random = self._outer_random, None
         try:
             yield
         finally:
+            self._outer_random = outer_random
             self._microbatch, self._random, self._entry, self._input_ids, self._base_seed = (
                 interrupted
             )
+
+    @property
+    def random_state(self) -> torch.Tensor:
+        """The script's state of torch's generator. During a pass, it is the one that comes back."""
+        return torch.get_rng_state() if self._outer_random is None else self._outer_random
+
+    @random_state.setter
+    def random_state(self, state: torch.Tensor) -> None:
+        if self._outer_random is None:
+            torch.set_rng_state(state)
+        else:
+            self._outer_random = state
+
+    def _restore_random(self) -> None:
+        torch.set_rng_state(self.random_state)
+        self._outer_random = None
 
     def _before_base(self, _: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         """Models that also take images give their layers the embeddings, and not the tokens."""
@@ -238,12 +258,16 @@ class Stage:
             self.drain()
         else:
             self.on_batch(_shape_of(args, kwargs))
+            if not (self._pending or self.is_last):
+                self._trained = [p for p in self.model.parameters() if p.requires_grad]
         self._stub_remote_modules()
         mask = kwargs.get("attention_mask")
         padding = mask == 0 if isinstance(mask, torch.Tensor) and mask.dim() == 2 else None
         self._microbatch = _Microbatch(self.num_batches, self._digest(args, kwargs), padding)
         # Ranks draw unequal amounts for dropout, and must still shuffle their data alike.
         cards = [] if self.device.type == "cpu" else [self.device]
+        self._outer_random = self.random_state
+        self._random.callback(self._restore_random)
         self._random.enter_context(torch.random.fork_rng(cards, device_type=self.device.type))
         self._base_seed = torch.initial_seed()
         self._seed(-1)
@@ -402,7 +426,7 @@ class Stage:
         batch = self._pending.pop(number)
         with self.time.counting(), without_autocast(self.device):
             outputs = [x for x, has in zip(batch.outputs, has_grads, strict=True) if has]
-            with stage_backward():
+            with stage_backward(), _unfrozen(self._trained):
                 torch.autograd.backward(outputs, self._decode(form, tensors))
             batch.outputs = []
             if any(x.requires_grad for x in batch.inputs):
@@ -420,6 +444,20 @@ class Stage:
                 self.order[self.index - 1], "gradient", [batch.number, has_grads, form], tensors
             )
             batch.inputs = []
+
+
+@contextlib.contextmanager
+def _unfrozen(params: Sequence[nn.Parameter]) -> Iterator[None]:
+    """A backward pass that was put off must reach the weights that its forward pass trained, also
+    if the script has frozen them since, as PEFT's `disable_adapter` does."""
+    frozen = [param for param in params if not param.requires_grad]
+    for param in frozen:
+        param.requires_grad_(True)
+    try:
+        yield
+    finally:
+        for param in frozen:
+            param.requires_grad_(False)
 
 
 def _shape_of(args: Sequence[Any], kwargs: dict[str, Any]) -> torch.Size:
