@@ -6,6 +6,7 @@ rank waits for these messages before the training has ended.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -144,7 +145,7 @@ class Progress:
 
     def _send(self, own: Counters) -> None:
         own.sent = self._sent() - self._sent_before
-        self._history.append(msgspec.structs.replace(own))
+        self._history.append(copy.copy(own))
         packet = packed(msgspec.to_builtins(own))
         for peer in self._peers:
             self._comm.post(peer, packet, _TAG)
