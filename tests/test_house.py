@@ -162,6 +162,15 @@ def test_torch_is_not_loaded_before_it_is_needed(code: str):
 
 
 @pytest.mark.slow
+def test_a_rank_loads_no_framework_that_its_script_does_not_import():
+    """`thinwire run` must work without the extras."""
+    loaded = "{'transformers', 'accelerate', 'peft', 'lightning'} & set(sys.modules)"
+    check = f"import sys, thinwire.run.unedited; sys.exit(', '.join({loaded}) or 0)"
+    done = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
 def test_every_dependency_is_imported_and_every_import_is_a_dependency():
     needed = requirements(PROJECT["dependencies"])
     assert sorted(set(imported(ROOT)) - set(OPTIONAL)) == needed

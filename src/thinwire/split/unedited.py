@@ -15,7 +15,7 @@ from typing import Any
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire.errors import InputError, nearest
-from thinwire.split._arguments import watch_arguments
+from thinwire.extras import needs
 from thinwire.split._miniature import is_out_of_memory
 from thinwire.split.pretrained import check_arguments, split_pretrained
 from thinwire.wire.rendezvous import hide_place
@@ -50,6 +50,10 @@ def check_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def impose_split(settings: Mapping[str, Any]) -> None:
     """Have `from_pretrained` split every causal language model that this process loads."""
+    # Not at the top: every rank imports this module, and only a split needs transformers.
+    with needs("transformers[torch]", "--split"):
+        from thinwire.split._arguments import watch_arguments
+
     arguments = check_settings(settings)
     hide_place()
 
