@@ -77,14 +77,14 @@ format: $(READY) ## put the code into shape
 
 docs: $(READY) ## write the generated pages again, and build the manual as a site in build/site
 	$(PIP) install --quiet -r requirements.txt -r requirements-dev.txt -r requirements-docs.txt
-	$(BIN)/python docs/generate.py
-	$(BIN)/python docs/references.py
-	$(BIN)/python docs/concepts.py
-	$(BIN)/python docs/worth_it.py
-	$(BIN)/python docs/website.py
+	$(BIN)/python tools/generate.py
+	$(BIN)/python tools/references.py
+	$(BIN)/python tools/concepts.py
+	$(BIN)/python tools/worth_it.py
+	$(BIN)/python tools/website.py
 
 figures: $(READY) ## train the default comparison and put its figures and picture into README
-	$(BIN)/python docs/figures.py
+	$(BIN)/python tools/figures.py
 
 bench: $(READY) ## measure: virtual world, real wire and the rest, each beside what it is compared with
 	@missed=0; for file in $(BENCHMARKS); do echo "== $$file"; $(BIN)/python $$file || missed=1; done; exit $$missed

@@ -33,8 +33,8 @@ def module_at(file: Path) -> ModuleType:
 
 
 def docs_module(name: str) -> ModuleType:
-    """A script of docs/."""
-    return module_at(HERE.parent / "docs" / f"{name}.py")
+    """A script of tools/."""
+    return module_at(HERE.parent / "tools" / f"{name}.py")
 
 
 if sys.platform == "win32":  # under `make test-windows`; nothing can be forked there

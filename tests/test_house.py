@@ -179,7 +179,7 @@ def test_every_dependency_is_imported_and_every_import_is_a_dependency():
 @pytest.mark.slow
 def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
     allowed = requirements(INSTALLED)
-    folders = [HOUSE / name for name in ("tests", "benchmarks", "docs", "examples")]
+    folders = [HOUSE / name for name in ("tests", "benchmarks", "tools", "examples")]
     own = [path.stem for folder in folders for path in folder.rglob("*.py")]
     extra = set(imported(*folders)) - set(allowed) - set(own)
     assert sorted(extra) == []

@@ -27,7 +27,7 @@ MISSING = (InputError, AttributeError, ModuleNotFoundError)
 
 
 def load_generate() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("generate", DOCS / "generate.py")
+    spec = importlib.util.spec_from_file_location("generate", DOCS.parent / "tools/generate.py")
     assert spec is not None
     assert spec.loader is not None
     generate = importlib.util.module_from_spec(spec)

@@ -1,13 +1,13 @@
 """Draws the picture of the page on concepts.
 
-python docs/concepts.py
+python tools/concepts.py
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
-PICTURE = Path(__file__).parent / "images/concepts.svg"
+PICTURE = Path(__file__).parents[1] / "docs/images/concepts.svg"
 COLOURS = {"computes": "#2f6fb3", "sends": "#e08a1e", "waits": "#d5d9de"}
 STEP_TIMES, EXCHANGE, SPAN = {"fast machine": 1, "slow machine": 2}, 4, 36
 LEFT, UNIT, BAR = 130, 18, 20

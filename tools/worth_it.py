@@ -75,4 +75,4 @@ def _text(x: float, y: float, text: str, size: int = 12, weight: str = "normal")
 
 
 if __name__ == "__main__":
-    (Path(__file__).parent / "images/worth_it.svg").write_text(chart())
+    (Path(__file__).parents[1] / "docs/images/worth_it.svg").write_text(chart())

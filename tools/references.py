@@ -1,6 +1,6 @@
 """Writes the references of the Python API, the commands and the `--set` keys from the code.
 
-python docs/references.py
+python tools/references.py
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from thinwire.cli.main import app
 from thinwire.methods import METHODS
 from thinwire.run.settings import TrainSettings, WireSettings
 
-FOLDER = Path(__file__).with_name("reference")
-NOTICE = "<!-- Written by docs/references.py. Change the code, then run `make docs`. -->"
+FOLDER = Path(__file__).parents[1] / "docs/reference"
+NOTICE = "<!-- Written by tools/references.py. Change the code, then run `make docs`. -->"
 
 FOR_SCRIPTS = (
     "thinwire",
@@ -237,7 +237,7 @@ def _entries(section: str) -> list[tuple[str, str]]:
 def torch_page() -> str:
     """The page on patches, with the registry's tables between its two marks."""
     importlib.import_module("thinwire.integrations.transformers")  # which registers rows, too
-    start, end = "<!-- patches: written by docs/references.py -->", "<!-- end of patches -->"
+    start, end = "<!-- patches: written by tools/references.py -->", "<!-- end of patches -->"
     before, _, rest = (FOLDER / "torch.md").read_text().partition(start)
     missing = {"raise": "an error", "warn": "a warning", "skip": "nothing to change"}
     lines = []

@@ -1,6 +1,6 @@
 """Makes README's figures and picture again: trains the default comparison and shows what it says.
 
-    python docs/figures.py [--folder RUN]
+    python tools/figures.py [--folder RUN]
 
 With a finished run folder nothing is trained. The picture needs Chromium; without one it is left.
 """
@@ -20,7 +20,7 @@ from PIL import Image
 
 __all__ = ["printed", "with_figures"]
 
-DOCS = Path(__file__).parent
+DOCS = Path(__file__).parents[1] / "docs"
 README = DOCS.parent / "README.md"
 PICTURE = DOCS / "images/report.png"
 BLOCK = re.compile(r"(<!-- figures: [^\n]* -->\n```text\n).*?(\n```)", re.DOTALL)

@@ -1,6 +1,6 @@
 """Builds the manual as a site with search, in build/site. A broken link is an error.
 
-python docs/website.py && python -m http.server --bind 127.0.0.1 --directory build/site
+python tools/website.py && python -m http.server --bind 127.0.0.1 --directory build/site
 
 The pages link to examples and tests outside docs/, so MkDocs gets a copy of the pages and of all
 that they link to, in the layout of the repository. The menu follows docs/index.md.

@@ -1,6 +1,6 @@
 """Makes README's picture of federated vision: draws shapes, runs `fed train`, tiles predictions.
 
-python docs/shapes.py
+python tools/shapes.py
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from PIL import Image, ImageDraw
 from thinwire.vision import read_images, train_test
 from thinwire.vision.task import VisionTask
 
-PICTURE = Path(__file__).parent / "images/federated.png"
+PICTURE = Path(__file__).parents[1] / "docs/images/federated.png"
 CORNERS = {"disc": 40, "square": 4, "triangle": 3}
 IMAGES, SIDE = 400, 96
 OPTIONS = "--model small --size 64 --rounds 30"

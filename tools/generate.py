@@ -14,13 +14,13 @@ from thinwire.methods import METHODS, Method
 
 __all__ = ["methods_page", "taxonomy", "taxonomy_page"]
 
-PAGE = Path(__file__).parent / "reference/methods.md"
-TAXONOMY = Path(__file__).with_name("taxonomy.toml")
+PAGE = Path(__file__).parents[1] / "docs/reference/methods.md"
+TAXONOMY = Path(__file__).parents[1] / "docs/taxonomy.toml"
 
 HEAD = """\
 # Methods
 
-<!-- Written by docs/generate.py (`make docs`): change the docstrings, not this page. -->
+<!-- Written by tools/generate.py (`make docs`): change the docstrings, not this page. -->
 
 Start with [which method first](../guides/worth_it.md#which-method-first). Settings follow the name,
 `gtopk:density=0.001:losses=kept`, or come as `--set gtopk.density=0.001`.
@@ -79,7 +79,7 @@ USE_WHEN = {
 TAXONOMY_HEAD = """\
 # Taxonomy of techniques
 
-<!-- Written by docs/generate.py (`make docs`) from taxonomy.toml: change that, not this page. -->
+<!-- Written by tools/generate.py (`make docs`) from taxonomy.toml: change that, not this page. -->
 
 Ways to reduce communication, and whether thinwire has each. *Timed* means that it can predict the
 cost of a technique but not train with it. Tests check this page against the code.
