@@ -181,7 +181,7 @@ def two_models_and_a_late_optimizer(line):
     return two_models(line, late=True)
 
 
-def two_models_that_resume(line):
+def two_models_that_resume(line, stop=3):
     def run(steps, saved=None):
         model = network()
         first, last = wrapped(model[0]), wrapped(model[2])
@@ -196,7 +196,11 @@ def two_models_that_resume(line):
         tw.finish()
         return model, saved
 
-    return run(range(3, STEPS), run(range(3))[1])[0]
+    return run(range(stop, STEPS), run(range(stop))[1] if stop else None)[0]
+
+
+def two_models_in_one_go(line):
+    return two_models_that_resume(line, stop=0)
 
 
 def frozen_model_in_the_optimizer(line):
@@ -275,6 +279,10 @@ def run_scripts(rank, size, method):
         "plain": (lambda ddp: None, UNSUITED),
         "auto": (lambda ddp: tw.ddp_hook(ddp, method="auto"), [*UNSUITED, communicating_optimizer]),
         "localsgd": (lambda ddp: tw.ddp_hook(ddp, **local), [*LOCAL, static_graph]),
+        "topk": (
+            lambda ddp: tw.ddp_hook(ddp, method="topk", density=0.25),
+            [two_models_that_resume, two_models_in_one_go],
+        ),
     }
     results = {}
     for name, (line, scripts) in lines.items():
@@ -311,6 +319,12 @@ def ranks():
         assert all(isinstance(outcome, dict) for outcome in outcomes), outcomes
         results[method] = outcomes
     return results
+
+
+def test_two_models_with_one_optimizer_each_resume_with_their_error_feedback(ranks):
+    for results in ranks[None]:
+        resumed = results["topk", "two_models_that_resume"]
+        assert resumed["weights"] == results["topk", "two_models_in_one_go"]["weights"]
 
 
 def names(scripts):

@@ -277,6 +277,21 @@ def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_li
     assert read_record(page).runs[0].start.label == "localsgd"
 
 
+OWN_HOOK = """
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+model.register_comm_hook(None, allreduce_hook)
+train(model, optimizer)
+"""
+
+
+def test_a_script_with_its_own_hook_gets_a_report_but_no_gain_that_was_not_measured(tmp_path):
+    codes, output = ranks(tmp_path, WRAP + OWN_HOOK + SAVE, "t.py", hosts=True)
+    assert codes == [0, 0], output
+    assert output.count("2 ranks trained on 184 samples") == 2, output
+    assert "×" not in output
+    assert len(list(tmp_path.glob("runs/run-*/report.html"))) == 1
+
+
 # Trainings in other processes.
 
 WRAPPERS = {
@@ -324,6 +339,21 @@ def test_a_child_that_would_hang_at_its_parents_group_is_stopped(tmp_path):
     codes, output = ranks(tmp_path, "", "--method", LOCAL, "outer.py")
     assert codes == [1, 1], output
     assert "Give thinwire inner.py itself" in output
+
+
+def test_a_second_training_in_a_child_is_stopped_and_a_helper_is_left_alone(tmp_path):
+    (tmp_path / "inner.py").write_text(COMMON + DDP.replace("saved.pt", "second.pt"))
+    children = """
+import subprocess
+helper = "import sys; print('a helper has torch:', 'torch' in sys.modules)"
+subprocess.run([sys.executable, "-c", helper], check=True)
+subprocess.run([sys.executable, "inner.py"], check=True)
+"""
+    codes, output = ranks(tmp_path, DDP + children, "--method", LOCAL, "t.py")
+    assert codes == [1, 1], output
+    assert "a helper has torch: False" in output
+    assert "has trained as this rank" in output
+    assert not (tmp_path / "second.pt").exists()
 
 
 def thinwire(folder, line):

@@ -65,6 +65,9 @@ COLLECTIVES = (
 )
 """The functions of torch.distributed in which all ranks of a group take part."""
 
+WAITING = f"{COLLECTIVES} _broadcast_coalesced"
+"""With the one by which DDP sends a model's buffers."""
+
 WRITERS = {
     "torch": "save",
     "safetensors.torch": "save save_file",
@@ -121,7 +124,7 @@ register(
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(
         "torch.distributed",
-        f"{COLLECTIVES} destroy_process_group",
+        f"{WAITING} destroy_process_group",
         "to count waits, to share the model at a barrier, and to end the method",
         "skip",
     ),
@@ -190,7 +193,7 @@ register(
     Row("torch.distributed.launcher.api", "launch_agent", "to run torchrun's script as this rank"),
     Row("accelerate.commands.launch", "simple_launcher", "to run its script as this rank"),
     Row("subprocess", "run", "to run the script that a tool's command starts as this rank"),
-    Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child that would hang"),
+    Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child's own group"),
     Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )

@@ -24,6 +24,7 @@ class RunReport:
     Attributes:
         folder: the absolute path of the run folder, because a script may change its own.
         endings: those of this process, on the first rank of a host.
+        trained: whether this process has trained to its end, recorded or not.
     """
 
     def __init__(self, out: str | None):
@@ -32,6 +33,7 @@ class RunReport:
         self._is_new = self._is_root and not out
         self.folder = os.path.abspath(out or (_new_folder() if self._is_root else "runs"))
         self.endings: list[Ending] = []
+        self.trained = False
 
     def close(self) -> None:
         """Write the report, also of a training that has failed, and print the closing line."""
@@ -46,6 +48,11 @@ class RunReport:
                 tell(ending.outcome + (f" Report: {page}" if page else ""))
         if self._is_root and not self.endings and Path(self.folder, "record.jsonl").exists():
             _render(self.folder)
+        elif self._is_root and self.trained and not self.endings:
+            tell(
+                "the training has ended. It ran by DDP alone, so thinwire has no report of it, and "
+                "can't say whether the other hosts helped"
+            )
         if self._is_new:
             with contextlib.suppress(OSError):  # only what nothing was written to
                 os.rmdir(self.folder)

@@ -6,6 +6,8 @@
   so they run their script here instead.
 * A tool such as `trl` opens a process group while it reads its arguments, and a child could not
   open a second one at the same address. So a tool's script runs in the tool's process.
+* Once a process has trained, its children count as helpers. One that opens a process group would
+  train without the method, and is stopped.
 """
 
 from __future__ import annotations
@@ -36,9 +38,9 @@ except ImportError:
     sys.modules[__name__] = own
 if not any("multiprocess" in word for word in getattr(sys, "orig_argv", ())):
     try:
-        from thinwire.run.unedited import adopt_child
+        from {module} import {function}
 
-        adopt_child(os.path.dirname(__file__))
+        {function}(os.path.dirname(__file__))
     except Exception as error:  # torch.distributed then fails with this text, before any training
         os.environ["MASTER_PORT"] = "thinwire can't act in %s: %s" % (sys.executable, error)
 """
@@ -67,14 +69,50 @@ class Handover:
         """Have every Python that this process starts from now on take the request."""
         folder, pid = tempfile.mkdtemp(prefix="thinwire-"), os.getpid()
         atexit.register(lambda: os.getpid() == pid and shutil.rmtree(folder, ignore_errors=True))
-        Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE, "utf-8")
+        _call_at_start(Path(folder), "thinwire.run.unedited", "adopt_child")
+        _call_at_start(Path(folder, "helpers"), __name__, "guard_helper")
         (handover := Handover(folder)).request.write_bytes(request)
         _set_path([folder, *_path()])
         return handover
 
     def withdraw(self) -> None:
-        """The training runs in this process, so its children are helpers and stay as they are."""
-        _set_path([folder for folder in _path() if folder != self._folder])
+        """The training runs in this process, so its children are helpers, and get no method."""
+        helpers = os.path.join(self._folder, "helpers")
+        _set_path([helpers if folder == self._folder else folder for folder in _path()])
+
+
+def _call_at_start(folder: Path, module: str, function: str) -> None:
+    """Have a Python with this folder on its path call the function, with the folder."""
+    folder.mkdir(exist_ok=True)
+    text = _SITECUSTOMIZE.format(module=module, function=function)
+    (folder / "sitecustomize.py").write_text(text, "utf-8")
+
+
+def guard_helper(_folder: str) -> None:
+    """Keep this child of a rank that has trained from meeting the other ranks' children."""
+    refuse_group("has trained as this rank, and the method ends with it")
+
+
+def refuse_group(reason: str) -> None:
+    """Raise an InputError when this process opens a group of several ranks. Imports no torch."""
+
+    def create(plain: Any, host: str, port: int, rank: int, size: int, *more: Any) -> Any:
+        if size == 1:
+            return plain(host, port, rank, size, *more)
+        name = this_program().target
+        raise InputError(
+            f"{name} can't open a process group, because the program that started it {reason}. "
+            f"Give thinwire {name} itself"
+        )
+
+    module = "torch.distributed.rendezvous"
+    when_imported(module, lambda home: patch(f"{module}._create_c10d_store", create, on=home))
+
+
+def this_program() -> Program:
+    """What this Python was started to run."""
+    words = [word for word in sys.orig_argv[1:] if not word.startswith("-")]
+    return Program(target=words[0] if words and "-c" not in sys.orig_argv else "python")
 
 
 def _path() -> list[str]:

@@ -22,7 +22,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
@@ -37,7 +37,13 @@ from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.run._frameworks import place_frameworks
 from thinwire.run._imposed import impose
 from thinwire.run._report import RunReport
-from thinwire.run.children import Handover, keep_launchers_here, keep_script_here
+from thinwire.run.children import (
+    Handover,
+    keep_launchers_here,
+    keep_script_here,
+    refuse_group,
+    this_program,
+)
 from thinwire.run.failure import tell_launcher
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
@@ -123,6 +129,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         finish()
         end_splits()
         watch.check_end()
+        report.trained = watch.started
     except BaseException as error:
         suggest_split(error)
         save_splits(error)
@@ -145,18 +152,9 @@ def adopt_child(folder: str) -> None:
     request = msgspec.json.decode(handover.request.read_bytes(), type=Request)
     report = RunReport(request.out)
     atexit.register(report.close)  # first, so that it runs after the training has ended
-    words = [word for word in sys.orig_argv[1:] if not word.startswith("-")]
-    program = Program(target=words[0] if words and "-c" not in sys.orig_argv else "python")
-    _Watch(program, request, report, handover)
+    _Watch(this_program(), request, report, handover)
     if handover.group.exists():
-
-        def refuse(*_: Any, **__: Any) -> NoReturn:
-            raise InputError(
-                f"{program.name} can't open a process group, because the program that started it "
-                f"holds one at the same address. Give thinwire {program.target} itself"
-            )
-
-        patch("torch.distributed.rendezvous._create_c10d_store", refuse)
+        refuse_group("holds one at the same address")
 
 
 class _Watch:

@@ -83,6 +83,7 @@ def place_from_environment() -> Place | None:
         attempt=_whole(env, "TORCHELASTIC_RESTART_COUNT", "0"),
         agent_store=env.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         one_host=env.get("LOCAL_WORLD_SIZE") == str(size),
+        launcher="thinwire" if is_invited() else "torchrun",
         job="" if job == "none" else job,
     )
 

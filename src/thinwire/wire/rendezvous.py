@@ -377,7 +377,7 @@ class _Rendezvous:
         place, text = self._place, self._notes.refusals()
         if names_loopback(place.master) and not (place.agent_store or place.one_host):
             text += f"; with MASTER_ADDR = {place.master} only ranks of this machine can connect"
-        elif place.port and not place.one_host:
+        elif place.port and not (place.one_host or is_invited()):
             text += f"; they must be able to reach {place.master}:{place.port}"
         return text
 

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -32,8 +33,9 @@ from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.core._losses import scalers
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
-from thinwire.loop.hooks._wrappers import ranks_of
+from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
 from thinwire.loop.record._journal import Journal, Training, Values, asked
 from thinwire.loop.record._start import start_journal
@@ -108,14 +110,17 @@ def bucket_hook(
                 ddp.register_comm_hook(weakref.ref(ddp), _send)
             except RuntimeError as error:  # one of torch's built-in ones
                 raise InputError(_ONE_HOOK) from error
-        if sends:  # or the hook sees neither steps nor bytes
+        if sends:
             _hook_of[ddp] = hook
             _start_journal(hook)
+        elif current_launch().record is not None and group_of(ddp).size() == dist.get_world_size():
+            _start_journal(hook, timed=False)
+            hook.undo.callback(add_forward_pre_hook(ddp, hook.count_step))
         failed.pop_all()
     return hook
 
 
-def _start_journal(hook: DDPHook) -> None:
+def _start_journal(hook: DDPHook, timed: bool = True) -> None:
     """On real machines, a hook on buckets is recorded only under `thinwire run`. Blocks."""
     if isinstance(hook.comm, RemoteComm) or current_launch().record is not None:
         training = Training(
@@ -124,6 +129,7 @@ def _start_journal(hook: DDPHook) -> None:
             params=lambda: [param for param in hook.model.parameters() if param.requires_grad],
             agree=True,
             length=lambda: hook.length,
+            timed=timed,
         )
         part = len(open_hooks) - 1 or None
         hook.journal = start_journal(training, asked(None, None, False, _LOG_EVERY), part)
@@ -201,6 +207,12 @@ class DDPHook(AbstractHook):
         for memory, sets in self._sent if self._overflowed and self.comm.rank == 0 else ():
             add_sets(sets, memory)
         self._sent, self._overflowed = [], False
+
+    def count_step(self, ddp: nn.Module, *_: Any) -> None:
+        """A forward pass of a wrapper whose buckets don't come here."""
+        if self.journal is not None and torch.is_grad_enabled() and ddp.require_backward_grad_sync:
+            self._step += 1
+            self.journal.stepped(self._step)
 
     def send(self, bucket: Any) -> Future:
         """Begin to exchange a bucket; called by DDP inside the backward pass.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import os
 import weakref
 from collections.abc import Sequence
@@ -45,6 +46,9 @@ _gathered: weakref.WeakKeyDictionary[AbstractHook, list[Part]] = weakref.WeakKey
 
 _loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 """By Accelerator, the folder of a checkpoint that no hook has read yet."""
+
+_keys_in: weakref.WeakKeyDictionary[Optimizer, set[str]] = weakref.WeakKeyDictionary()
+"""The keys that hooks use in an optimizer's state. With `topk`, each of its models has a hook."""
 
 
 def part_file(folder: str | os.PathLike[str], rank: int) -> Path:
@@ -171,11 +175,18 @@ class ScriptCheckpoints:
         self._loaded: dict[int, Part] | None = None
         self._saving: dict[int, Part] | None = None
         self._trained = self._by_thinwire = False
+        taken = _keys_in.setdefault(self._optimizer, set())
+        keys = (f"{KEY} {index}" if index else KEY for index in itertools.count())
+        self._key = next(key for key in keys if key not in taken)
+        taken.add(self._key)
+        hook.undo.callback(taken.discard, self._key)
         handles = [
             self._optimizer.register_state_dict_post_hook(self._embed),
             self._optimizer.register_load_state_dict_post_hook(self._on_load),
         ]
-        for accelerator in alive("accelerate.accelerator", "Accelerator", self._optimizer):
+        is_first = self._key == KEY  # a framework's checkpoint has a place for one hook
+        accelerators = alive("accelerate.accelerator", "Accelerator", self._optimizer)
+        for accelerator in accelerators if is_first else ():
             models = vars(accelerator).get("_models", ())
             if any(part in members(hook.model) for model in models for part in model.modules()):
                 watch_loads(accelerator)
@@ -186,7 +197,7 @@ class ScriptCheckpoints:
         for handle in handles:
             hook.undo.callback(handle.remove)
         strategy = vars(wrapped).get("_strategy")  # Fabric's
-        if strategy is not None:
+        if strategy is not None and is_first:
             self._save, self._load = strategy.save_checkpoint, strategy.load_checkpoint
             for name, ours in ("save", self._save_gathered), ("load", self._load_completed):
                 target = f"lightning.fabric.strategies.Strategy.{name}_checkpoint"
@@ -219,14 +230,14 @@ class ScriptCheckpoints:
                 self._hook.before_saving()
                 parts = {self._hook.comm.rank: self._hook.part()}
             if parts:
-                state["param_groups"][0].setdefault(KEY, parts)
+                state["param_groups"][0].setdefault(self._key, parts)
 
     def _on_load(self, optimizer: Optimizer) -> None:
         self._by_thinwire = asked_by_thinwire()
 
     def before_training(self) -> None:
         """Resume from what was loaded since the last step: by now the model is loaded, too."""
-        parts = self._optimizer.param_groups[0].pop(KEY, self._loaded)
+        parts = self._optimizer.param_groups[0].pop(self._key, self._loaded)
         lacks = not (self._trained or self._by_thinwire) and self._optimizer.state
         self._loaded, self._trained = None, True
         if parts is not None:

@@ -69,6 +69,7 @@ class Training:
         length: returns the steps of the whole training, or 0 if they are unknown.
         endpoints: returns this rank's endpoints, if further optimizers have their own.
         servers: the byte meters of the parameter servers in this process.
+        timed: whether thinwire sees the exchanges. It doesn't see those of a script's own hook.
     """
 
     comm: Any
@@ -81,6 +82,7 @@ class Training:
     length: Callable[[], int]
     endpoints: Callable[[], Sequence[Any]] = tuple
     servers: Sequence[Meter] = ()
+    timed: bool = True
 
 
 def method_name(method: str | Method) -> str:

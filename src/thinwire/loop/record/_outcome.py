@@ -126,6 +126,15 @@ def closing_line(hosts: Sequence[Host], is_split: bool = False) -> str:
     return f"{text} {sent}"
 
 
+def untimed_line(ranks: Sequence[Counters]) -> str:
+    """The closing line of a training whose exchanges thinwire didn't see."""
+    samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
+    return (
+        f"{len(ranks)} ranks trained on {_number(samples)} samples in {_duration(seconds)}. The "
+        "script's own hook sent the gradients, so the gain and the bytes are unknown."
+    )
+
+
 def _number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 

@@ -16,13 +16,20 @@ import msgspec
 
 from thinwire._backend.connections import METER
 from thinwire._base.observing import tell
-from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patches import WAITING
 from thinwire._base.patching import patch_everywhere
 from thinwire._base.printing import printable
 from thinwire.loop.core._auto import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.record._journal import Training
-from thinwire.loop.record._outcome import Counters, Host, aligned, closing_line, progress_line
+from thinwire.loop.record._outcome import (
+    Counters,
+    Host,
+    aligned,
+    closing_line,
+    progress_line,
+    untimed_line,
+)
 from thinwire.loop.record._recording import host_name
 from thinwire.report.words import join_words
 from thinwire.runtime.control import packed, share, unpacked
@@ -84,7 +91,7 @@ class Progress:
             _met.append(self._names)
             self._say(f"{join_words(self._names)} have met; {self._time_link()}")
         self._sent_before = self._sent()
-        self._undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._collective)
+        self._undo = patch_everywhere("torch.distributed", WAITING.split(), self._collective)
 
     def _time_link(self) -> str:
         meter, count = self._comm.meter, len(self._hosts)
@@ -140,6 +147,7 @@ class Progress:
             self._receive(wait=False)
             step_time = (own.elapsed - self._first_step[1]) / (step - self._first_step[0])
             hosts = self._by_host(aligned(self._counters, self._comm.rank, self._history))
+            hosts = hosts if self._training.timed else []
             length = self._training.length() if self._leads_host else 0
             self._say(progress_line(step, length, (length - step) * step_time, hosts))
 
@@ -186,6 +194,7 @@ class Progress:
         self._send(own)
         self._receive(wait=True)
         line = closing_line(self._by_host(self._counters), self._training.method == "split")
+        line = line if self._training.timed else untimed_line(self._counters)
         if self._leads_host:
             current_launch().on_end(Ending(line, self._folder, self._names[0]))
         return line
