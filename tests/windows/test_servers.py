@@ -1,9 +1,10 @@
-"""A Windows machine as a worker of `serve`, and as a site of `fed server --secure`."""
+"""A Windows machine in both roles of `serve`, and as a site of `fed server --secure`."""
 
 import runpy
 import sys
 
 import numpy as np
+import pytest
 import torch
 from PIL import Image
 from safetensors.torch import load_file
@@ -32,23 +33,26 @@ tw.finish()
 """
 
 
-def test_a_killed_worker_comes_back_and_no_update_counts_twice(start, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("serves", "works"), [("Linux", "Windows"), ("Windows", "Linux")])
+def test_a_killed_worker_comes_back_and_no_update_counts_twice(
+    serves, works, start, tmp_path, monkeypatch
+):
     for system, newline in (("Linux", "\n"), ("Windows", "\r\n")):
         (tmp_path / system).mkdir()
         (tmp_path / system / "train.py").write_text(SCRIPT, "utf-8", newline=newline)
         (tmp_path / system / "text.txt").write_text("Grüße\naus Köln\n", "utf-8", newline=newline)
         (tmp_path / system / "token").write_text("a token for the tests\n", newline=newline)
     options = ["--keys", "token", "--listen", "127.0.0.1:0", "--out", "run", "--page", "off"]
-    server = start("Linux", "-m", "thinwire", "serve", *options, "--timeout", 600, "train.py")
+    server = start(serves, "-m", "thinwire", "serve", *options, "--timeout", 600, "train.py")
     join = ["-m", "thinwire", "join", server.wait_for(r"127.0.0.1:\d+")[0], "--keys", "token"]
-    worker = start("Windows", *join, ".\\Train.py", "pause")
+    worker = start(works, *join, ".\\Train.py" if works == "Windows" else "train.py", "pause")
     worker.wait_for("paused")
     worker.kill()
     worker.finish(-9)  # its output closes, so none of its processes is left
-    start("Windows", *join, "train.py").finish()
+    start(works, *join, "train.py").finish()
     server.finish()
 
-    monkeypatch.chdir(tmp_path / "Linux")
+    monkeypatch.chdir(tmp_path / serves)
     monkeypatch.setattr(sys, "argv", ["train.py"])
     alone, served = runpy.run_path("train.py")["model"].state_dict(), torch.load("run/model.pt")
     print("served:", served, "alone:", alone)
