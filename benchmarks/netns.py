@@ -36,6 +36,7 @@ except ImportError:  # loaded from a test, by path
 __all__ = ["Counters", "Lab", "awake", "bytes_per_second", "on_the_wire", "why_not"]
 
 _BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+_BURST = 32_768
 _STATISTICS = "/sys/class/net/e0/statistics"
 
 
@@ -111,7 +112,7 @@ class Lab:
         self._net = number % 250 + 1
         self._switch = f"tw{self._id}s"
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._relay = Relay(bytes_per_second(rate), delay) if delay else None
+        self._relay = Relay(bytes_per_second(rate), delay, _BURST) if delay else None
         try:
             if self._relay is None:
                 self._add_switch()
@@ -170,7 +171,7 @@ class Lab:
         """Give a host's link another rate; it may be in use."""
         # A bucket of 1 ms, as a switch port would hold, and of a few frames at least: a larger one
         # lets a message of that size through at once after a pause, and flatters small messages.
-        burst = str(max(32_768, round(1e-3 * bytes_per_second(rate))))
+        burst = str(max(_BURST, round(1e-3 * bytes_per_second(rate))))
         bucket = ("root", "tbf", "rate", rate, "burst", burst, "latency", "50ms")
         if self._relay is None:
             switch = ("tc", "-n", self._switch, "qdisc", "replace", "dev", self._veth(host))

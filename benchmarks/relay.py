@@ -49,10 +49,12 @@ class DelayLine:
     Args:
         rate: bytes per second of each receiver's link, above 0.
         delay: seconds one way, 0 or more.
+        burst: bytes that a buffer holds at least, however slow its link is.
     """
 
     rate: float
     delay: float
+    burst: int = 0
     dropped: int = 0
     _heap: list[tuple[float, int, int, bytes]] = field(default_factory=list)
     _free: dict[int, float] = field(default_factory=dict)
@@ -68,7 +70,7 @@ class DelayLine:
         """A frame for a receiver has been sent; it is dropped where its link's buffer is full."""
         earliest = now + self.delay
         start = max(earliest, self._free.get(to, 0.0))
-        if start - earliest > BUFFER:
+        if start - earliest > max(BUFFER, self.burst / self.rate):
             self.dropped += 1
             return
         self._free[to] = start + len(frame) / self.rate
@@ -92,10 +94,11 @@ class Relay:
     Args:
         rate: bytes per second at which a host receives.
         delay: seconds one way.
+        burst: bytes that a host may send at once. A smaller buffer would lose some of each burst.
     """
 
-    def __init__(self, rate: float, delay: float):
-        self._line = DelayLine(rate, delay)
+    def __init__(self, rate: float, delay: float, burst: int = 0):
+        self._line = DelayLine(rate, delay, burst)
         self._taps: list[int] = []
         self._places: dict[bytes, int] = {}
         self._stop, self._stopping = os.pipe()

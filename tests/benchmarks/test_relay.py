@@ -54,6 +54,13 @@ def test_what_would_wait_too_long_is_dropped():
     assert len(arrived(line, 6.0)) == 3
 
 
+def test_a_thin_link_holds_a_whole_burst():
+    line = relay.DelayLine(rate=1000.0, delay=5.0, burst=150)
+    for _ in range(10):
+        line.put(0.0, 1, bytes(20))
+    assert line.dropped == 2
+
+
 @pytest.mark.parametrize(("rate", "delay"), [(0.0, 0.1), (1.0, -0.1), (float("nan"), 0.0)])
 def test_impossible_links_are_refused(rate, delay):
     with pytest.raises(ValueError, match=r"rate = .*, delay = .*"):
