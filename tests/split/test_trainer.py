@@ -90,7 +90,7 @@ def finished(trainer, resume=None):
     trainer.remove_callback(transformers.PrinterCallback)
     loss = trainer.train(resume).training_loss
     trainer.save_model()
-    kept = ("loss", "grad_norm", "eval_loss", "eval_accuracy")
+    kept = ("loss", "grad_norm", "eval_loss", "eval_accuracy", "total_flos")
     logs = [(k, line[k]) for line in trainer.state.log_history for k in kept if k in line]
     return {"weights": weights(trainer.model), "logs": logs, "loss": loss}
 

@@ -53,6 +53,19 @@ def split_class(base: Any) -> Any:
                 adopt_torch_state(self._split.channel, 0)
                 return super().resize_token_embeddings(*args, **kwargs)
 
+        def train(self, mode: bool = True) -> Any:
+            return self if _all_in_mode(self, mode) else super().train(mode)
+
+        def num_parameters(self, only_trainable: bool = False, *args: Any, **kwargs: Any) -> int:
+            split = vars(self).get("_split")
+            if only_trainable or split is None or split.between_steps:
+                return super().num_parameters(only_trainable, *args, **kwargs)
+            # A Trainer asks after each batch, and every rank would count the modules of all ranks.
+            key = split.num_changes, args, tuple(kwargs.items())
+            if key not in split.parameter_counts:
+                split.parameter_counts[key] = super().num_parameters(False, *args, **kwargs)
+            return split.parameter_counts[key]
+
         def _get_resized_embeddings(self, *args: Any, **kwargs: Any) -> Any:
             return _resized(self._split, super()._get_resized_embeddings, args, kwargs)
 
@@ -106,6 +119,18 @@ def mark_state_dicts(model: Any) -> None:
 
     model.register_state_dict_pre_hook(before)
     model.register_state_dict_post_hook(after)
+
+
+def _all_in_mode(model: nn.Module, training: bool) -> bool:
+    """A Trainer calls `train()` for each batch. Every rank would pay for setting the modules of all
+    ranks, which is ten times slower than looking at them."""
+    modules: list[Any] = [model]
+    for module in modules:
+        if module is not None:
+            if module.training is not training:
+                return False
+            modules += module._modules.values()
+    return True
 
 
 def _converted(

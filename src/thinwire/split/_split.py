@@ -51,6 +51,7 @@ class Split:
         num_changes: how often the script has changed the model, as by adding tokens or adapters.
         changed_at_step, saved_at_step: `num_steps` at the last change and at the last save.
         checked: the occasions on which `_copies.py` has compared the ranks' weights.
+        parameter_counts: what `num_parameters` has answered in the middle of steps.
         num_samples: how often rank 0 has sampled from a random stream of its own.
         has_fetched: whether rank 0's script has read a weight of another rank.
         peft_model: the newest PeftModel around the model.
@@ -69,6 +70,7 @@ class Split:
         self.chosen_bits = chosen_bits
         self.num_steps = self.num_changes = self.changed_at_step = self.saved_at_step = 0
         self.checked: set[Any] = set()
+        self.parameter_counts: dict[Any, int] = {}
         self.num_samples, self.has_fetched = 0, False
         self.peft_model: Any = None
         self.output_dir: Path | None = None
