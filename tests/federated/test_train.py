@@ -146,7 +146,7 @@ def test_a_run_that_stored_no_rules_resumes_with_its_split(data, monkeypatch):
     shutil.copy(data / "1.png", data / "11.png")  # a training image that is also a test image
     out, options = data.parent / "run", {"model": SMALL, "baselines": ()}
     with monkeypatch.context() as early:
-        early.setattr("thinwire.federated.study._predates_rules", lambda folder: True)
+        early.setattr("thinwire.federated.study._stored_rules", lambda folder: 1)
         train_images(data, out=out, rounds=1, **options)
     for folder, size in (out, 10), (data.parent / "new", 9):
         for rounds in (2, 3):

@@ -71,7 +71,6 @@ UNREAD = {
     "Vertex": {"import.csv": each("TRAIN,gs://bucket/PATH,CLASS")},
     "SageMaker": {"output.manifest": each('{"source-ref": "s3://b/PATH", "job": 1}')},
     "Labelbox": {"export.ndjson": each('{"data_row": {"external_id": "PATH"}}')},
-    "several classes": {"metadata.jsonl": each('{"file_name": "PATH", "labels": ["a", "b"]}')},
     "a mapping": {"data.json": "{" + each('"STEM": "CLASS"', ",") + "}"},
     "a workbook": {"study.xlsx": b"PK\x03\x04"},
     "Parquet": {"data/train-0.parquet": b"PAR1"},

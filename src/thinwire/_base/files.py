@@ -62,10 +62,11 @@ def read_text(
         with open(path, "rb") as file:
             # One read of `limit` bytes would reserve them all, however small the file is.
             pieces = iter(lambda: file.read(_PIECE), b"")
-            data = b"".join(islice(pieces, limit // _PIECE + 1))
+            too_large = os.fstat(file.fileno()).st_size > limit  # a pipe states no size
+            data = b"" if too_large else b"".join(islice(pieces, limit // _PIECE + 1))
     except OSError as error:
         raise InputError(f"{path}: cannot be read: {error.strerror}") from None
-    if len(data) > limit:
+    if too_large or len(data) > limit:
         remedy = remedy or "Check that this is the file you meant"
         raise InputError(f"{path}: larger than {limit >> 20} MiB, the most that is read. {remedy}")
     for start, kind in _OTHER_KINDS:

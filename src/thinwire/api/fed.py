@@ -6,6 +6,7 @@ Each function imports what it alone needs: torch, Pillow or Flower.
 from __future__ import annotations
 
 import json
+import os
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -171,7 +172,8 @@ def join(
     secure: bool = False,
     epsilon: float | None = None,
     delta: float | None = None,
-    read: Callable[[Path], ImageSet] | None = None,
+    read: Callable[..., ImageSet] | None = None,
+    columns: dict[str, Any] | None = None,
     say: Callable[[str], None] = lambda text: None,
 ) -> None:
     """Train for a server on the images at `path`, until its run ends.
@@ -189,6 +191,8 @@ def join(
     from thinwire.federated.privacy.terms import Limits, Terms
     from thinwire.run.devices import choose_device
     from thinwire.vision import read_images
+    from thinwire.vision.images import RULES
+    from thinwire.vision.usage import check_some_task
 
     limits = Limits(secure=secure, epsilon=epsilon, delta=Limits.delta if delta is None else delta)
     if name is not None:
@@ -197,9 +201,24 @@ def join(
     if keys is None:
         check_local(server)
     device = str(choose_device(device))
-    images = on_own_scales((read or read_images)(path))
-    name = secrets.name if secrets else name or (images.root.name if path.is_dir() else path.stem)
+    own_name = Path(os.path.abspath(path)).name if path.is_dir() else path.stem
+    name = secrets.name if secrets else name or own_name
     folder = out or Path(f"runs/site-{name}")
+
+    def read_by(rules: int) -> ImageSet:
+        # A caller's own `read` may take nothing but the path.
+        older = {"rules": rules} if rules < RULES and (columns is not None or not read) else {}
+        return on_own_scales((read or read_images)(path, **columns or {}, **older))
+
+    try:
+        check_some_task(images := read_by(RULES))
+    except InputError as refusal:
+        if not (folder / "sent.jsonl").exists():
+            raise
+        try:  # the server may resume a run of version 0.4. A new run is refused once it is known.
+            images = read_by(2)
+        except InputError:
+            raise refusal from None
     _check_name(name)
     ledger, offered = Ledger(ledger_file(name)), Terms()
     gate = Gate(name, [r.path for r in images], limits, ledger, folder / "sent.jsonl", say)
@@ -207,11 +226,20 @@ def join(
     @cache
     def site_of(app: str) -> Any:
         if app == "skin":
+            from thinwire.skin.folds import check_images
             from thinwire.skin.site import ClinicSite
 
+            check_images(images)
             return ClinicSite(images, device, model, say, gate)
         return Site(
-            images, folder, device, model, say, gate, lambda: read_images(path, legacy=True)
+            images,
+            folder,
+            device,
+            model,
+            say,
+            gate,
+            lambda: read_images(path, legacy=True),
+            read_by,
         )
 
     def greet(app: str, terms: Terms, hello: dict[str, Any]) -> None:

@@ -30,13 +30,15 @@ def train(
 ) -> dict[str, Any]:
     """Read the images at `data` and train on them, with the options of `skin.training.train`.
 
-    `columns` are the arguments label, image and group of `read_images`.
+    `columns` are arguments of `read_images`, such as label, image and group.
     """
     device = _prepare(device)
     from thinwire.skin import training
     from thinwire.vision import read_images
 
-    images = read_images(data, progress=partial(progress, "Checking images"), **columns or {})
+    clinic = None if options.get("clinic") == "none" else options.get("clinic")
+    reading = {"client": clinic, "rules": training.rules_of_run(out), **(columns or {})}
+    images = read_images(data, progress=partial(progress, "Checking images"), **reading)
     return training.train(images, out, members, device=device, progress=progress, **options)
 
 

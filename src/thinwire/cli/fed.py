@@ -20,7 +20,15 @@ from rich.text import Text
 from thinwire._base.files import check_file
 from thinwire._base.printing import page, printable, progress
 from thinwire._base.system.shell import quote
-from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
+from thinwire.cli.columns import (
+    AcceptLoss,
+    GroupColumn,
+    ImageColumn,
+    LabelColumn,
+    MaskNames,
+    PatientsPerSite,
+    chosen,
+)
 from thinwire.errors import InputError, nearest
 from thinwire.run.folders import Stopped
 from thinwire.serve.address import Address
@@ -32,7 +40,10 @@ _PORT = 29700
 _APPS = ("vision", "skin")
 _PERSONAL = "Personalized models"
 _DEVICE = "Compute on cpu, cuda or mps. With auto, a GPU is used if there is one."
-_TASK = "Choose classification, detection or segmentation. By default the labels decide."
+_TASK = (
+    "Choose classification, findings (several classes an image), detection or segmentation. By "
+    "default the labels decide."
+)
 
 _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     "Model": {
@@ -127,6 +138,11 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
             str,
             "Choose how the learning rate decays over the rounds: none, cosine or linear.",
         ),
+        "balance": (
+            bool,
+            "Train a classifier to answer as if all classes were equally common. This is the "
+            "default, except for clients that are drawn from even classes.",
+        ),
         "momentum": (float, "Set the momentum of the clients' sgd."),
         "weight_decay": (float, "Set the clients' weight decay."),
         "clip": (float, "Clip gradients to this norm. With 0 they are not clipped."),
@@ -196,19 +212,32 @@ def data(
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
+    masks: MaskNames = None,
+    patients_per_site: PatientsPerSite = False,
+    accept_loss: AcceptLoss = False,
 ) -> None:
     """Check labelled images: layout, counts, flaws, and the split over clients.
 
     It reads class folders, images beside masks, CSV, metadata.jsonl, COCO, VOC, YOLO and LabelMe.
-    It names every file and column that it doesn't use. An image may have up to 250 megapixels.
+    It names every file and column that it doesn't use, and ends with an account of all images. An
+    image may have up to 250 megapixels.
 
     Example: `thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png`
     """
     check_file("--picture", picture, ".png", ".jpg")
     from thinwire.api import fed
+    from thinwire.vision.splits import column_of
     from thinwire.vision.summary import summarize
 
-    images = _read_with_progress(path, **chosen(label, image, group))
+    options = chosen(
+        label,
+        image,
+        group,
+        masks=masks,
+        patients_per_site=patients_per_site,
+        accept_loss=accept_loss,
+    )
+    images = _read_with_progress(path, client=column_of(split), **options)
     with _bar("Comparing training and test images") as advance:
         summary = summarize(images, task or images.tasks[0], split, clients, seed, advance)
     if json_:
@@ -252,6 +281,7 @@ def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
         console.print("", fed.clients_table(summary))
     if lines := images.warnings(fed.MAX_ROWS, summary["notes"]):
         console.print(Text("\n".join(["", *lines])), soft_wrap=True)
+    console.print(Text("\n".join(["", *summary["account"]]), "bold"), soft_wrap=True)
 
 
 @_with_training_options
@@ -295,6 +325,9 @@ def train(
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
+    masks: MaskNames = None,
+    patients_per_site: PatientsPerSite = False,
+    accept_loss: AcceptLoss = False,
     *,
     model: dict[str, Any],
     rounds: dict[str, Any],
@@ -315,7 +348,14 @@ def train(
         with _display(console) as show:
             folder = fed.train(
                 path,
-                columns=chosen(label, image, group),
+                columns=chosen(
+                    label,
+                    image,
+                    group,
+                    masks=masks,
+                    patients_per_site=patients_per_site,
+                    accept_loss=accept_loss,
+                ),
                 task=task,
                 model=model,
                 split=split,
@@ -522,6 +562,8 @@ def client(
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
+    masks: MaskNames = None,
+    accept_loss: AcceptLoss = False,
 ) -> None:
     """Train for a `fed server` on this site's images, which never leave it.
 
@@ -546,7 +588,8 @@ def client(
         secure=secure,
         epsilon=epsilon,
         delta=delta,
-        read=functools.partial(_read_with_progress, **chosen(label, image, group)),
+        read=_read_with_progress,
+        columns=chosen(label, image, group, masks=masks, accept_loss=accept_loss),
         say=_say,
     )
     _say("The run has ended")
@@ -570,11 +613,13 @@ def predict(
     ] = None,
     confidence: Annotated[
         float | None,
-        typer.Option(min=0, max=1, help="Show boxes from this confidence on. The default is 0.5."),
+        typer.Option(
+            min=0, max=1, help="Show boxes or findings from this confidence on. The default is 0.5."
+        ),
     ] = None,
     device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
 ) -> int:
-    """Give each image's class, its classes' areas or its boxes, with a model that `fed` trained.
+    """Give each image's class, findings, areas or boxes, with a model that `fed` trained.
 
     The exit code is 0 if all images were read, 1 if some could not be read, and 2 for bad input.
 
@@ -599,6 +644,10 @@ def _answer(result: dict[str, Any]) -> str:
         boxes = [f"{b['label']} {b['confidence']:.0%} at {b['box']}" for b in result["boxes"]]
         return "; ".join(boxes) or "no box"
     shares = result.get("probabilities") or result["areas"]
+    if "findings" in result:
+        named = [f"{name} {shares[name]:.1%}" for name in result["findings"]]
+        first = max(shares, key=shares.get)
+        return ", ".join(named) or f"no finding (the likeliest is {first}, {shares[first]:.1%})"
     largest = sorted(shares, key=shares.get, reverse=True)[:3]
     return ", ".join(f"{name} {shares[name]:.1%}" for name in largest)
 

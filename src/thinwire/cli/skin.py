@@ -11,7 +11,15 @@ import typer
 
 from thinwire._base import printing
 from thinwire._base.system.shell import quote
-from thinwire.cli.columns import GroupColumn, ImageColumn, LabelColumn, chosen
+from thinwire.cli.columns import (
+    AcceptLoss,
+    GroupColumn,
+    ImageColumn,
+    LabelColumn,
+    MaskNames,
+    PatientsPerSite,
+    chosen,
+)
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import (
@@ -162,6 +170,9 @@ def train(
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
+    masks: MaskNames = None,
+    patients_per_site: PatientsPerSite = False,
+    accept_loss: AcceptLoss = False,
 ) -> None:
     """Benchmark pretrained backbones, join them in a calibrated ensemble, and write a report.
 
@@ -195,7 +206,14 @@ def train(
             members,
             device,
             progress,
-            columns=chosen(label, image, group),
+            columns=chosen(
+                label,
+                image,
+                group,
+                masks=masks,
+                patients_per_site=patients_per_site,
+                accept_loss=accept_loss,
+            ),
             clinic=clinic,
             fine_tuning=fine_tuning,
             tuned=tuned,

@@ -14,11 +14,12 @@ from typing import Any, TypeAlias
 import torch
 from torch import nn
 
+from thinwire.errors import InputError
 from thinwire.federated.astw import Layers
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.settings import Settings, codec_of
 from thinwire.federated.weights import Weights, checksum, diverged
-from thinwire.federated.workload import Workload, announced, seeded
+from thinwire.federated.workload import Balancing, Workload, announced, seeded
 from thinwire.methods.averaging import pack, unpack
 from thinwire.seeds import seed_for
 
@@ -57,6 +58,8 @@ class Client:
     def __init__(
         self, workload: Workload, model: nn.Module, settings: Settings, local: Local | None = None
     ):
+        if settings.balance and (local or not isinstance(workload, Balancing)):
+            raise InputError("balance needs the loss of a workload that has the method balance_for")
         self.weights = Weights(model, settings.share)
         self.layers = Layers(self.weights, settings)
         self._workload, self._settings, self._local = workload, settings, local
@@ -141,6 +144,8 @@ class Client:
             kind = torch.optim.Adam if s.optimizer == "adam" else torch.optim.AdamW
             optimizer = kind(params, **options)
         anchors = [(p, p.detach().clone()) for p in self.weights.params] if s.proximal else []
+        if isinstance(self._workload, Balancing):
+            self._workload.balance_for(index_N if s.balance else None)
         total, seen = 0.0, 0
         for batch in announced(self._workload, batches(index_N, s, seed)):
             optimizer.zero_grad()

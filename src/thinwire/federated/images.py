@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Any
@@ -11,6 +13,7 @@ from torch import nn
 
 from thinwire.errors import InputError
 from thinwire.federated.settings import Settings
+from thinwire.report.scores import uneven
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
@@ -21,6 +24,29 @@ class ImageWorkload:
     def __init__(self, task: VisionTask, train: Iterable[Record], test: Iterable[Record] = ()):
         self._task, self._train, self._test = task, list(train), list(test)
         self._initial = {key: x.to("cpu", copy=True) for key, x in task.model.state_dict().items()}
+        self._log_shares: torch.Tensor | None = None
+        self._alone = False
+
+    def for_one_client(self) -> ImageWorkload:
+        """The same workload, for a model that serves only the client that trains it."""
+        workload = copy.copy(self)
+        workload._alone = True
+        return workload
+
+    def balance_for(self, index: torch.Tensor | None) -> None:
+        """See `Balancing`. It is the balanced softmax of Ren et al. (2020), at each client.
+
+        A client's own shares do, so no class counts leave a site. A client then hardly pushes the
+        shared model away from a class that it lacks.
+        """
+        self._log_shares = None
+        if index is None:
+            return
+        labels = Counter(self._train[i].label for i in index.tolist())
+        lacking = max(labels.values()) if self._alone else 0.5
+        counts = [labels[name] or lacking for name in self._task.settings.classes]
+        if uneven(counts):
+            self._log_shares = (torch.tensor(counts) / sum(counts)).log()
 
     def model(self) -> nn.Module:
         """The task's model, reset to its initial weights."""
@@ -31,7 +57,7 @@ class ImageWorkload:
         """See `Workload`."""
         assert model is self._task.model
         records = [self._train[i] for i in index.tolist()]
-        return self._task.loss(self._task.batch(records, augment=True))
+        return self._task.loss(self._task.batch(records, augment=True), self._log_shares)
 
     def examples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, list[str | None]]:
         """The frozen backbone's features, the classes and the patients of these training images."""
@@ -61,6 +87,8 @@ def settings_for(task: VisionTask, **given: Any) -> Settings:
     sgd = given.get("optimizer", recipe["optimizer"]) == "sgd"
     if sgd != (recipe["optimizer"] == "sgd"):  # Adam's rate would be far too small for SGD
         recipe["lr"] *= (Settings.lr / Recipe.lr) ** (1 if sgd else -1)
+    if given.get("balance") and task.settings.task != "classification":
+        raise InputError(f"balance is for classification, and the task is {task.settings.task}")
     if given.get("steps"):
         del recipe["epochs"]
     return Settings(**recipe | given)

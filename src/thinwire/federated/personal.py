@@ -21,7 +21,7 @@ from thinwire.seeds import seed_for
 if TYPE_CHECKING:
     from thinwire.federated.simulation import Result
 
-_KEPT = ("batch", "optimizer", "momentum", "weight_decay", "decay", "clip")
+_KEPT = ("batch", "optimizer", "momentum", "weight_decay", "decay", "clip", "balance")
 
 
 @dataclass(frozen=True, kw_only=True)

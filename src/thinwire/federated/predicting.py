@@ -32,7 +32,7 @@ def predict(
         images: files, or folders of them.
         device: where the model computes.
         masks: a folder for a segmenter's masks, as PNG files of class numbers.
-        confidence: the least that a detector's boxes need.
+        confidence: the least that a detector's boxes need, or a finding to be named.
     """
     if (folder / "skin.json").is_file():
         raise InputError(f"{folder} holds a model of `skin`: use `thinwire skin predict`")
@@ -41,11 +41,13 @@ def predict(
     task = VisionTask.load(folder / "model" if (folder / "model").is_dir() else folder, device)
     kind, classes = task.settings.task, task.settings.classes
     for option, value, needed in (
-        ("--masks", masks, "segmentation"),
-        ("--confidence", confidence, "detection"),
+        ("--masks", masks, ["segmentation"]),
+        ("--confidence", confidence, ["detection", "findings"]),
     ):
-        if value is not None and kind != needed:
-            raise InputError(f"{option} is for {needed}, and {folder} holds a model for {kind}")
+        if value is not None and kind not in needed:
+            raise InputError(
+                f"{option} is for {' and '.join(needed)}, and {folder} holds a model for {kind}"
+            )
     least, names = MIN_CONFIDENCE if confidence is None else confidence, set[str]()
     for file in files:
         try:
@@ -54,6 +56,9 @@ def predict(
             yield {"image": str(file), "error": error.problem}
             continue
         result = {"image": str(file), **_plain(found, classes, least)}
+        if kind == "findings":
+            del result["label"]
+            result["findings"] = [name for name, p in result["probabilities"].items() if p >= least]
         if masks and found.mask is not None:
             name = Path(file).stem
             names.add(name := f"{name}-{len(names)}" if name in names else name)

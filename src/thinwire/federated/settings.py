@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from thinwire.errors import InputError
@@ -21,7 +21,7 @@ _CHOICES = {
     "share": ("all", "no-norm", "head"),
 }
 
-_WITH_EPSILON = ("rounds", "deadline", "seed", "min_sites", "secure", "epsilon", "delta")
+_WITH_EPSILON = ("rounds", "deadline", "seed", "min_sites", "secure", "epsilon", "delta", "balance")
 _ASTW = ("astw_loop", "astw_deep", "astw_shallow", "astw_fade")
 _RECIPE = ("epochs", "batch", "optimizer", "lr", "momentum", "weight_decay", "decay", "clip")
 
@@ -64,6 +64,8 @@ class Settings:
         astw_deep: the first so many rounds of a loop upload all layers.
         astw_shallow: the share of the trained layers, from the first, that every round uploads.
         astw_fade: an upload's weight is divided by this for each round of its age.
+        balance: train a classifier to answer as if all classes were equally common, which is what
+            the balanced accuracy asks for. The workload must be `Balancing`.
     """
 
     rounds: int = 20
@@ -96,6 +98,7 @@ class Settings:
     astw_deep: int = ASTW.deep
     astw_shallow: float = ASTW.shallow
     astw_fade: float = ASTW.fade
+    balance: bool = field(default=False, repr=False)  # stored runs are named by a hash of the repr
 
     def __post_init__(self) -> None:
         check_at_least(1, rounds=self.rounds, epochs=self.epochs)
@@ -205,7 +208,7 @@ def applying(settings: Mapping[str, Any]) -> dict[str, Any]:
     if settings["epsilon"] is None:
         unused = ("epsilon", "delta", *(() if settings.get("astw") else _ASTW))
         return {key: value for key, value in settings.items() if key not in unused}
-    return {key: settings[key] for key in _WITH_EPSILON}
+    return {key: settings[key] for key in _WITH_EPSILON if key in settings}
 
 
 def codec_of(text: str) -> UpdateCodec | None:

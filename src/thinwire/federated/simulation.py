@@ -215,7 +215,7 @@ def _check_memory(model: nn.Module, settings: Settings, num_clients: int) -> Non
 
 
 def _without_server(settings: Settings) -> Settings:
-    kept = "rounds epochs steps batch optimizer lr momentum weight_decay decay clip seed"
+    kept = "rounds epochs steps batch optimizer lr momentum weight_decay decay clip seed balance"
     own = {key: getattr(settings, key) for key in kept.split()}
     return Settings(share="head" if settings.share == "head" else "all", **own)
 

@@ -34,16 +34,19 @@ from thinwire.federated.store import Store
 from thinwire.report.heading import header
 from thinwire.report.record import Clients, Header, Run, Scores
 from thinwire.report.recorder import Recorder
+from thinwire.report.scores import uneven
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.tasks.digits import load_digits
-from thinwire.vision import ImageSet, read_images
+from thinwire.vision import ImageSet, read_images, usage
 from thinwire.vision.assessment import assess, leading_metric, parts_of, with_constant_from
 from thinwire.vision.examples import write_examples
 from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
+from thinwire.vision.images import RULES
 from thinwire.vision.metrics import tally_labels
 from thinwire.vision.splits import (
     LIKE_IID,
     class_counts,
+    column_of,
     skew_note,
     skews,
     split_clients,
@@ -56,8 +59,13 @@ __all__ = ["Study", "train_images"]
 MAX_ALONE = 10
 """Clients that are also trained alone."""
 
-_RULES = {"rules of reading": 2}
+_RULES = "rules of reading"
 """Stored with a run, so that it resumes on the same images when these rules change again."""
+
+_BALANCED = (
+    "The model is trained to answer as if all classes were equally common, and so are its "
+    "probabilities. --no-balance keeps the classes' own shares."
+)
 
 _DIGITS_MODEL = {"model": "small", "size": 8}
 
@@ -106,7 +114,7 @@ def train_images(
 
     Args:
         data: images, or training and test images; by default the digits that ship with thinwire.
-        columns: the arguments label, image and group of `read_images`.
+        columns: arguments of `read_images`, such as label, image, group and accept_loss.
         task: by default the first that the images have labels for.
         model: fields of `ModelSettings`.
         split: a rule of `split_clients`.
@@ -129,23 +137,32 @@ def train_images(
     given = Settings(**{key: value for key, value in rounds.items() if value is not None})
     seed, how = given.seed, personalization_of(personalize, personal_lr, given)
     if data is None and columns:
-        raise InputError(f"--{next(iter(columns))} has no effect on the digits: give PATH")
+        option = next(iter(columns)).replace("_", "-")
+        raise InputError(f"--{option} has no effect on the digits: give PATH")
 
     def counter(stage: str) -> Callable[[int, int], None]:
         return lambda done, total: progress(stage, done, total, "")
 
     with contextlib.ExitStack() as stack:
         folder = None if out is None else Path(out)
-        legacy = _predates_rules(folder)
+        stored = _stored_rules(folder)
+        rules = stored or RULES
+        legacy = rules < 2
         if shipped := data is None:
             data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
             model = model if "model" in (model or {}) else {**_DIGITS_MODEL, **(model or {})}
             split = "dirichlet:0.5" if split == "auto" else split
         if isinstance(data, str | Path):
-            data = read_images(data, progress=counter("read"), legacy=legacy, **columns or {})
+            reading = {"client": column_of(split), "rules": rules, **(columns or {})}
+            data = read_images(data, progress=counter("read"), **reading)
         elif columns:
             raise InputError(f"{', '.join(columns)}: columns can be chosen only for a path")
         assert data is not None
+        if isinstance(data, ImageSet) and rules < data.rules:
+            data = replace(data, rules=rules)
+        whole = data if isinstance(data, ImageSet) else None
+        if whole is not None and not stored:
+            usage.check_loss(whole, task or next(iter(whole.tasks), "classification"))
         if rounds.get("epsilon") is not None and isinstance(data, ImageSet):
             # Under a privacy budget, where a patient goes must not depend on the other patients.
             task = task or next(iter(data.tasks), "classification")
@@ -155,7 +172,14 @@ def train_images(
         )
         parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
         skew = skews(train, task, parts.values())
-        notes = train.warnings(notes=[*train.notes, skew_note(split, *skew)])
+        if rules > 2 and task == "classification" and rounds.get("balance") is None:
+            rounds["balance"] = given.epsilon is not None or _balances(train, parts, split)
+        notes = [*train.notes, skew_note(split, *skew), *usage.causes(train, task)]
+        account = usage.account(whole, task, [*train, *test]) if whole else usage.ALL_USED
+        beside_score = [] if account.startswith(usage.ALL_USED) else [account]
+        if rounds.get("balance") and uneven(class_counts(train, task).sum(0)):
+            notes.append(_BALANCED)
+        notes = [*train.warnings(notes=notes), *beside_score]
         for line in notes:
             warn(line)
         counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
@@ -163,8 +187,10 @@ def train_images(
         vision = VisionTask(chosen, seed, device, legacy=legacy)
         settings = settings_for(vision, **rounds)
         settings.check_clients(len(parts))
-        about = asdict(vision.settings) | {"split": split, "data checksum": _checksum(train, test)}
-        about |= {} if legacy else _RULES
+        about = asdict(vision.settings) | {"split": split}
+        about |= {"data checksum": _checksum(task, train, test)} | (
+            {} if legacy else {_RULES: rules}
+        )
         metric = leading_metric(task, class_counts(test, task).sum(0))
         log = _Log(vision, settings, metric, (train, test), progress, warn)
         if folder:
@@ -195,7 +221,9 @@ def train_images(
             counts=[row.tolist() for row in counts.values()],
             data="digits" if shipped else train.root.name,
             notes=notes,
-            warnings=[note for note in notes if SCORES_TOO_HIGH in note or LIKE_IID in note],
+            warnings=[
+                n for n in notes if SCORES_TOO_HIGH in n or LIKE_IID in n or n in beside_score
+            ],
             skews={"split": skew[0], "iid": skew[1]},
         )
         log.begin("federated", settings.name, list(parts), table)
@@ -214,13 +242,14 @@ def train_images(
                 warn("The personalized models of the earlier run in this folder are removed.")
         pooled, singles, own = None, {}, None
         if how:
-            models = personalized(workload, parts, settings, federated, how)
+            models = personalized(workload.for_one_client(), parts, settings, federated, how)
             own = log.personalize(models, list(parts), tests, folder)
         if "central" in baselines:
             log.begin("central", "central", ["central"])
             pooled = log.end(central(workload, parts, settings, **stage("central")))
         if "alone" in baselines:
-            runs = alone(workload, parts, settings, **stage("alone") | {"eval_every": 0})
+            each = stage("alone") | {"eval_every": 0}
+            runs = alone(workload.for_one_client(), parts, settings, **each)
             for name in itertools.islice((n for n in parts if len(parts[n])), MAX_ALONE):
                 log.begin("alone", f"{name} alone", [name])
                 singles[name] = log.end(next(runs)[1])
@@ -254,12 +283,24 @@ def _write_digits(folder: Path) -> Path:
     return folder
 
 
-def _predates_rules(folder: Path | None) -> bool:
-    """Whether the folder holds a run that was begun before runs stored their rules of reading."""
-    with contextlib.suppress(InputError):
-        without = dict.fromkeys(_RULES)
-        return bool(folder and Store(folder / "checkpoints" / "federated", without).load())
-    return False
+def _stored_rules(folder: Path | None) -> int | None:
+    """The rules of reading of the run that the folder holds, if any. The first stored none."""
+    for rules in range(RULES, 0, -1) if folder else ():
+        with contextlib.suppress(InputError):
+            identity = {_RULES: rules if rules > 1 else None}
+            saved = Store(Path(folder or "", "checkpoints", "federated"), identity).load()
+            return rules if saved else None
+    return None
+
+
+def _balances(train: ImageSet, parts: Mapping[str, np.ndarray], split: str) -> bool:
+    """The default of `Settings.balance`.
+
+    A server can't see its sites' class counts and always balances, so a simulation of real sites
+    does too. Clients that are drawn from even classes are left with the skew that they should show.
+    """
+    named = split == "folder" or column_of(split) or parts.keys() & {r.client for r in train}
+    return bool(named) or uneven(class_counts(train, "classification").sum(0))
 
 
 def _train_and_test(
@@ -289,11 +330,12 @@ def _train_and_test(
     return task, replace(train, notes=(*train.notes, *notes)), test
 
 
-def _checksum(*sets: ImageSet) -> int:
+def _checksum(task: str, *sets: ImageSet) -> int:
     """Of file names, sizes and labels; it stays the same when the folder is moved."""
     found = 0
     for r in itertools.chain(*sets):
         facts = os.path.basename(r.path), os.path.getsize(r.path), r.label, r.boxes
+        facts += (r.findings, r.uncertain) if task == "findings" else ()
         found = zlib.crc32(ascii(facts).encode(), found)
     return found
 

@@ -29,6 +29,7 @@ from thinwire.federated.server import Round, Server
 from thinwire.federated.settings import Settings, check_with_epsilon
 from thinwire.federated.weights import Weights, checksum
 from thinwire.methods.averaging import choose
+from thinwire.report.scores import uneven
 from thinwire.seeds import seed_for
 
 _UPDATE = {
@@ -196,6 +197,9 @@ class PrivateRounds:
     def model(self) -> nn.Module:
         """See `Server`."""
         weights_DC, bias_C = self._head.linear()
+        counts_C = self._head.counts  # they are noised already, so they cost no budget
+        if self.settings.balance and uneven(counts_C.tolist()):
+            bias_C = bias_C - (counts_C / counts_C.mean()).log()
         self._layer.weight.data.copy_(weights_DC.T)
         self._layer.bias.data.copy_(bias_C)
         return self._weights.model

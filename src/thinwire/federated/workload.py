@@ -40,6 +40,15 @@ class Prefetching(Protocol):
         ...
 
 
+@runtime_checkable
+class Balancing(Protocol):
+    """A workload whose loss can allow for the class shares of the client that trains."""
+
+    def balance_for(self, index: torch.Tensor | None, /) -> None:
+        """Allow for the classes of these training samples from now on; with None, for none."""
+        ...
+
+
 def announced(workload: Workload, batches: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """The batches. A `Prefetching` workload hears of each one step before it is due."""
     waiting: list[torch.Tensor] = []

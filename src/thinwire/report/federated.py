@@ -25,7 +25,7 @@ from thinwire.units import format_count, format_size, format_time
 
 _PRINTED_ROWS, _PAGE_ROWS, _PAGE_CLASSES = 10, 100, 24
 _MATRIX_CLASSES = 12
-_BY_CLASS = {"mIoU": ("IoU", "pixels"), "mAP": ("AP", "boxes")}
+_BY_CLASS = {"mIoU": ("IoU", "pixels"), "mAP": ("AP", "boxes"), "mean AUC": ("AUC", "images")}
 
 _AXES = {
     "steps": ("round", "step", format_count),

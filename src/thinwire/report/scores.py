@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from thinwire.report.record import Scores
 from thinwire.report.words import join_words
 
 _MAX_NAMED = 5
+
+_UNEVEN = 1.5
+"""The ratio of the largest class to the smallest from which the balanced accuracy leads."""
+
+
+def uneven(counts: Iterable[float]) -> bool:
+    """Whether the classes that occur differ enough in size for the balanced accuracy to lead."""
+    present = [count for count in counts if count]
+    return bool(present and max(present) >= _UNEVEN * min(present))
 
 
 def share(score: float | None) -> str:

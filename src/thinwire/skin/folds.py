@@ -13,8 +13,9 @@ from scipy.cluster.hierarchy import DisjointSet
 
 from thinwire.errors import InputError
 from thinwire.skin.progress import Progress, silent
-from thinwire.vision.holdout import Fingerprints, compare_classes, fingerprints
+from thinwire.vision.holdout import NO_PATIENTS, Fingerprints, compare_classes, fingerprints
 from thinwire.vision.images import ImageSet, Record
+from thinwire.vision.usage import check_loss
 
 NUM_FOLDS = 5
 TEST = -1
@@ -27,6 +28,17 @@ class Case(NamedTuple):
     group: int
     fold: int
     seed: int
+
+
+def check_images(images: ImageSet) -> None:
+    """Raise `InputError` for several findings an image, or if much could not be read."""
+    if images.findings_table:
+        raise InputError(
+            f"{images.root}: {images.findings_table} gives several findings an image, and skin "
+            "answers with one diagnosis. Train them with `thinwire fed train`, or name a column "
+            "with one class an image with --label"
+        )
+    check_loss(images, "classification")
 
 
 def split_cases(
@@ -67,7 +79,7 @@ def split_cases(
             f"{leaked:,}."
         )
     if not any(record.group for record in records):
-        notes.append("The data name no patients. Scores are too high if one is on both sides.")
+        notes.append(NO_PATIENTS)
     hashes = prints.hashes.astype(np.float32)
     folds = np.full(len(records), TEST)
     folds[train] = assign_folds(labels[train], groups[train], seed)

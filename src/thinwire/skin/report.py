@@ -22,6 +22,7 @@ from thinwire.skin.fitting import Fit
 from thinwire.skin.folds import TEST
 from thinwire.skin.scores import Scores
 from thinwire.skin.settings import NOTICE
+from thinwire.vision.usage import ALL_USED
 
 _EXAMPLES = 6
 _X, _Y = Scale(low=0, high=1, start=46, end=420), Scale(low=0, high=1, start=338, end=10)
@@ -35,10 +36,12 @@ def headline(results: dict[str, Any]) -> str:
 def _yardstick(results: dict[str, Any]) -> str:
     tested = [name for name, count in results["census"]["test"].items() if count]
     constant, balanced = 1 / max(1, len(tested)), results["balanced_accuracy"]
-    sentence = f"Always giving the same answer scores 0.500 and {constant:.1%}."
+    sentences = [f"Always giving the same answer scores 0.500 and {constant:.1%}."]
     if balanced and balanced[1] <= constant:
-        return f"{sentence} These test images don't show that the model beats it."
-    return sentence
+        sentences.append("These test images don't show that the model beats it.")
+    if not results.get("account", ALL_USED).startswith(ALL_USED):
+        sentences.append(results["account"])
+    return " ".join(sentences)
 
 
 def _result(results: dict[str, Any]) -> str:
@@ -102,7 +105,7 @@ def data_url(image: Image.Image, side: int) -> str:
 
 
 def examples_of(site: Clinic, fit: Fit, reply: dict[str, Any]) -> dict[str, list[dict[str, Any]]]:
-    """The most confident right and wrong answers, taken from the classes in turn."""
+    """Right and wrong answers from the classes in turn, within each the most probable first."""
     scores = Scores(fit, "ensemble", reply["logits"], reply["labels"])
     rows = np.flatnonzero(site.folds == TEST)
     confidence = scores.probabilities[np.arange(len(rows)), scores.calls]

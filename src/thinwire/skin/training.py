@@ -28,7 +28,7 @@ from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
 from thinwire.skin.finetune import add_tuned, fine_tune
 from thinwire.skin.fitting import Fit, TooFewError, ask_locally, classes_of, fit_detector, fit_heads
-from thinwire.skin.folds import NUM_FOLDS, TEST, Case, split_cases
+from thinwire.skin.folds import NUM_FOLDS, TEST, Case, check_images, split_cases
 from thinwire.skin.intervals import for_small_counts
 from thinwire.skin.model import save_model
 from thinwire.skin.private_results import protection, write_private_folder
@@ -37,7 +37,8 @@ from thinwire.skin.report import examples_of, headline, report_page
 from thinwire.skin.scores import brief, evaluate
 from thinwire.skin.settings import NOTICE, Detection, FineTuning, Member
 from thinwire.skin.simulated import SimulatedClinics, size_of
-from thinwire.vision.images import ImageSet
+from thinwire.vision import usage
+from thinwire.vision.images import RULES, ImageSet
 from thinwire.vision.splits import split_clients
 from thinwire.vision.task import VisionTask
 
@@ -45,6 +46,8 @@ FEW_PATIENTS = 3 * NUM_FOLDS
 """Sums go by fold and class, so a class with fewer patients has under three in some sum."""
 
 _MAX_CLINICS = 100
+_RULES_MARK = f".rules-{RULES}"
+"""An empty file beside checkpoints, which says by which rules their images were read."""
 
 
 def train(
@@ -82,6 +85,7 @@ def train(
     if unknown := sorted(set(privacy) - {"secure", "epsilon", "delta"}):
         raise TypeError(f"train() got an unexpected keyword argument {unknown[0]!r}")
     protected = Settings(**privacy)
+    check_images(images)
     fine_tuning = fine_tuning or (FineTuning() if tuned else None)
     flag = "--add-tuned" if tuned else "--fine-tune"
     if fine_tuning and (protected.secure or protected.epsilon):
@@ -124,6 +128,8 @@ def train(
     site = Clinic(cases, classes, encoders, progress=progress)
     if protected.epsilon:
         return _within_budget(out, site, parts, protected, images.warnings())
+    if (fine_tuning or detection) and images.rules == RULES:
+        (out / _RULES_MARK).touch()
     if counts["annotated"]:
         site = replace(site, weights=fit_detector(ask_locally(site)))
     if fine_tuning:
@@ -144,6 +150,7 @@ def train(
         "data": images.root.name,
         "seed": seed,
         "census": counts,
+        "account": usage.account(images, "classification", [case.record for case in cases]),
         "notes": notes,
         "fine_tuning": fine_tuning and asdict(fine_tuning),
     }
@@ -163,6 +170,12 @@ def train(
         found = object_detector.figures(named, site, fit, replies[0])
         about["object_detector"] = asdict(detection) | found
     return write_folder(out, site, fit, replies, about, images.warnings(), named)
+
+
+def rules_of_run(out: Path) -> int:
+    """The rules of reading for a run in `out`. One that an earlier version began keeps its own."""
+    stopped = (out / "checkpoints").is_dir() and not (out / "results.json").exists()
+    return 2 if stopped and not (out / _RULES_MARK).exists() else RULES
 
 
 def _parts(images: ImageSet, cases: Sequence[Case], column: str | None) -> dict[str, list[Case]]:

@@ -10,14 +10,12 @@ from msgspec.structs import replace
 
 from thinwire._base import intervals
 from thinwire.report.record import Scores
+from thinwire.report.scores import uneven
 from thinwire.vision.decode import load_mask
 from thinwire.vision.images import IGNORE, ImageSet, Record
-from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_labels
+from thinwire.vision.metrics import METRICS, Tally, smaller_sides, tally_boxes, tally_labels
 
 BALANCED = "balanced accuracy"
-
-_UNEVEN = 1.5
-"""The ratio of the largest class to the smallest from which the balanced accuracy leads."""
 
 _NUM_PARTS = 20
 _MASK_SIDE, _MAX_MASKS = 64, 300
@@ -26,9 +24,7 @@ _MASK_SIDE, _MAX_MASKS = 64, 300
 
 def leading_metric(task: str, counts: Sequence[int] | np.ndarray) -> str:
     """The metric of a headline, for test images with these numbers of each class."""
-    present = [count for count in counts if count]
-    uneven = present and max(present) >= _UNEVEN * min(present)
-    return BALANCED if task == "classification" and uneven else METRICS[task]
+    return BALANCED if task == "classification" and uneven(counts) else METRICS[task]
 
 
 def parts_of(test: ImageSet) -> list[list[Record]]:
@@ -86,6 +82,12 @@ def assess(
         }
     elif parts:
         overall, each = _jackknifed(scores, classes, parts, units)
+    elif tally.task == "findings":
+        # An AUC varies at most as a share of its smaller side does (van Dantzig, 1951).
+        sides = dict(zip(classes, smaller_sides(tally), strict=True))
+        each = {name: intervals.wilson(x, sides[name]) for name, x in by_class.items()}
+        mean = intervals.mean_of_shares([*by_class.values()], [sides[c] for c in by_class])
+        overall = {scores.metric: mean}
     else:
         overall, each = {key: intervals.wilson(x, units) for key, x in found.overall.items()}, {}
     answer, constant = _commonest(tally, classes)
@@ -103,7 +105,7 @@ def with_constant_from(scores: Scores, train: ImageSet, test: ImageSet, task: st
 
     Lesions lie in the middle of their photos, so one fixed mask or box can score surprisingly well.
     """
-    if task == "classification" or not scores.overall:
+    if task not in ("segmentation", "detection") or not scores.overall:
         return scores
     classes = train.classes_of(task)
     if task == "segmentation":
@@ -116,8 +118,8 @@ def with_constant_from(scores: Scores, train: ImageSet, test: ImageSet, task: st
     return replace(scores, constant_answer=answer, constant_scores=found)
 
 
-def _unit(record: Record) -> tuple[str | None, str]:
-    return (record.client, record.group) if record.group else (None, record.path)
+def _unit(record: Record) -> str:
+    return record.group or record.path
 
 
 def _jackknifed(
@@ -150,6 +152,9 @@ def _commonest(tally: Tally, classes: Sequence[str]) -> tuple[str, Tally]:
     counts[0] = true = tally.counts[0]
     if tally.task == "detection":
         return "finding nothing", Tally(tally.task, tally.images, counts)
+    if tally.task == "findings":
+        rows = tally.detections * np.array([1, 0, 1], np.float32)
+        return "giving the same answer", Tally(tally.task, tally.images, counts, rows)
     best = int(true.argmax())
     counts[1:, best] = true.sum(), true[best]
     return f"answering {classes[best]}", Tally(tally.task, tally.images, counts)

@@ -61,6 +61,7 @@ def load_network(
     """
     purpose = {"task": task, "label_names": list(classes), "num_classes": len(classes)}
     num_outputs = len(classes) + (task == "detection")
+    task = "classification" if task == "findings" else task  # the two differ only in their loss
     folder = Path(name).expanduser()
     with _loading(name):
         saved = read_config(folder) if (folder / "config.json").is_file() else {}

@@ -14,7 +14,7 @@ import numpy as np
 
 from thinwire.errors import InputError
 from thinwire.extras import needs
-from thinwire.vision.images import IGNORE, OWN_EXTREMES, Levels, Record
+from thinwire.vision.images import IGNORE, OWN_EXTREMES, Levels, Mask, Record
 
 with needs("pillow", "reading images"):
     from PIL import ExifTags, Image
@@ -115,7 +115,7 @@ def load_mask(record: Record, size: Size = None) -> np.ndarray:
     if mask is None:
         raise InputError(f"{record.path} has no mask")
     if mask.path:
-        values = mask_values(mask.path)
+        values = merged_values(mask)
     else:
         values = np.zeros(mask.size[::-1], np.int32)
         for value, shape in mask.shapes:
@@ -127,6 +127,35 @@ def load_mask(record: Record, size: Size = None) -> np.ndarray:
     for value, index in mask.index.items():
         classes[values == value] = index
     return classes
+
+
+def merged_values(mask: Mask) -> np.ndarray:
+    """The `mask_values` of a mask's files, each drawn over those before it."""
+    assert mask.path
+    if not mask.layers:
+        return mask_values(mask.path)
+    merged, binary = None, True
+    for path, value in mask.layers:
+        values = mask_values(path)
+        merged = np.zeros(values.shape, np.int32) if merged is None else merged
+        if values.shape != merged.shape:
+            raise ImageError(path, f"its size differs from that of {mask.path}")
+        own = values[drawn := values != 0]
+        merged[drawn] = value or own
+        binary = binary and not value and bool((own == 1).all() or (own == 255).all())
+    assert merged is not None
+    # One file may mark the object by 1 and another by 255.
+    return np.where(merged > 0, merged.max(), merged) if binary else merged
+
+
+def sample_pixels(path: str, side: int = 256) -> tuple[np.ndarray, tuple[int, int], bool]:
+    """Evenly spaced pixels by channel, unblended; the stored size; and whether it is lossy."""
+    with _opened(path) as file:
+        size, lossy = file.size, file.format in ("JPEG", "MPO", "WEBP", "AVIF", "HEIF")
+        file.draft(None, (2 * side, 2 * side))
+        small = file.resize((min(side, size[0]), min(side, size[1])), Image.Resampling.NEAREST)
+        pixels = np.asarray(small if small.mode[0] in "IF" else small.convert("RGBA"))
+    return np.atleast_3d(pixels), size, lossy
 
 
 def mask_values(path: str) -> np.ndarray:

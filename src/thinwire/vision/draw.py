@@ -53,7 +53,7 @@ def sample_sheet(images: ImageSet, count: int = 18) -> Image.Image:
         mask = load_mask(record, image.size) if record.mask else None
         x, y = i % columns * _TILE + 4, i // columns * (_TILE + _LINE) + 4
         sheet.paste(annotate(image, record.boxes or (), mask, images.box_classes), (x, y))
-        caption = record.label or record.path.rpartition("/")[2]
+        caption = record.label or "|".join(record.findings or ()) or record.path.rpartition("/")[2]
         draw.text((x, y + image.height + 2), _short(caption), "black")
     return sheet
 

@@ -28,6 +28,8 @@ def write_examples(task: VisionTask, test: ImageSet, folder: Path) -> None:
     records = [record for record in test if not record.outside]
     if task.settings.task == "classification":
         found = {"examples": _classified(task, records, folder) if records else []}
+    elif task.settings.task == "findings":  # an AUC has no right and wrong answers to show
+        found = {"examples": []}
     else:
         found = _drawn(task, records, folder)
     (folder / "examples.json").write_text(json.dumps(found), "utf-8")

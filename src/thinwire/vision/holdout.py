@@ -143,6 +143,8 @@ def compare_copies(
 SCORES_TOO_HIGH = "The scores are too high"
 """How a note begins that belongs beside the result."""
 
+NO_PATIENTS = "The data name no patients. Scores are too high if one is on both sides."
+
 
 def hold_out(
     images: ImageSet, *, task: str, seed: int = 0, progress: Progress = None
@@ -156,6 +158,8 @@ def hold_out(
     notes = list(_origin(labelled, train, test))
     if unlabelled := len(images) - len(labelled):
         notes.append(f"Images left out for lack of labels for {task}: {unlabelled:,}.")
+    if not any(record.group for record in labelled):
+        notes.append(NO_PATIENTS)
     if train and test:
         train, copies = compare_copies(train, test, task, leave_out=True, progress=progress)
         notes += copies

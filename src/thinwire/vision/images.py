@@ -23,10 +23,15 @@ Levels = tuple[float, float]
 OWN_EXTREMES: Levels = (0, 0)
 """Each image is scaled by its own extremes, as for models and runs that stored no levels."""
 
+RULES = 3
+"""The rules by which images are read and split. A run stores this number, and resumes by its own:
+1 is version 0.3, and 2 is version 0.4."""
+
 _FIELDS = {
     "classification": ("label", "classes"),
     "detection": ("boxes", "box_classes"),
     "segmentation": ("mask", "mask_classes"),
+    "findings": ("findings", "finding_classes"),
 }
 TASKS = tuple(_FIELDS)
 
@@ -53,6 +58,8 @@ class Mask:
         size: width and height that the shapes refer to.
         orientation: the EXIF turn that a mask drawn on the unturned image needs.
         index: the class index of each value in this mask.
+        layers: if the mask has several files, all of them in drawing order. Each comes with the
+            value that it draws, or 0 if it draws its own values.
     """
 
     path: str | None = None
@@ -60,6 +67,7 @@ class Mask:
     size: tuple[int, int] = (0, 0)
     orientation: int = 1
     index: Mapping[int, int] = field(default_factory=dict, hash=False)
+    layers: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +85,8 @@ class Record:
         columns: its row of a table, by lower-case column name.
         levels: for more than 8 bits a channel, the values that are black and white in its set.
         outside: a label file named it outside the data's folder, so no report shows it.
+        findings: the classes that it shows, of which there may be any number; None if not known.
+        uncertain: the findings that count for it in neither loss nor score.
     """
 
     path: str
@@ -89,6 +99,12 @@ class Record:
     columns: Mapping[str, str] = field(default_factory=dict, hash=False)
     levels: Levels | None = None
     outside: bool = False
+    findings: tuple[str, ...] | None = None
+    uncertain: tuple[str, ...] = ()
+
+    def serves(self, task: str) -> bool:
+        """Whether it is labelled for a task."""
+        return getattr(self, _fields(task)[0]) is not None
 
 
 class Flaw(NamedTuple):
@@ -99,12 +115,37 @@ class Flaw(NamedTuple):
     skipped: bool
 
 
+class Loss(NamedTuple):
+    """The images that are labelled for a task, but could not be read for it.
+
+    Attributes:
+        lost: their number.
+        usable: the number of those that were read.
+        causes: the commonest, each with its count, an example, and what to do.
+        pictures: those of the lost that are in the folder, and have no label left for the task.
+    """
+
+    lost: int
+    usable: int
+    causes: tuple[str, ...]
+    pictures: int
+
+
 @dataclass(frozen=True, repr=False)
 class ImageSet:
     """Records in a fixed order. Subsets keep the class lists, so indices never shift.
 
     `category_ids` maps box classes to their numbers in COCO or YOLO files. `notes` say how the
-    files were understood.
+    files were understood. The fields after them describe the reading as a whole.
+
+    Attributes:
+        findings_by_column: the table has a column for each finding, and says nothing of others.
+        findings_table: the table that gives many images several classes, if there is one.
+        losses: by task.
+        loss_accepted: training may go on, however large they are.
+        num_unlabelled: the folder's images that have no record.
+        num_excluded: further images, which the data's own split leaves out.
+        rules: see `RULES`.
     """
 
     root: Path
@@ -116,6 +157,14 @@ class ImageSet:
     category_ids: Mapping[str, int] = field(default_factory=dict)
     flaws: tuple[Flaw, ...] = ()
     notes: tuple[str, ...] = ()
+    finding_classes: tuple[str, ...] = ()
+    findings_by_column: bool = False
+    findings_table: str = ""
+    losses: Mapping[str, Loss] = field(default_factory=dict)
+    loss_accepted: bool = False
+    num_unlabelled: int = 0
+    num_excluded: int = 0
+    rules: int = RULES
 
     def __len__(self) -> int:
         return len(self.records)
@@ -131,17 +180,27 @@ class ImageSet:
 
     @cached_property
     def tasks(self) -> tuple[str, ...]:
-        """The tasks that some record has labels for. The first is the default."""
-        order = TASKS if len(self.classes) > 1 else (*TASKS[1:], TASKS[0])
-        return tuple(t for t in order if any(getattr(r, _FIELDS[t][0]) is not None for r in self))
+        """The tasks that some record has labels for. The first is the default.
+
+        Findings are listed only where single classes don't say the same.
+        """
+        order = list(TASKS if len(self.classes) > 1 else (*TASKS[1:], TASKS[0]))
+        if self.findings_table:
+            order.sort(key=lambda task: task != "findings")
+        elif all(record.label or record.findings is None for record in self):
+            order.remove("findings")
+        return tuple(task for task in order if any(record.serves(task) for record in self))
 
     def for_task(self, task: str) -> ImageSet:
         """The records that are labelled for a task. Raises `InputError` if there are none."""
-        labels, _ = _fields(task)
-        if task not in self.tasks:
+        _fields(task)
+        if not (records := tuple(record for record in self if record.serves(task))):
             others = f", only for {' and '.join(self.tasks)}" if self.tasks else ""
-            raise InputError(f"{self.root} has no labels for {task}{others}")
-        return replace(self, records=tuple(r for r in self if getattr(r, labels) is not None))
+            causes = self.losses[task].causes if task in self.losses else ()
+            raise InputError(
+                "\n  ".join([f"{self.root} has no labels for {task}{others}", *causes])
+            )
+        return replace(self, records=records)
 
     def classes_of(self, task: str) -> tuple[str, ...]:
         """A task's class names. Those of segmentation begin with the background."""
@@ -168,6 +227,9 @@ class ImageSet:
                 if record.mask:
                     index = {value: moved[old] for value, old in record.mask.index.items()}
                     records[i] = replace(record, mask=replace(record.mask, index=index))
+        if task == "findings" and self.findings_by_column:
+            unasked = tuple(name for name in names if name not in own)
+            records = [replace(r, uncertain=r.uncertain + unasked) for r in records]
         return replace(self, records=tuple(records), **{_fields(task)[1]: tuple(names)})
 
     def labels(self) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Accuracy, mIoU and mAP from counts that add up exactly over batches and clients.
+"""Accuracy, mIoU, mAP and AUC from counts that add up exactly over batches and clients.
 
 COCO's tools need all boxes in one place. Here a client matches its own boxes, and only each
 detection's class, confidence and outcome leave it.
@@ -13,12 +13,18 @@ import numpy as np
 
 from thinwire.errors import InputError
 
-METRICS = {"classification": "accuracy", "segmentation": "mIoU", "detection": "mAP"}
+METRICS = {
+    "classification": "accuracy",
+    "segmentation": "mIoU",
+    "detection": "mAP",
+    "findings": "mean AUC",
+}
 
 _THRESHOLDS = np.linspace(0.5, 0.95, 10)
 _RECALLS = np.linspace(0, 1, 101)
 _MAX_DETECTIONS = 100
 _COLUMNS = 2 + len(_THRESHOLDS)
+_FINDING_COLUMNS = 3
 _MISS, _HIT, _IGNORED = 0, 1, 2
 
 
@@ -28,9 +34,9 @@ class Scores:
 
     Attributes:
         metric: the main key of `overall`.
-        overall: accuracy and balanced accuracy; mIoU, Dice and pixel accuracy; or mAP, AP50 and
-            AP75. Empty if there is no ground truth.
-        by_class: recall, IoU or AP.
+        overall: accuracy and balanced accuracy; mIoU, Dice and pixel accuracy; mAP, AP50 and
+            AP75; or the mean AUC. Empty if there is no ground truth.
+        by_class: recall, IoU, AP or AUC.
         images: how many were scored.
     """
 
@@ -53,7 +59,8 @@ class Tally:
         task: a key of `METRICS`.
         images: how many were counted.
         counts: 3×C: true, predicted and correct items of each class.
-        detections: one row each: class, confidence, and the outcome at ten IoU thresholds.
+        detections: one row each: class, confidence, and the outcome at ten IoU thresholds. For
+            findings, a row for each image and finding: class, probability, and 1 if it is present.
     """
 
     task: str
@@ -77,15 +84,20 @@ class Tally:
     def arrays(self) -> dict[str, np.ndarray]:
         """The tally as numeric arrays, for sending."""
         header = np.array([list(METRICS).index(self.task), self.images])
-        return {"header": header, "counts": self.counts, "detections": self.detections}
+        rows = self.detections
+        if self.task == "findings":  # in the images' order, they would show who has which together
+            rows = rows[np.lexsort(rows.T[::-1])]
+        return {"header": header, "counts": self.counts, "detections": rows}
 
     @staticmethod
     def from_arrays(arrays: Mapping[str, np.ndarray]) -> Tally:
         """The inverse of `arrays`; raises InputError for anything else."""
         names = "header", "counts", "detections"
         header, counts, detections = parts = [np.asarray(arrays.get(name, ())) for name in names]
+        findings = header.shape == (2,) and header[0] == list(METRICS).index("findings")
+        width = _FINDING_COLUMNS if findings else _COLUMNS
         if (
-            (header.shape, counts.shape[:-1], detections.shape[1:]) != ((2,), (3,), (_COLUMNS,))
+            (header.shape, counts.shape[:-1], detections.shape[1:]) != ((2,), (3,), (width,))
             or not all(x.dtype.kind in "iuf" and (np.isfinite(x) & (x >= 0)).all() for x in parts)
             or header[0] >= len(METRICS)
             or (counts[2] > counts[:2]).any()
@@ -96,7 +108,7 @@ class Tally:
     def scores(self, classes: Sequence[str]) -> Scores:
         """The scores, overall and for each of `classes`."""
         true, predicted, correct = self.counts
-        if not true.any():
+        if not (smaller_sides(self) if self.task == "findings" else true).any():
             return Scores(METRICS[self.task], {}, dict.fromkeys(classes), self.images)
         accuracy = correct.sum() / true.sum()
         with np.errstate(invalid="ignore"):
@@ -106,6 +118,10 @@ class Tally:
             elif self.task == "segmentation":
                 each = correct / (true + predicted - correct)
                 overall = {"mIoU": each, "Dice": 2 * each / (1 + each), "pixel accuracy": accuracy}
+            elif self.task == "findings":
+                rows = self.detections
+                each = np.array([_area(*rows[rows[:, 0] == c, 1:].T) for c in range(len(true))])
+                overall = {METRICS[self.task]: each}
             else:
                 rows = self.detections
                 ap = np.array([_precision(rows[rows[:, 0] == c], n) for c, n in enumerate(true)])
@@ -125,6 +141,31 @@ def tally_labels(task: str, truth: np.ndarray, predicted: np.ndarray, num_classe
     truth, predicted = truth[scored], predicted[scored]
     rows = truth, predicted, truth[truth == predicted]
     return Tally(task, images, np.stack([np.bincount(x, minlength=num_classes) for x in rows]))
+
+
+def tally_findings(truth: np.ndarray, probabilities: np.ndarray) -> Tally:
+    """Count images by findings. The truth is 1 or 0, and negative where it is uncertain."""
+    known, present = truth >= 0, truth > 0
+    named = known & (probabilities >= 0.5)
+    rows = np.column_stack([known.nonzero()[1], probabilities[known], present[known]])
+    counts = np.stack([x.sum(0) for x in (present, named, present & named)])
+    return Tally("findings", len(truth), counts, rows.astype(np.float32))
+
+
+def smaller_sides(tally: Tally) -> np.ndarray:
+    """For each finding, the number of images with it or of those without it, whichever is less."""
+    present = tally.counts[0]
+    known = np.bincount(tally.detections[:, 0].astype(int), minlength=len(present))
+    return np.minimum(present, known[: len(present)] - present).clip(0)
+
+
+def _area(probabilities: np.ndarray, present: np.ndarray) -> float:
+    """The area under the ROC curve: the share of pairs in the right order, with ties as halves."""
+    positive, negative = probabilities[present > 0], np.sort(probabilities[present == 0])
+    if not (pairs := len(positive) * len(negative)):
+        return np.nan
+    below, up_to = (np.searchsorted(negative, positive, side).sum() for side in ("left", "right"))
+    return (below + up_to) / (2 * pairs)
 
 
 def tally_boxes(truth: np.ndarray, found: np.ndarray, num_classes: int) -> Tally:

@@ -383,7 +383,7 @@ def _backbone_and_head(spec: Spec, model: Any) -> tuple[Backbone, nn.Module]:
             raise ValueError("its classifier is not a linear layer")
         model.set_submodule(linear[-1], nn.Identity())
     backbone = Backbone(spec, model)
-    if task == "classification":
+    if task in ("classification", "findings"):
         return backbone, _Linear(backbone.channels[0], num_classes)
     if spec.get("head") == "detr":
         return backbone, _QueryHead(spec, model.config)
@@ -414,6 +414,8 @@ class Network(nn.Module):
         """One image's output on the CPU, in that image's pixels. Labels index `label_names`."""
         if self.spec["task"] == "classification":
             return {"probabilities": output.cpu().softmax(0)}
+        if self.spec["task"] == "findings":  # each is present or not, whatever the others are
+            return {"probabilities": output.cpu().sigmoid()}
         if self.spec["task"] == "segmentation":
             # Class by class: all logits at a photo's full size would take gigabytes.
             best = torch.full((height, width), -torch.inf)

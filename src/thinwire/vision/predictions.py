@@ -67,7 +67,10 @@ def draw_prediction(
     """Two captioned panels of `size`: the truth, and a prediction that was decoded to that size."""
     panels = truth_and_prediction(record, found, classes, size, size)
     captions = ["truth", "predicted"]
-    if found.probabilities is not None:
+    if found.probabilities is not None and record.label is None and record.findings is not None:
+        named = [c for c, p in zip(classes, found.probabilities, strict=True) if p >= 0.5]
+        captions = [f"truth: {', '.join(record.findings)}", f"predicted: {', '.join(named)}"]
+    elif found.probabilities is not None:
         best = int(found.probabilities.argmax())
         guess = f"{classes[best]} ({found.probabilities[best]:.0%})"
         captions = [f"truth: {record.label}", f"predicted: {guess}"]

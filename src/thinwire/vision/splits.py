@@ -12,7 +12,7 @@ import numpy as np
 
 from thinwire.errors import InputError, nearest
 from thinwire.vision.decode import image_size
-from thinwire.vision.images import IGNORE, ImageSet, in_order
+from thinwire.vision.images import IGNORE, ImageSet, Record, in_order
 from thinwire.vision.readers.columns import column_name
 from thinwire.vision.readers.folder import own_folders
 
@@ -83,6 +83,11 @@ def split_clients(
     return {f"client {i + 1:0{len(str(clients))}}": part for i, part in enumerate(parts)}
 
 
+def column_of(rule: str | None) -> str | None:
+    """The column that a rule of `split_clients` takes the clients from."""
+    return rule.removeprefix("column:") if rule and rule.startswith("column:") else None
+
+
 def by_camera(images: ImageSet, clients: int) -> ImageSet:
     """The images with a client for each of the commonest widths, and the rest as client "other".
 
@@ -107,8 +112,7 @@ def train_test(
     images = images.for_task(task) if task else images
     train, test = images.split("train", None), images.split("test") or images.split("val")
     if train and test:
-        seen = {(r.client, r.group) for r in test if r.group}
-        return train.subset(i for i, r in enumerate(train) if (r.client, r.group) not in seen), test
+        return without_patients_of(test, train), test
     _, first, group = np.unique(_groups(images), return_index=True, return_inverse=True)
     classes = _main_classes(images, task, seed)[first]
     order = np.lexsort((np.random.default_rng(seed).random(len(first)), classes))
@@ -120,8 +124,18 @@ def train_test(
     return images.subset(np.flatnonzero(~held)), images.subset(np.flatnonzero(held))
 
 
+def without_patients_of(test: ImageSet, train: ImageSet) -> ImageSet:
+    """The training images whose patient or lesion has no test image, at whichever site."""
+
+    def patient(record: Record) -> tuple[str | None, str | None]:
+        return record.client if train.rules < 3 else None, record.group
+
+    tested = {patient(record) for record in test if record.group}
+    return train.subset(i for i, record in enumerate(train) if patient(record) not in tested)
+
+
 def class_counts(images: ImageSet, task: str) -> np.ndarray:
-    """Images by classes: 1 for a label, the number of boxes, or 1 for each class in a mask."""
+    """Images by classes: the number of boxes, or 1 for a label, a finding or a class in a mask."""
     counts = np.zeros((len(images), len(images.classes_of(task))), np.int32)
     for row, classes in zip(counts, classes_shown(images, task), strict=True):
         for index in classes:
@@ -130,8 +144,10 @@ def class_counts(images: ImageSet, task: str) -> np.ndarray:
 
 
 def classes_shown(images: ImageSet, task: str) -> list[list[int]]:
-    """For each image the class index of its label, of each box, or of each class in its mask."""
+    """For each image the class index of its label, findings or boxes, or those in its mask."""
     index = {name: i for i, name in enumerate(images.classes_of(task))}
+    if task == "findings":
+        return [[index[name] for name in r.findings or ()] for r in images]
     if task == "detection":
         return [[index[box.label] for box in r.boxes or ()] for r in images]
     if task == "segmentation":
@@ -225,8 +241,8 @@ def _by_name(images: ImageSet, rule: str) -> dict[str, np.ndarray]:
     elif rule == "folder":
         top = os.path.commonpath([os.path.dirname(r.path) for r in images])
         names = [next(iter(own_folders(r.path[len(top) + 1 :])), None) for r in images]
-    elif rule.startswith("column:"):
-        column = column_name(rule.removeprefix("column:"))
+    elif (name := column_of(rule)) is not None:
+        column = column_name(name)
         known = in_order(name for r in images for name in r.columns)
         if column not in known:
             hint = nearest(column, known) if known else "these images have no CSV table"

@@ -10,12 +10,18 @@ from typing import Any
 import numpy as np
 
 from thinwire.errors import InputError
+from thinwire.vision import usage
 from thinwire.vision.draw import sample_sheet, split_chart, stacked
 from thinwire.vision.holdout import compare_classes, hold_out
 from thinwire.vision.images import ImageSet
 from thinwire.vision.splits import classes_shown, skew_note, skews, split_clients
 
-UNITS = {"classification": "images", "detection": "boxes", "segmentation": "masks"}
+UNITS = {
+    "classification": "images",
+    "detection": "boxes",
+    "segmentation": "masks",
+    "findings": "images",
+}
 
 
 def summarize(
@@ -40,6 +46,8 @@ def summarize(
         skew = skews(train, task, found.values())
         notes.append(skew_note(split or "auto", *skew))
     splits = {name or "unsplit": labelled.split(name) for name in ("train", "val", "test", None)}
+    used, refusal = [*train, *test], usage.refusal(images, task)
+    why = [f"Training will be refused: {refusal}."] if refusal else usage.causes(images, task)
     return {
         "layout": images.layout,
         "task": task,
@@ -58,6 +66,10 @@ def summarize(
         "skipped": sum(flaw.skipped for flaw in images.flaws),
         "flaws": [flaw._asdict() for flaw in images.flaws],
         "notes": notes,
+        "used": len(used),
+        "left_out": usage.left_out(images, task, used),
+        "refused": bool(refusal),
+        "account": [usage.account(images, task, used), *why],
     }
 
 

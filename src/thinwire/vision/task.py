@@ -1,4 +1,4 @@
-"""Classification, segmentation and detection: batches, losses, evaluation and prediction."""
+"""Classes, findings, masks and boxes: batches, losses, evaluation and prediction."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ from thinwire.vision.backbones import load_network, read_config, save_network, s
 from thinwire.vision.decode import IGNORE, ImageError, Source, image_size, load_mask
 from thinwire.vision.features import FeatureCache, MemoryCache, image_key, stacked
 from thinwire.vision.images import Levels, Record
-from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_labels
+from thinwire.vision.metrics import METRICS, Tally, tally_boxes, tally_findings, tally_labels
 from thinwire.vision.networks import input_size, to_pixels
 from thinwire.vision.predictions import Prediction, draw_prediction
 
 __all__ = ["Batch", "ModelSettings", "Recipe", "VisionTask"]
 
 _AUGMENTATIONS = ("none", "flip", "strong")
+_CLASSIFIERS = ("classification", "findings")
 _MIN_SIZE, _MAX_SIZE = 8, 4096
 _DECODED_BYTES = 256 * 2**20
 
@@ -39,7 +40,7 @@ class ModelSettings:
     """Which model to train, and for what.
 
     Args:
-        task: classification, segmentation or detection.
+        task: classification, findings (any number of classes an image), segmentation or detection.
         classes: one list for all clients. Only segmentation lists the background, first.
         model: a timm name, a Hugging Face repository, a folder, "torchvision:NAME",
             "deeplabv3plus_NAME", "module:function" or "small".
@@ -65,7 +66,7 @@ class ModelSettings:
             raise InputError(f"augment = {self.augment!r}; {nearest(self.augment, _AUGMENTATIONS)}")
         if self.size is not None and not _MIN_SIZE <= self.size <= _MAX_SIZE:
             raise InputError(f"size = {self.size}; it must be {_MIN_SIZE} to {_MAX_SIZE} pixels")
-        least = 1 if self.task == "detection" else 2
+        least = 1 if self.task in ("detection", "findings") else 2
         if len(set(self.classes)) < max(least, len(self.classes)):
             raise InputError(
                 f"classes = {list(self.classes)}; {self.task} needs at least {least}, all different"
@@ -89,17 +90,18 @@ class Recipe:
 
 def _recipe(settings: ModelSettings, library: str, head: str | None, normed: bool) -> Recipe:
     """`normed` networks have batch norm, and bear a rate that would ruin a transformer."""
-    batch = 32 if settings.task == "classification" else 4
+    classifier = settings.task in _CLASSIFIERS
+    batch = 32 if classifier else 4
     if library == "custom":
         return Recipe(lr=1e-3, batch=batch)
     if head == "detr":
         return Recipe(lr=1e-3, batch=4) if settings.frozen else Recipe(lr=1e-5, batch=2, clip=0.1)
-    pretrained_head = library == "torchvision" and settings.task != "classification"
-    if normed and settings.task == "classification" and settings.pretrained and not settings.frozen:
+    pretrained_head = library == "torchvision" and not classifier
+    if normed and classifier and settings.pretrained and not settings.frozen:
         return Recipe()
     if settings.pretrained and (pretrained_head or not settings.frozen):
         return Recipe(lr=2e-4, batch=max(batch, 8))
-    if settings.task == "classification":
+    if classifier:
         # Adam takes full steps against the classes that a client lacks.
         return Recipe(optimizer="sgd", lr=0.03 if settings.frozen else 0.05)
     return Recipe(batch=2 if settings.task == "detection" and settings.frozen else batch)
@@ -194,7 +196,7 @@ class VisionTask:
                 f"model {s.model!r} has no known backbone to freeze: "
                 "call requires_grad_(False) on those layers in your function"
             )
-        if s.augment == "strong" and (frozen or s.task != "classification"):
+        if s.augment == "strong" and (frozen or s.task not in _CLASSIFIERS):
             raise InputError("augment = 'strong' needs a classifier that isn't frozen; use 'flip'")
         self.settings = replace(s, size=self.size, pretrained=pretrained, frozen=frozen)
         normed = not legacy and any(isinstance(m, BatchNorm) for m in self.network.modules())
@@ -254,8 +256,12 @@ class VisionTask:
             labels[flips] = labels[flips].flip(-1)
         return Batch(inputs, labels.to(self.device))
 
-    def loss(self, batch: Batch) -> Tensor:
-        """The mean loss. Call `model.train()` first."""
+    def loss(self, batch: Batch, log_shares: Tensor | None = None) -> Tensor:
+        """The mean loss. Call `model.train()` first.
+
+        `log_shares` are the logarithms of the classes' shares of the training images. With them, a
+        classifier learns to answer as if all classes were equally common.
+        """
         # Batch norm can't take statistics from one image's 1×1 map.
         modules = self.model.modules() if len(batch) == 1 else ()
         with _evaluating(module for module in modules if isinstance(module, BatchNorm)):
@@ -264,12 +270,22 @@ class VisionTask:
             logits = self.model(batch.inputs)
         if self.settings.task == "segmentation":
             return _mask_loss(logits, batch.targets)
+        if self.settings.task == "findings":
+            truth = batch.targets.to(logits)
+            losses = F.binary_cross_entropy_with_logits(logits, truth.relu(), reduction="none")
+            return (losses * (truth >= 0)).sum(1).mean()
+        if log_shares is not None:
+            logits = logits + log_shares.to(logits)
         smoothing = 0.1 if self.settings.augment == "strong" else 0.0
         return F.cross_entropy(logits, batch.targets, label_smoothing=smoothing)
 
     def evaluate(self, records: Iterable[Record]) -> Tally:
         """Count what the model gets right. Masks are compared at the model's input size."""
         task, num_classes = self.settings.task, len(self._indices)
+        if task == "findings":
+            records = list(records)
+            probabilities = self.probabilities(records) if records else torch.zeros(0, num_classes)
+            return tally_findings(self._labels(records).numpy(), probabilities.numpy())
         total, matched = Tally(task, 0, np.zeros((3, num_classes), np.int64)), []
         for chunk in self._chunks(list(records)):
             outputs = self._infer(self.model, self._inputs(chunk))
@@ -286,9 +302,8 @@ class VisionTask:
     def probabilities(self, records: Iterable[Record]) -> Tensor:
         """A classifier's probabilities, images by classes. It uses the cached features."""
         chunks = self._chunks(list(records))
-        return torch.cat(
-            [self._infer(self.model, self._inputs(c)).softmax(1).cpu() for c in chunks]
-        )
+        logits = torch.cat([self._infer(self.model, self._inputs(c)).cpu() for c in chunks])
+        return logits.sigmoid() if self.settings.task == "findings" else logits.softmax(1)
 
     def predict(self, images: Iterable[Source | Image.Image]) -> Iterator[Prediction]:
         """A prediction for each image, in its own pixels. Nothing is cached."""
@@ -389,7 +404,15 @@ class VisionTask:
         return self._indices[label]
 
     def _labels(self, records: Sequence[Record]) -> Tensor:
-        """Class indices of images or pixels; -1 for ignored pixels."""
+        """Class indices of images or pixels, or 1 and 0 for each finding; -1 where ignored."""
+        if self.settings.task == "findings":
+            truth = np.zeros((len(records), len(self._indices)), np.int64)
+            for row, record in zip(truth, records, strict=True):
+                if record.findings is None:
+                    raise InputError(f"{record.path} has no findings")
+                row[[self._index(record, name) for name in record.uncertain]] = -1
+                row[[self._index(record, name) for name in record.findings]] = 1
+            return torch.from_numpy(truth)
         if self.settings.task == "classification":
             return torch.tensor([self._index(record, record.label) for record in records])
         masks = torch.stack([self._mask(record) for record in records])

@@ -116,7 +116,8 @@ class Results:
         if scores := self.scores:
             table = scores_table(scores, self.scored_by if self._unscored() else ())
             found.append(("Scores", "Each site scored the model on its own test images.", table))
-            metric = {"accuracy": "recall", "mIoU": "IoU", "mAP": "AP"}[scores[ALL].metric]
+            names = {"accuracy": "recall", "mIoU": "IoU", "mAP": "AP", "mean AUC": "AUC"}
+            metric = names[scores[ALL].metric]
             assessed, table = self._assessed, Table("class", "in the test sets", metric, "95 %")
             for name, x in scores[ALL].by_class.items():
                 count, interval = assessed.class_counts[name], assessed.class_intervals.get(name)

@@ -28,7 +28,7 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
-from thinwire.vision.images import OWN_EXTREMES, TASKS, in_order
+from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
 
@@ -116,7 +116,8 @@ class Coordinator:
         task = VisionTask(
             ModelSettings(**plan["model"]), self._given.seed, legacy="rules" not in plan
         )
-        settings = settings_for(task, **self._rounds)
+        balance = plan.get("rules", 1) > 2 and task.settings.task == "classification"
+        settings = settings_for(task, **{"balance": balance} | self._rounds)
         plan |= {"model": asdict(task.settings), "settings": asdict(settings)}
         plan["personalize"] = self._personal and asdict(self._personal)
         model = build_model(ImageWorkload(task, ()), settings)
@@ -154,6 +155,8 @@ class Coordinator:
         request = {"step": "labels", "terms": self.terms}
         found = _parsed(sites, request, lambda reply: msgspec.convert(reply, _Labels))
         task = self._task or max(TASKS, key=lambda t: sum(t in f.classes for f in found.values()))
+        if not self._task and any(next(iter(f.classes), "") == "findings" for f in found.values()):
+            task = "findings"  # a site whose images each have one finding calls them classes
         for name, own in found.items():
             self._sites[name] = {"classes": own.classes.get(task, []), "samples": None}
         lists = [each.classes[task] for each in found.values() if each.classes.get(task)]
@@ -171,7 +174,7 @@ class Coordinator:
         ids = [each.category_ids for each in found.values()]
         return {
             "run": self._run,
-            "rules": 2,  # of reading and splitting images; older plans keep the older rules
+            "rules": RULES,  # older plans keep the older rules
             "model": {"task": task, "classes": classes, **self._model},
             "category_ids": ids[0] if ids.count(ids[0]) == len(ids) else {},
         }

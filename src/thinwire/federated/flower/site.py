@@ -27,6 +27,7 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import checksum
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
+from thinwire.vision import usage
 from thinwire.vision.holdout import hold_out
 from thinwire.vision.images import TASKS, ImageSet
 from thinwire.vision.metrics import Tally
@@ -60,7 +61,7 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
         "layout": Field("the names and shapes of its model's tensors, if they differ", words),
     }
     counts = Field(tallies.FIELDS["counts"].text)
-    detections = Field("with boxes, each detection's class, confidence and outcome")
+    detections = Field("with boxes or findings, each answer's class, confidence and outcome")
     return steps | {"evaluate": {"header": counts, "counts": counts, "detections": detections}}
 
 
@@ -75,6 +76,7 @@ class Site:
         say: prints a line.
         gate: all replies pass it.
         as_before: reads the images again with `legacy`, for a run whose plan stores no rules.
+        read_by: reads them again by other `RULES`, for a run whose plan stores those.
     """
 
     def __init__(
@@ -86,10 +88,12 @@ class Site:
         say: Say,
         gate: Gate | None = None,
         as_before: Callable[[], ImageSet] | None = None,
+        read_by: Callable[[int], ImageSet] | None = None,
     ):
         self._images, self._folder, self._device = images, folder, device
         self._model, self._say, self._gate = model, say, gate or Gate("site", say=say)
-        self._as_before = as_before or (lambda: images)
+        self._as_before = as_before or (lambda: replace(images, rules=1))
+        self._read_by = read_by or (lambda rules: replace(images, rules=rules))
         self._store = Store(folder / "checkpoints" / "site", {})
         self._classes = {task: list(images.classes_of(task)) for task in images.tasks}
         self._prepared: tuple[dict[str, Any], bool] | None = None
@@ -122,7 +126,7 @@ class Site:
             self._prepare(*wanted)
             self._prepared = wanted
         if step == "prepare":
-            own = self._classes[self._task.settings.task]
+            own = self._classes.get(self._task.settings.task, [])
             return {"classes": own, "samples": len(self._records)}
         if step == "train":
             return self._train(Message.from_bytes(request["job"]))
@@ -146,12 +150,16 @@ class Site:
         legacy = "rules" not in plan and not private
         images = self._as_before() if legacy else self._images
         try:
-            images = images.for_task(chosen.task)
+            if not legacy and (rules := plan.get("rules", 2)) != images.rules:
+                images = self._read_by(rules)
+            whole, images = images, images.for_task(chosen.task)
             if chosen.task == "segmentation":  # tools call it background, _background_ or void
                 images = replace(images, mask_classes=(chosen.classes[0], *images.mask_classes[1:]))
             images = images.with_classes(chosen.task, chosen.classes)
         except InputError as error:
             raise RefusalError(Kind.CLASSES, str(error)) from None
+        if why := usage.refusal(whole, chosen.task):
+            raise RefusalError(Kind.UNREAD, why)
         if private:
             train, test = split_by_patient(images, settings.seed)
         elif legacy:
@@ -160,6 +168,7 @@ class Site:
             train, test = hold_out(images, task=chosen.task, seed=settings.seed)
         for line in train.notes[len(images.notes) :]:
             self._say(line)
+        self._account = usage.account(whole, chosen.task, [*train, *test])
         self._say(f"Preparing {len(train):,} training and {len(test):,} test images")
         chosen = replace(chosen, model=self._model or chosen.model)
         try:
@@ -234,6 +243,8 @@ class Site:
         scores = tally.scores(self._task.settings.classes).overall
         listed = ", ".join(f"{name} {value:.1%}" for name, value in scores.items()) or "no score"
         self._say(f"On this site's {tally.images:,} test images: {listed}")
+        if not self._account.startswith(usage.ALL_USED):
+            self._say(self._account)
         self._say(f"{title}: {folder}")
         return tally
 
@@ -245,7 +256,7 @@ class Site:
             return
         how, settings = Personalization(**plan["personalize"]), Settings(**plan["settings"])
         self._say("Fine-tuning a personalized model. It stays here, and so do its scores")
-        tuner = FineTuner(self._workload, self._task.model, settings, how)
+        tuner = FineTuner(self._workload.for_one_client(), self._task.model, settings, how)
         if problem := tuner.tune(self._gate.name, range(len(self._records))):
             self._say(f"There is no personalized model: this site {problem}")
             return

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from thinwire.federated.privacy.ledger import content_digest
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record
+from thinwire.vision.splits import without_patients_of
 
 
 def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSet]:
@@ -20,9 +21,7 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
     images = on_own_scales(images)
     train, test = images.split("train", None), images.split("test") or images.split("val")
     if train and test:
-        tested = {(r.client, r.group) for r in test if r.group}
-        kept = (i for i, r in enumerate(train) if (r.client, r.group) not in tested)
-        return train.subset(kept), test
+        return without_patients_of(test, train), test
     held = [_is_held_out(record, seed) for record in images]
     return (
         images.subset(i for i, out in enumerate(held) if not out),

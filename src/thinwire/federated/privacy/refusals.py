@@ -13,6 +13,7 @@ class Kind(StrEnum):
 
     IMAGE = "can't read one of its images; its own log names the file"
     CLASSES = "has a class that the model lacks, or no labels for the task"
+    UNREAD = "can't read more than a fifth of its images; its own log says why"
     MODEL = "holds another model, or other pretrained weights"
     LOADING = "can't load the server's model; it can give a local copy with --model"
     FUNCTION = "runs a model that is a Python function only if its own --model names it"

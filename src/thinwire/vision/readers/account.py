@@ -78,10 +78,10 @@ def _sign(file: str, relative: str, stems: Collection[str], classes: Collection[
         return "is named after an image, but its format is not read"
     if _BINARY_TABLE.search(file):
         return "may be a table of labels, but its format is not read"
-    text = _ends(file).casefold()
+    text = ends(file).casefold()
     if not text.strip() and file.lower().endswith((".csv", ".tsv", ".json", ".jsonl", ".xml")):
         return "is empty, as after an export that failed"
-    words = set(_WORD.findall(text))
+    words = words_of(text)
     named = sum(map(is_picture, words)) + sum(len(word) > 4 and word in stems for word in words)
     # Short names such as "7" are in any file, so they count only if half of the images are there.
     numbered = sum(word in stems for word in words) >= max(4, min(len(stems) / 2, 200))
@@ -93,7 +93,13 @@ def _sign(file: str, relative: str, stems: Collection[str], classes: Collection[
     return ""
 
 
-def _ends(file: str) -> str:
+def words_of(text: str) -> set[str]:
+    """The distinct names and numbers in a text of any format."""
+    return set(_WORD.findall(text))
+
+
+def ends(file: str) -> str:
+    """The text at both ends of a file; "" if it can't be read."""
     try:
         with open(file, "rb") as stream:
             data = stream.read(_LOOK)
@@ -130,9 +136,14 @@ def refuse_guess(folder: Folder, records: Sequence[Record]) -> None:
 def check_chosen(folder: Folder) -> None:
     """Raise `InputError` for a chosen column that no table has."""
     known = {key_of(name): name for name in folder.columns}
-    for option, name in folder.chosen._asdict().items():
+    for option in ("label", "image", "group"):
+        name = getattr(folder.chosen, option)
         if name is None or key_of(name) in known or (name == FOLDER and option != "image"):
             continue
+        if option == "label":  # it may list the columns of several findings
+            name = next((part for part in name.split(",") if key_of(part) not in known), None)
+            if name is None:
+                continue
         hint = nearest(name, list(known.values())[:50]) if known else "no table names these images"
         raise InputError(f"--{option} {name}: no such column; {hint}{causes(folder, {})}")
 
@@ -140,6 +151,7 @@ def check_chosen(folder: Folder) -> None:
 def leftovers(folder: Folder, records: Sequence[Record]) -> Iterator[str]:
     """Notes on all that is neither in the records nor among the flaws."""
     taken = {r.path for r in records} | {r.mask.path for r in records if r.mask} | folder.used
+    taken |= {path for r in records if r.mask for path, _ in r.mask.layers}
     flawed = {flaw.file for flaw in folder.flaws}
 
     def left(files: Iterable[str]) -> list[str]:

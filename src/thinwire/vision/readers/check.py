@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from thinwire.vision.decode import MAX_PIXELS, ImageError, examine, mask_values
-from thinwire.vision.images import IGNORE, Box, Mask, Record
+from thinwire.vision.decode import MAX_PIXELS, ImageError, examine, merged_values
+from thinwire.vision.images import IGNORE, TASKS, Box, Mask, Record
 from thinwire.vision.readers.folder import Entry, Folder
 
 MAX_BOXES = 100_000
@@ -54,7 +54,7 @@ def checked(folder: Folder, entry: Entry, *, decode: bool) -> Record | None:
     mask = record.mask
     if mask and mask.path:
         try:
-            mask = _mask(mask.path, size, orientation)
+            mask = _mask(mask, size, orientation)
         except ImageError as error:
             folder.flaw(error.file, error.problem, skipped=True)
             mask = None
@@ -66,7 +66,8 @@ def checked(folder: Folder, entry: Entry, *, decode: bool) -> Record | None:
         mask = replace(mask, size=frame, orientation=turn, index=index)
     else:
         mask = None
-    return replace(record, mask=mask) if mask or record.label or record.boxes is not None else None
+    record = replace(record, mask=mask)
+    return record if any(map(record.serves, TASKS)) else None
 
 
 def _too_costly(mask: Mask, frame: Size, size: Size) -> str:
@@ -107,8 +108,8 @@ def _box(folder: Folder, source: str, box: Box, frame: Size, turn: int) -> Box |
     return Box(x0, y0, x1, y1, box.label, box.crowd, box.area and box.area / math.prod(frame))
 
 
-def _mask(path: str, size: Size, orientation: int) -> Mask:
-    pixels = mask_values(path)
+def _mask(mask: Mask, size: Size, orientation: int) -> Mask:
+    path, pixels = str(mask.path), merged_values(mask)
     own = pixels.shape[1], pixels.shape[0]
     if not (turn := _turn(own, size, orientation)):
         raise ImageError(path, f"the mask is {_text(own)} but its image is {_text(size)}")
@@ -116,7 +117,7 @@ def _mask(path: str, size: Size, orientation: int) -> Mask:
     values = np.unique(np.append(flat[1:][flat[1:] != flat[:-1]], flat[0]))  # one for each run
     if len(values) > IGNORE:
         raise ImageError(path, f"not a mask: it has {len(values):,} different values")
-    return Mask(path, orientation=turn, index=dict.fromkeys(values.tolist(), 0))
+    return replace(mask, orientation=turn, index=dict.fromkeys(values.tolist(), 0))
 
 
 def _text(size: Size) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Callable
 
 from thinwire.vision.images import Record
-from thinwire.vision.readers.folder import SITE, SPLITS, Entry, Folder, own_folders, split_in
+from thinwire.vision.readers.folder import SITE, SPLITS, Entry, Folder, own_folders
 
 
 def read_classes(folder: Folder) -> list[Entry]:
@@ -14,7 +15,7 @@ def read_classes(folder: Folder) -> list[Entry]:
     images = folder.images
     places = dict.fromkeys(map(os.path.dirname, images))
     levels = {place: own_folders(folder.relative(f"{place}/"), splits=True) for place in places}
-    splits = _take_splits(levels)
+    splits = _take_splits(levels, folder.split_in)
     levels = {place: names for place, names in levels.items() if names}
     if not levels:
         return []
@@ -40,7 +41,9 @@ def read_classes(folder: Folder) -> list[Entry]:
     return entries
 
 
-def _take_splits(levels: dict[str, list[str]]) -> dict[str, str | None]:
+def _take_splits(
+    levels: dict[str, list[str]], split_in: Callable[[str], str | None]
+) -> dict[str, str | None]:
     """Remove split folders from the paths. A class may be called "train" or "test tube" too."""
     siblings: dict[tuple[str, ...], set[str]] = {}
     for names in levels.values():

@@ -71,14 +71,17 @@ def _entries(folder: Folder, file: str, data: dict[str, Any]) -> Iterator[Entry]
         masked = False
     if masked:
         folder.mask_names = {value: name for name, value in values.items()}
+    tasks = ["detection", *["segmentation"] * masked]
     for image in data["images"]:
-        with folder.reading(file):
+        name = image.get("file_name") if isinstance(image, dict) else None
+        with folder.reading(file, str(name or image), tasks):
             own = annotations.pop(str(image["id"]), [])
             path = folder.index.find(image["file_name"], file)
             size = int(image.get("width") or 0), int(image.get("height") or 0)
             boxes, shapes = [], []
             for each in own:
-                with folder.reading(f"{file}, annotation {each.get('id')}", skipped=False):
+                source = f"{file}, annotation {each.get('id')}"
+                with folder.reading(source, path, tasks, skipped=False):
                     boxes.append(box := _box(each, names))
                     if shape := _shape(each, size):
                         shapes.append((box, shape))
@@ -86,13 +89,18 @@ def _entries(folder: Folder, file: str, data: dict[str, Any]) -> Iterator[Entry]
             shapes.sort(key=lambda pair: (not pair[0].crowd, -(pair[0].area or 0)))
             drawn = tuple((-1 if box.crowd else values[box.label], shape) for box, shape in shapes)
             mask = Mask(shapes=drawn) if masked and len(drawn) == len(boxes) else None
+            if masked and shapes and not mask:
+                cause = f"{file}: {name} has objects with an outline and others without"
+                folder.fail(path, ["segmentation"], cause, "Outline all of them")
             record = Record(path, split=folder.split_of(path, file), boxes=tuple(boxes), mask=mask)
             if own and not boxes and not folder.legacy:  # it is no background image
                 record = replace(record, boxes=None)
             record = folder.with_keys(record, "COCO's images", image, _IMAGE + _URLS)
             yield Entry(record, f"{file}, {image['file_name']}", size)
     for number, lost in annotations.items():
-        folder.flaw(file, f"{len(lost)} annotations of image {number}, which is not listed")
+        problem = f"{len(lost)} annotations of image {number}, which is not listed"
+        folder.flaw(file, problem)
+        folder.fail(f"{file} {number}", tasks, f"{file}: {problem}", "List such images")
 
 
 def _box(annotation: dict[str, Any], names: dict[int, str]) -> Box:

@@ -9,6 +9,9 @@ from typing import NamedTuple
 FOLDER = "folder"
 """Chosen in place of a column, it means the folder that an image is in."""
 
+NO_MASKS = "none"
+"""Chosen in place of the masks' names, it means that no picture is a mask."""
+
 _ROLES = {
     "image": "image imagepath path filepath filename file imagefile imagename imageid img imgpath "
     "imgid isicid id name",
@@ -27,11 +30,13 @@ BLANK = ("", "na", "n/a", "#n/a", "nan", "null")
 
 
 class Chosen(NamedTuple):
-    """The columns that the user has named."""
+    """The columns that the user has named, and what the masks' paths have in common."""
 
     label: str | None = None
     image: str | None = None
     group: str | None = None
+    client: str | None = None
+    masks: str | None = None
 
 
 def key_of(name: str) -> str:
@@ -52,6 +57,7 @@ def roles_of(header: Sequence[str], chosen: Chosen) -> dict[str, int]:
     """
     keys = list(map(key_of, header))
     given = {"image": chosen.image, "label": chosen.label, "patient": chosen.group}
+    given["client"] = chosen.client
     names = {role: usual.split() for role, usual in _ROLES.items()}
     for role, name in given.items():
         if name is not None:

@@ -6,8 +6,9 @@ import filecmp
 import os
 import re
 import unicodedata
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, lru_cache
@@ -15,11 +16,12 @@ from itertools import takewhile
 from operator import eq
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from thinwire._base.files import read_text
 from thinwire._base.system.names import slashed
 from thinwire.errors import InputError
-from thinwire.vision.images import Flaw, Record
+from thinwire.vision.images import Flaw, Record, in_order
 from thinwire.vision.readers.columns import BLANK, Chosen, column_name, roles_of
 
 MAX_COLUMNS = 10_000
@@ -35,10 +37,10 @@ SITE = re.compile(r"(site|client|clinic|hospital|center|centre)(?![a-z]{2})", re
 # DICOM is listed so that such files are reported, not passed over.
 _IMAGE = re.compile(r"\.(jpe?g|jfif|png|bmp|gif|tiff?|webp|avif|jp2|p[bgp]m|hei[cf]|dcm)$", re.I)
 _PLAIN = re.compile(r"(jpeg)?images?|imgs?|data", re.I)
-_MASK_FOLDER = re.compile(
-    r"mask|segmentation|ground.?truth|trimap|^(labels?|annotations?|ann(_dir)?|gt|segs?)$", re.I
+_SPLIT_WORD = "|".join(sorted(SPLITS, key=len, reverse=True))
+_SPLIT_RUN = re.compile(
+    rf"(?<![a-z])({_SPLIT_WORD})([ _+&-]*(and[ _-]*)?({_SPLIT_WORD}))+(?![a-z])", re.I
 )
-_MASK_ENDING = re.compile(r"[_. -](mask|segmentation|seg|gt|label)$")
 _PREVIEW = re.compile(
     r"_superpixels\.png$|/SegmentationObject(PNG)?/"
     r"|/(Annotations|SegmentationClass|SegmentationObject)Visualization/",
@@ -57,13 +59,52 @@ class Entry(NamedTuple):
     size: tuple[float, float] = (0, 0)
 
 
-class Index:
-    """Finds files by names that may lack folder or ending, or come from another system."""
+class MaskKind(NamedTuple):
+    """The folders and the words that a mask's path has, and its image's lacks."""
 
-    def __init__(self, paths: Iterable[str]):
+    folder: str
+    ending: str
+
+
+class MaskFile(NamedTuple):
+    """A file of an image's mask. `value` is the class that it draws, or 0 for its own values."""
+
+    path: str
+    kind: MaskKind
+    value: int
+
+
+class Failure(NamedTuple):
+    """Why a label could not be read, as "file: problem", and what the user can do."""
+
+    cause: str
+    remedy: str
+
+
+class UnmatchedError(InputError):
+    """A label names no image, or several."""
+
+
+class Index:
+    """Finds files by names that may lack folder or ending, or come from another system.
+
+    Args:
+        paths: the files.
+        keys: gives what `nearest` finds a file by, in place of its stem.
+        uploads: also try names as `uploaded_as` gives them.
+    """
+
+    def __init__(
+        self,
+        paths: Iterable[str],
+        keys: Callable[[str], Iterable[str]] = lambda path: [stem(path)],
+        uploads: bool = False,
+    ):
         self._paths: dict[str, list[str]] = defaultdict(list)
+        self._uploads = uploads
         for path in paths:
-            self._paths[stem(path)].append(path)
+            for key in keys(path):
+                self._paths[key].append(path)
         self._alike: dict[tuple[str, ...], bool] = {}
         self._within: dict[tuple[str, str], list[str]] = defaultdict(list)
         for key, same in self._paths.items():
@@ -73,12 +114,21 @@ class Index:
 
     def matches(self, name: str, near: str) -> list[str]:
         """The files that fit a name best; of equals, those nearest to the file `near`."""
-        found = self._paths.get(stem(name), [])
+        key = stem(name)
+        if self._uploads and key not in self._paths:
+            key = uploaded_as(stem(unquote(name)))
+        return self.nearest(key, near, name)
+
+    def nearest(self, key: str, near: str, name: str = "", among: int | None = None) -> list[str]:
+        """`matches` for the files with a key; none if they are more than `among`."""
+        found = self._paths.get(key, [])
+        if among is not None and len(found) > among:
+            return []
         if len(found) < 2:
             return found
         wanted, beside = _parts(name)[::-1], _parts(near)
         # Thousands of patients may each have a 1.png: compare only those in a folder that is named.
-        narrowed = (self._within.get((stem(name), part)) for part in wanted[1:] + beside[:-1])
+        narrowed = (self._within.get((key, part)) for part in wanted[1:] + beside[:-1])
         found = min(filter(None, narrowed), key=len, default=found)
         split = split_in("/".join(beside[-3:]))
 
@@ -103,12 +153,16 @@ class Index:
             return slashed(direct)
         found = self.matches(name, near)
         if not found:
-            raise InputError(f"image {name!r} not found")
-        if found[1:] and (key := tuple(found)) not in self._alike:
-            self._alike[key] = all(filecmp.cmp(found[0], other, False) for other in found[1:])
-        if found[1:] and not self._alike[tuple(found)]:
-            raise InputError(f"{name!r} could be {found[0]} or {found[1]}")
+            raise UnmatchedError(f"image {name!r} not found")
+        if found[1:] and not self.alike(found):
+            raise UnmatchedError(f"{name!r} could be {found[0]} or {found[1]}")
         return found[0]
+
+    def alike(self, paths: Sequence[str]) -> bool:
+        """Whether these files have the same bytes."""
+        if (key := tuple(paths)) not in self._alike:
+            self._alike[key] = all(filecmp.cmp(paths[0], other, False) for other in paths[1:])
+        return self._alike[key]
 
 
 class Folder:
@@ -118,9 +172,19 @@ class Folder:
         root: the data's folder.
         only: a label file to read in place of others of its kind.
         chosen: the columns that the user has named.
-        legacy: see `read_images`.
+        rules: see `RULES`.
 
     Attributes:
+        legacy: the rules are those of version 0.3.
+        current: the rules are later than those of version 0.4.
+        masks: the pictures that are masks. `find_masks` sets them before `images` is used.
+        mask_files: those of each image.
+        unpaired: the masks without an image, each with the reason.
+        doubts: pictures that may be masks, each with the reason.
+        failures: by task, and by the image or name that a label was for.
+        failed: the label files that have such failures.
+        finding_columns: the classes that have a column of their own.
+        findings_table: see `ImageSet`.
         used: the files, other than pictures, that have contributed to a record.
         unclear: label files that weren't understood, each with the reason.
         open_columns: for each table without classes, the columns that could hold them.
@@ -130,8 +194,17 @@ class Folder:
         labelme: the content of LabelMe's files, so that no JSON file is parsed twice.
     """
 
-    def __init__(self, root: Path, only: str | None, chosen: Chosen, legacy: bool):
-        self.root, self.only, self.chosen, self.legacy = root, only, chosen, legacy
+    def __init__(self, root: Path, only: str | None, chosen: Chosen, rules: int):
+        self.root, self.only, self.chosen = root, only, chosen
+        self.legacy, self.current = rules < 2, rules > 2
+        self.masks: list[str] = []
+        self.mask_files: dict[str, list[MaskFile]] = defaultdict(list)
+        self.unpaired: dict[str, str] = {}
+        self.doubts: dict[str, str] = {}
+        self.failures: dict[str, dict[str, list[Failure]]] = defaultdict(lambda: defaultdict(list))
+        self.failed: set[str] = set()
+        self.finding_columns: list[str] = []
+        self.findings_table = ""
         self.flaws: list[Flaw] = []
         self.notes: list[str] = []
         self.used: set[str] = set()
@@ -149,23 +222,8 @@ class Folder:
         for path in _walk(str(root), self.flaws):
             if _PREVIEW.search(path):
                 self.previews.append(path)
-            elif not (legacy and path.lower().endswith((".heic", ".heif"))):
+            elif not (self.legacy and path.lower().endswith((".heic", ".heif"))):
                 (self.pictures if _IMAGE.search(path) else self.others).append(path)
-
-    @cached_property
-    def masks(self) -> list[str]:
-        """Pictures that are named like masks, if they pair with other pictures."""
-        top = len(os.path.commonpath(self.pictures[:1] + self.pictures[-1:] or [self.root])) + 1
-        masks, others = [], []
-        for path in self.pictures:
-            named = _holds_masks(os.path.dirname(path[top:])) or _MASK_ENDING.search(stem(path))
-            (masks if named else others).append(path)
-        stems = set(map(stem, others)) if masks else set()
-        if 2 * len(stems) <= len(others) and len(set(map(os.path.dirname, masks))) == 1:
-            # One class among several that all number their files alike is called "mask".
-            masks = [path for path in masks if mask_stem(path) != stem(path)]
-        paired = sum(mask_stem(path) in stems for path in masks)
-        return masks if 2 * paired > min(len(masks), len(others)) else []
 
     @cached_property
     def images(self) -> list[str]:
@@ -176,7 +234,16 @@ class Folder:
     @cached_property
     def index(self) -> Index:
         """Of `images`."""
-        return Index(self.images)
+        return Index(self.images, uploads=self.current)
+
+    def images_under(self, place: str) -> list[str]:
+        """The images in a folder and its subfolders."""
+        ordered = self._sorted_images
+        return ordered[bisect_left(ordered, f"{place}/") : bisect_left(ordered, f"{place}0")]
+
+    @cached_property
+    def _sorted_images(self) -> list[str]:
+        return sorted(self.images)
 
     def files(self, *endings: str) -> list[str]:
         """The files other than pictures whose lower-case path ends like this."""
@@ -190,14 +257,23 @@ class Folder:
         """Report a problem."""
         self.flaws.append(Flaw(self.relative(file), self.relative(problem), skipped))
 
+    def fail(self, image: str, tasks: Iterable[str], cause: str, remedy: str) -> None:
+        """Remember that a label of an image was not read, for `losses`."""
+        for task in tasks:
+            self.failures[task][image].append(Failure(self.relative(cause), remedy))
+
     @contextmanager
-    def reading(self, file: str, *, skipped: bool = True) -> Iterator[None]:
-        """Report what goes wrong in parsing a file, row or object, and continue with the next."""
+    def reading(
+        self, file: str, image: str = "", tasks: Collection[str] = (), *, skipped: bool = True
+    ) -> Iterator[None]:
+        """Report what goes wrong in parsing a file, row or object, and continue with the next.
+
+        `image` is the path or name of the image that it labels, and `tasks` what for.
+        """
         try:
             yield
-        except KeyError as error:
-            self.flaw(file, f"{error} is missing", skipped=skipped)
         except (
+            KeyError,
             ValueError,
             TypeError,
             AttributeError,
@@ -205,14 +281,36 @@ class Folder:
             OverflowError,
             OSError,
         ) as error:
-            self.flaw(file, str(error).removeprefix(f"{file}: "), skipped=skipped)
+            problem = str(error).removeprefix(f"{file}: ")
+            problem = f"{error} is missing" if isinstance(error, KeyError) else problem
+            self.flaw(file, problem, skipped=skipped)
+            if not tasks:
+                return
+            label_file = re.sub(r"(:\d+|, annotation .*)$", "", file)
+            self.failed.add(label_file)
+            if isinstance(error, UnmatchedError):
+                remedy = "Add the images, or give the one label file, or the column with --image"
+            else:
+                remedy = "Correct such labels"
+                image = next(iter(self.index.matches(image, label_file)), image)
+            self.fail(image, tasks, f"{file}: {problem}", remedy)
+
+    def labelled(self, name: str, file: str, tasks: Collection[str]) -> str | None:
+        """The image that a label file names; None, and a flaw, if not one fits."""
+        with self.reading(file, name, tasks):
+            return self.index.find(name, file)
+        return None
+
+    def split_in(self, name: str) -> str | None:
+        """The function `split_in`, except that train_val is train and train_test is no split."""
+        return split_in(_SPLIT_RUN.sub(_one_split, name) if self.current else name)
 
     def split_of(self, image: str, source: str = "") -> str | None:
         """An image's split: by a list like train.txt, its label file's name, or its folder."""
         return (
             self.listed.get(image)
-            or split_in(os.path.basename(source))
-            or split_in(os.path.dirname(self.relative(image)))
+            or self.split_in(os.path.basename(source))
+            or self.split_in(os.path.dirname(self.relative(image)))
         )
 
     @cached_property
@@ -220,16 +318,34 @@ class Folder:
         """The split of each image that a list such as train.txt or autosplit_val.txt names."""
         names = ("trainval", "train", "test", "valid", "val")
         files = [file for name in names for file in self.files(f"/{name}.txt")]
-        if not (files or self.legacy):
-            files = [file for file in self.files(".txt") if split_in(os.path.basename(file))]
-            files = [file for file in files if not self.index.matches(file[:-4], file)]
-            files.sort(key=lambda file: split_in(os.path.basename(file)) != "train")
-        listed = {}
+        splits = {file: self.split_in(os.path.basename(file)) or "" for file in self.files(".txt")}
+        if self.current or not (files or self.legacy):
+            known = {"", *(splits[file] for file in files)}
+            more = [file for file, split in splits.items() if split not in known]
+            files += [file for file in more if not self.index.matches(file[:-4], file)]
+            files.sort(key=lambda file: splits[file] != "train")
+        lists = {}
         for file in files:
             with self.reading(file):
-                split = split_in(os.path.basename(file)) or ""
-                listed |= dict.fromkeys(self.images_in_list(file), split)
-        return listed
+                lists[file] = self.images_in_list(file)
+        if self.current:
+            lists = self._first_fold(lists, splits)
+        return {image: splits[file] for file, images in lists.items() for image in images}
+
+    def _first_fold(
+        self, lists: dict[str, list[str]], splits: Mapping[str, str]
+    ) -> dict[str, list[str]]:
+        """The lists; of several folds, which together would test every image, only the first."""
+        first = {splits[file]: file for file in reversed(in_order(f for f in lists if lists[f]))}
+        trained = set(lists.get(first.get("train", ""), ()))
+        later = (
+            file for file in lists if splits[file] != "train" and file != first.get(splits[file])
+        )
+        if not any(re.search(r"\d", self.relative(f)) and trained & {*lists[f]} for f in later):
+            return lists
+        names = ", ".join(map(self.relative, first.values()))
+        self.notes.append(f"The lists give several splits. The first is used: {names}.")
+        return {file: images for file, images in lists.items() if file in first.values()}
 
     def images_in_list(self, file: str) -> list[str]:
         """The images that a text file names, one a line."""
@@ -237,8 +353,14 @@ class Folder:
         found = {line: self.index.matches(line, file) for line in lines if line}
         if any(found.values()):
             self.used.add(file)
-            if lost := [line for line, images in found.items() if not images]:
-                self.flaw(file, f"{len(lost):,} lines name no image, such as {lost[0][:60]!r}")
+        elif self.current:
+            # What follows the names may be their labels, so the file doesn't count as understood.
+            names = {line: re.split(r"[\s,;]", line)[0] for line in found}
+            found = {line: self.index.matches(name, file) for line, name in names.items()}
+            if any(found.values()):
+                self.notes.append(f"{self.relative(file)}: only the images' names are read.")
+        if any(found.values()) and (lost := [line for line in found if not found[line]]):
+            self.flaw(file, f"{len(lost):,} lines name no image, such as {lost[0][:60]!r}")
         return [image for images in found.values() for image in images]
 
     def pass_over(self, where: str, keys: Iterable[str]) -> None:
@@ -291,9 +413,23 @@ def stem(name: str) -> str:
     return _IMAGE.sub("", unicodedata.normalize("NFC", name).lower())
 
 
-def mask_stem(name: str) -> str:
-    """The stem of the image that a mask belongs to."""
-    return _MASK_ENDING.sub("", stem(name))
+def uploaded_as(name: str) -> str:
+    """A name without the hash that a labelling tool puts before an uploaded file's.
+
+    >>> uploaded_as("0a1b2c3d-7")
+    '7'
+    """
+    return re.sub(r"^[0-9a-f]{8}-", "", name)
+
+
+def in_plain_folder(path: str) -> bool:
+    """Whether a file's folder is called "images" or the like."""
+    return bool(_PLAIN.fullmatch(os.path.basename(os.path.dirname(path))))
+
+
+def _one_split(run: re.Match[str]) -> str:
+    splits = {SPLITS[word] for word in re.findall(_SPLIT_WORD, run[0].lower())}
+    return "" if {"train", "test"} <= splits else "train" if "train" in splits else run[0]
 
 
 @lru_cache(maxsize=1024)
@@ -315,11 +451,6 @@ def own_folders(relative: str, *, splits: bool = False) -> list[str]:
 
 def _parts(path: str) -> list[str]:
     return unicodedata.normalize("NFC", path).lower().replace("\\", "/").split("/")
-
-
-@lru_cache(maxsize=1024)
-def _holds_masks(folder: str) -> bool:
-    return any(map(_MASK_FOLDER.search, folder.split("/")))
 
 
 def _walk(folder: str, flaws: list[Flaw], above: tuple[str, ...] = ()) -> Iterator[str]:

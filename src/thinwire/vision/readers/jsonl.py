@@ -9,6 +9,7 @@ from typing import Any
 from thinwire._base.files import read_text
 from thinwire._base.tables import Row, Sheet
 from thinwire.errors import InputError
+from thinwire.vision.images import TASKS
 from thinwire.vision.readers.documents import MAX_LABEL_FILE, parse_json
 from thinwire.vision.readers.folder import Folder
 
@@ -22,7 +23,7 @@ def read_lines(folder: Folder, file: str) -> Sheet:
     columns: dict[str, int] = {}
     rows = []
     for number, line in enumerate(read_text(file, limit=MAX_LABEL_FILE).split("\n"), start=1):
-        with folder.reading(f"{file}:{number}"):
+        with folder.reading(source := f"{file}:{number}", source, TASKS):
             for values in list(_rows(parse_json(line))) if line.strip() else ():
                 at = {columns.setdefault(key, len(columns)): x for key, x in values.items()}
                 if len(columns) <= MAX_KEYS:

@@ -17,6 +17,7 @@ from thinwire.vision.readers.names import usual_names
 _KEYS = ("version", "flags", "shapes", "imagePath", "imageData", "imageHeight", "imageWidth")
 _SHAPE_KEYS = ("label", "points", "shape_type")
 _OUTLINES = ("polygon", "circle", "oriented_rectangle", "rotation")
+_TASKS = ("detection", "segmentation")
 _IGNORED, _BACKGROUND = "__ignore__", "_background_"
 """The two labels that LabelMe's own converters don't treat as classes."""
 
@@ -32,7 +33,7 @@ def read_labelme(folder: Folder) -> list[Entry]:
     renamed = usual_names(folder, "label", (_label(s) for s in shapes if isinstance(s, dict)))
     found, outlined = [], False
     for file, data in folder.labelme.items():
-        with folder.reading(file):
+        with folder.reading(file, os.path.basename(file)[:-5], _TASKS):
             found.append(_entry(folder, file, data, renamed))
             outlined |= any(_kind(s) in _OUTLINES for s in data["shapes"])
             folder.used.add(file)
@@ -63,7 +64,7 @@ def _entry(
     boxes, outlines = [], []
     for shape in data["shapes"]:
         folder.pass_over("LabelMe's shapes", (k for k in shape if shape[k] not in (None, "", {})))
-        with folder.reading(file, skipped=False):
+        with folder.reading(file, path, _TASKS, skipped=False):
             label, points = _label(shape), _outline(shape)
             label = renamed.get(label, label)
             if not label:
@@ -76,7 +77,10 @@ def _entry(
     folder.unused_keys["LabelMe's shapes"].difference_update(_SHAPE_KEYS)
     flags = [flag for flag, on in (data.get("flags") or {}).items() if on and flag != _IGNORED]
     if flags[1:]:
-        folder.flaw(file, f"several flags are set, so none is its class: {', '.join(flags)}")
+        problem = f"several flags are set, so none is its class: {', '.join(flags)}"
+        folder.flaw(file, problem)
+        remedy = "For findings, export the flags as a table with a column for each"
+        folder.fail(path, ["classification"], f"{file}: {problem}", remedy)
     record = Record(
         path,
         label=flags[0] if len(flags) == 1 else None,

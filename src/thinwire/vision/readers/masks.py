@@ -1,16 +1,28 @@
-"""Mask files: which image each belongs to, and what its values mean."""
+"""Mask files: how those of one image are merged, and what their values mean."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import combinations
+
+import numpy as np
 
 from thinwire._base.files import read_text
+from thinwire._base.tables import read_sheet
 from thinwire.errors import InputError
-from thinwire.vision.decode import COLOUR
+from thinwire.vision.decode import COLOUR, ImageError, mask_values
 from thinwire.vision.images import IGNORE, Mask, Record
-from thinwire.vision.readers.folder import Entry, Folder, mask_stem
+from thinwire.vision.readers.account import some
+from thinwire.vision.readers.columns import key_of
+from thinwire.vision.readers.folder import Entry, Folder, MaskFile
+from thinwire.vision.readers.pairing import mask_stem, spread
+
+_NAME_KEYS = ("class", "classname", "classnames", "name", "label", "labelname")
+_VALUE_KEYS = ("pixelvalue", "value", "id", "index", "classid", "labelid")
+_MAX_CLASS_TABLE = 1 << 20
 
 
 def read_masks(folder: Folder) -> list[Entry]:
@@ -23,6 +35,70 @@ def pair_masks(folder: Folder, entries: list[Entry]) -> list[Entry]:
     """Give images the mask files that have their names, unless the labels name masks already."""
     if not folder.masks or any(entry.record.mask for entry in entries):
         return entries
+    if not folder.current:
+        return _paired_by_stem(folder, entries)
+    for path, problem in folder.unpaired.items():
+        folder.flaw(path, problem, skipped=True)
+        remedy = "Add the images, or name the masks' folder or ending with --masks"
+        folder.fail(path, ["segmentation"], f"{path}: {problem}", remedy)
+    if doubt := _unlike_kinds(folder):
+        for image in folder.mask_files:
+            folder.fail(image, ["segmentation"], f"{image}: {doubt[0]}", doubt[1])
+        return entries
+    labelled = {entry.record.path for entry in entries} | folder.excluded
+    others = [path for path in folder.mask_files if path not in labelled]
+    paired = []
+    for entry in [*entries, *(Entry(Record(path, split=folder.split_of(path))) for path in others)]:
+        if files := sorted(folder.mask_files.get(entry.record.path, ()), key=lambda f: f.value):
+            layers = tuple((file.path, file.value) for file in files)
+            mask = Mask(files[0].path, layers=layers if files[1:] or files[0].value else ())
+            entry = entry._replace(record=replace(entry.record, mask=mask))
+        paired.append(entry)
+    if several := [files for files in folder.mask_files.values() if files[1:]]:
+        names = some([folder.relative(file.path) for file in several[0]])
+        how = "" if several[0][0].value else " For a class each, give their names as --masks A,B."
+        folder.notes.append(f"Images whose masks are merged: {len(several):,} ({names}).{how}")
+    return paired
+
+
+def _unlike_kinds(folder: Folder) -> tuple[str, str] | None:
+    """The problem and its remedy, if the images have masks that merging would spoil."""
+    mixed = []
+    for files in folder.mask_files.values():
+        if len(kinds := {file.kind: file for file in files if not file.value}) > 1:
+            mixed.append(list(kinds.values())[:8])
+    problems = [_clash(files) for files in spread(mixed, 6)]
+    if 2 * sum(map(bool, problems)) < max(1, len(problems)):
+        return None
+    folders, endings = zip(*(file.kind for file in mixed[0]), strict=True)
+    names = dict.fromkeys(filter(None, folders if len(set(folders)) > 1 else endings))
+    return (
+        f"its masks are of different kinds, as {next(filter(None, problems))}",
+        f"Choose with --masks {' or --masks '.join(names)}, or give several with commas for a "
+        "class each",
+    )
+
+
+def _clash(files: Sequence[MaskFile]) -> str:
+    try:
+        masks = [(file.path, mask_values(file.path)) for file in files]
+    except ImageError:
+        return ""
+    masks.sort(key=lambda pair: np.count_nonzero(pair[1]))
+    for (inner, small), (outer, large) in combinations(masks, 2):
+        if small.shape != large.shape:
+            return f"{inner} and {outer} differ in size"
+        both, area = (small != 0) & (large != 0), np.count_nonzero(small)
+        if both.sum() > 0.8 * area and np.count_nonzero(large) >= 2 * area:
+            return f"{outer} would cover {inner}"
+        ours, theirs = (np.where(values[both] == 255, 1, values[both]) for values in (small, large))
+        if (ours != theirs).sum() > 0.1 * area:
+            return f"{inner} and {outer} give the same pixels other values"
+    return ""
+
+
+def _paired_by_stem(folder: Folder, entries: list[Entry]) -> list[Entry]:
+    """The rule of the runs that versions 0.3 and 0.4 have stored."""
     masks = defaultdict(list)
     for mask in folder.masks:
         with folder.reading(mask):
@@ -47,7 +123,7 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
     if not held:
         return ()
     values = sorted(frozenset().union(*held) - {0})
-    names = {0: "background"} | (folder.mask_names or _listed_names(folder))
+    names = {0: "background"} | (folder.mask_names or _listed_names(folder) or _table_names(folder))
     binary = set(values) <= {1, 255} and not any({1, 255} <= each for each in held)
     if 255 in values and 255 not in names:
         if binary and (len(names) <= 2 or values == [255]):
@@ -76,6 +152,34 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
     return classes
 
 
+def _table_names(folder: Folder) -> dict[int, str]:
+    """Names from a table with each class's value or colour, such as Roboflow's _classes.csv."""
+    names: dict[int, str] = {}
+    for file in folder.files(".csv") if folder.current else ():
+        try:
+            first, *rows = read_sheet(file, words=True, limit=_MAX_CLASS_TABLE).rows
+            keys = [key_of(cell) for cell in first.cells]
+            name = next(keys.index(key) for key in _NAME_KEYS if key in keys)
+            forms = [["r", "g", "b"], ["red", "green", "blue"], *([key] for key in _VALUE_KEYS)]
+            columns = next([keys.index(k) for k in form] for form in forms if {*form} <= {*keys})
+            own = {_value([int(row.at(i)) for i in columns]): row.at(name) for row in rows}
+        except (ValueError, StopIteration):
+            continue
+        if file not in folder.used and len(set(own.values())) == len(rows) <= IGNORE:
+            names = own | names
+            folder.used.add(file)
+            folder.unclear.pop(file, None)
+    return names
+
+
+def _value(numbers: Sequence[int]) -> int:
+    """A number, or red, green and blue, as `mask_values` gives them."""
+    if len(set(numbers)) == 1:
+        return numbers[0]
+    red, green, blue = numbers
+    return COLOUR | red << 16 | green << 8 | blue
+
+
 def _listed_names(folder: Folder) -> dict[int, str]:
     """Names from a list with one a line, or from CVAT's lines of `name:r,g,b::`."""
     files = folder.files("/class_names.txt", "/classes.txt", "/labelmap.txt")
@@ -86,7 +190,5 @@ def _listed_names(folder: Folder) -> dict[int, str]:
     for value, line in enumerate(lines, start=len(lines) == 1):
         names[value] = line.partition(":")[0]
         if colour := re.search(r":(\d+),(\d+),(\d+)", line):
-            red, green, blue = map(int, colour.groups())
-            key = red if red == green == blue else COLOUR | red << 16 | green << 8 | blue
-            names[key] = names[value]
+            names[_value([int(number) for number in colour.groups()])] = names[value]
     return names

@@ -23,6 +23,7 @@ def unify_names(folder: Folder, records: list[Record]) -> None:
     if folder.legacy:
         return
     _rename(records, "label", _numbers_as_words(folder, records))
+    _unify_findings(folder, records)
     # Label files that number their classes have listed each name on purpose.
     if not (folder.category_ids or folder.mask_names):
         renamed = usual_names(
@@ -32,6 +33,22 @@ def unify_names(folder: Folder, records: list[Record]) -> None:
             if renamed and record.boxes:
                 boxes = (b._replace(label=renamed.get(b.label, b.label)) for b in record.boxes)
                 records[i] = replace(record, boxes=tuple(boxes))
+
+
+def _unify_findings(folder: Folder, records: list[Record]) -> None:
+    names = [*folder.finding_columns, *(name for r in records for name in r.findings or ())]
+    if not (renamed := usual_names(folder, "label", names)):
+        return
+
+    def usual(names: Iterable[str]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(renamed.get(name, name) for name in names))
+
+    folder.finding_columns = list(usual(folder.finding_columns))
+    for i, record in enumerate(records):
+        if record.findings is not None:
+            records[i] = replace(
+                record, findings=usual(record.findings), uncertain=usual(record.uncertain)
+            )
 
 
 def tidy(name: str) -> str:

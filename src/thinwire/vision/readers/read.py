@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -11,7 +12,7 @@ from pathlib import Path
 from thinwire._base.system.names import slashed
 from thinwire.errors import InputError, nearest
 from thinwire.vision.decode import common_levels, in_threads
-from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record, in_order
+from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, ImageSet, Record, in_order
 from thinwire.vision.readers import account
 from thinwire.vision.readers.check import checked
 from thinwire.vision.readers.classes import read_classes
@@ -20,8 +21,10 @@ from thinwire.vision.readers.columns import FOLDER, Chosen
 from thinwire.vision.readers.documents import read_yaml
 from thinwire.vision.readers.folder import SITE, Entry, Folder, own_folders
 from thinwire.vision.readers.labelme import read_labelme
+from thinwire.vision.readers.losses import losses
 from thinwire.vision.readers.masks import name_values, pair_masks, read_masks
 from thinwire.vision.readers.names import unify_names
+from thinwire.vision.readers.pairing import find_masks, refuse_masks_as_classes
 from thinwire.vision.readers.table import joined, read_tables
 from thinwire.vision.readers.voc import read_voc
 from thinwire.vision.readers.yolo import read_yolo
@@ -37,6 +40,7 @@ _READERS = {
 }
 _LABEL_FILES = {".json": "coco", ".yaml": "yolo", ".yml": "yolo"}
 _TABLES = (".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", "")
+_PATIENT_FOLDER = re.compile(r"(?:^|/)(patient[ _-]?\d{3,})/", re.I)
 _EXPECTED = (
     "Expected a folder for each class, images/ beside masks/, a CSV table with the columns image "
     "and label, metadata.jsonl, or COCO, VOC, YOLO or LabelMe files"
@@ -50,26 +54,38 @@ def read_images(
     label: str | None = None,
     image: str | None = None,
     group: str | None = None,
+    client: str | None = None,
+    masks: str | None = None,
+    patients_per_site: bool = False,
+    accept_loss: bool = False,
     check: bool = True,
     progress: Callable[[int, int], object] | None = None,
     legacy: bool = False,
+    rules: int = RULES,
 ) -> ImageSet:
     """The labelled images in a folder.
 
     Broken files are skipped, and listed in `flaws`. `notes` name every other file, column and key
-    that is not used.
+    that is not used, and `losses` count what each task has lost.
 
     Args:
         path: a folder, or a CSV, JSON lines, COCO or YAML label file.
         layout: csv, coco, voc, yolo, labelme, masks or folders; by default the first that fits.
-        label: the column with the classes, or "folder" for class folders.
+        label: the column with the classes, or "folder" for class folders. The columns of several
+            findings are separated by commas.
         image: the column with the images' names.
         group: the column whose images stay together, or "folder" for each image's own folder.
+        client: the column that names each image's site.
+        masks: the folder or the word in their names by which masks are known, or "none". Several,
+            separated by commas, are a class each.
+        patients_per_site: each site numbers its patients by itself, so equal ids mean nothing.
+        accept_loss: let training go on, however many images could not be read.
         check: decode every image once. Without it, `load_image` may meet broken ones later, and
             images of more than 8 bits are scaled one by one.
         progress: called with the number of images checked, and of all.
-        legacy: find the images, classes, splits and brightness that were found before runs stored
-            their rules of reading, so that such a run can resume.
+        legacy: the same as `rules=1`.
+        rules: find the images, classes, splits and brightness that an earlier version found, so
+            that its runs can resume; see `RULES`.
 
     Raises:
         InputError: no labelled image can be read, or the labels seem to be in files that are not
@@ -78,13 +94,18 @@ def read_images(
     if layout and layout not in _READERS:
         raise InputError(f"unknown layout {layout!r}; {nearest(layout, _READERS)}")
     root, only = _place(Path(os.path.abspath(os.path.expanduser(path))))
-    folder = Folder(root, only, Chosen(label, image, group), legacy)
+    rules = 1 if legacy else rules
+    folder = Folder(
+        root, only, Chosen(label, image, group, client if rules > 2 else None, masks), rules
+    )
     if only:
         layout = layout or _LABEL_FILES.get(Path(only).suffix.lower(), "csv")
     found, entries = _entries(folder, layout)
     account.check_chosen(folder)
-    if found == "folders" and entries and not (layout or label == FOLDER or legacy):
+    if found == "folders" and entries and not (layout or label == FOLDER or folder.legacy):
         account.refuse_guess(folder, [entry.record for entry in entries])
+        if folder.current and masks is None:
+            refuse_masks_as_classes(folder, [entry.record for entry in entries])
     records = []
     paths = [entry.record.path for entry in entries]
     results = in_threads(lambda i: checked(folder, entries[i], decode=check), paths)
@@ -93,17 +114,25 @@ def read_images(
             records.append(record)
         if progress and (done % 100 == 0 or done == len(entries)):
             progress(done, len(entries))
-    if not any(record.label or record.mask or record.boxes for record in records) and not (
+    lost = losses(folder, entries, records)
+    if not any(r.label or r.mask or r.boxes or r.findings for r in records) and not (
         records and not folder.flaws and folder.category_ids  # a site may have backgrounds alone
     ):
         count = f"{len(folder.images):,} images, none usable" if folder.images else "no images"
+        if folder.mask_files and "segmentation" in lost:
+            raise InputError("\n  ".join([f"{path}: {count}.", *lost["segmentation"].causes]))
         causes = account.causes(folder, account.unread_labels(folder))
         raise InputError(f"{path}: {count}. {_EXPECTED}{causes}")
     unify_names(folder, records)
+    if patients_per_site:
+        _separate_patients(records)
+    if folder.current:
+        _train_on_val(folder, records)
     _share_levels(folder, records)
     mask_classes = name_values(folder, records)
     listed = sorted(folder.category_ids, key=folder.category_ids.__getitem__)
     notes = [*folder.notes, *account.leftovers(folder, records), *_leaks(records)]
+    findings = [*folder.finding_columns, *in_order(n for r in records for n in r.findings or ())]
     return ImageSet(
         root=folder.root,
         layout=found,
@@ -114,6 +143,14 @@ def read_images(
         category_ids=folder.category_ids,
         flaws=tuple(sorted(set(folder.flaws), key=lambda flaw: (not flaw.skipped, flaw))),
         notes=tuple(dict.fromkeys(notes)),
+        finding_classes=tuple(dict.fromkeys(findings)),
+        findings_by_column=bool(folder.finding_columns),
+        findings_table=folder.findings_table,
+        losses=lost,
+        loss_accepted=accept_loss,
+        num_unlabelled=len({*folder.images} - {r.path for r in records} - folder.excluded),
+        num_excluded=len(folder.excluded),
+        rules=rules,
     )
 
 
@@ -139,8 +176,8 @@ def _place(path: Path) -> tuple[Path, str | None]:
 
 def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
     """The first layout that gives labels, and an entry for each labelled image."""
-    if layout == "folders":
-        folder.masks = []
+    if layout != "folders":
+        find_masks(folder)
     name, entries, rows = "", [], []
     if folder.chosen.label == FOLDER:
         rows = read_tables(folder) if layout in (None, "csv") else []
@@ -176,11 +213,32 @@ def _placed(folder: Folder, record: Record, layout: str) -> Record:
         record = replace(record, split=split)
     if folder.chosen.group == FOLDER:
         record = replace(record, group=os.path.dirname(folder.relative(record.path)))
+    elif folder.current and not record.group:
+        patient = _PATIENT_FOLDER.search(folder.relative(record.path))
+        record = replace(record, group=patient[1]) if patient else record
     return record
 
 
 def _labelled(record: Record) -> bool:
-    return bool(record.label or record.mask or record.boxes is not None)
+    return any(map(record.serves, TASKS))
+
+
+def _separate_patients(records: list[Record]) -> None:
+    if not any(record.group for record in records):
+        raise InputError("--patients-per-site has no effect: the data name no patients")
+    if not any(record.client for record in records):
+        raise InputError(
+            "--patients-per-site has no effect: the data name no sites. Name their column with "
+            "--split column:NAME, or --clinic for skin"
+        )
+    records[:] = [replace(r, group=f"{r.group} at {r.client}") if r.group else r for r in records]
+
+
+def _train_on_val(folder: Folder, records: list[Record]) -> None:
+    """Drawing a new split from both would train on the listed test images."""
+    if {record.split for record in records} == {"val", "test"}:
+        records[:] = [replace(r, split="train") if r.split == "val" else r for r in records]
+        folder.notes.append("The data have only a val and a test split, so val is trained on.")
 
 
 def _share_levels(folder: Folder, records: list[Record]) -> None:
@@ -198,9 +256,15 @@ def _share_levels(folder: Folder, records: list[Record]) -> None:
 
 
 def _leaks(records: list[Record]) -> Iterator[str]:
-    splits = defaultdict(set)
+    splits, sites = defaultdict(set), defaultdict(set)
     for record in records:
         if record.group:
-            splits[record.client, record.group].add(record.split or "train")
-    if both := [group for (_, group), names in splits.items() if len(names) > 1]:
+            splits[record.group].add(record.split or "train")
+            sites[record.group].add(record.client)
+    if both := [group for group, names in splits.items() if len(names) > 1]:
         yield f"Patients or lesions in more than one split: {len(both):,} (such as {both[0]})."
+    if shared := sum(len(names - {None}) > 1 for names in sites.values()):
+        yield (
+            f"Patients or lesions at more than one site: {shared:,}. If each site numbers its own, "
+            "give --patients-per-site."
+        )

@@ -11,7 +11,8 @@ from typing import Any
 
 from thinwire._base.tables import Row, Sheet, is_number, read_sheet
 from thinwire.errors import InputError
-from thinwire.vision.images import Box, Mask, Record
+from thinwire.vision.images import TASKS, Box, Mask, Record
+from thinwire.vision.readers import findings
 from thinwire.vision.readers.account import some
 from thinwire.vision.readers.columns import BLANK, FOLDER, IMAGE_KEYS, column_name, key_of, roles_of
 from thinwire.vision.readers.documents import MAX_LABEL_FILE
@@ -20,6 +21,7 @@ from thinwire.vision.readers.folder import (
     Entry,
     Folder,
     Index,
+    UnmatchedError,
     is_picture,
     split_in,
     stem,
@@ -41,7 +43,9 @@ _BOXES = {
     "xcenter ycenter width height": "centre and size",
     "xcenter ycenter w h": "centre and size",
     "cx cy w h": "centre and size",
+    "bboxx y w h": "left, top, width and height",
 }
+_LISTS = ("findinglabels", "findings")
 _FLAG = re.compile(r"[01]([.,]0+)?")
 _SPLIT_FLAG = re.compile(r"is(train|training|val|valid|validation|test)")
 _BOX_CLASS = re.compile(r"label|class|categ|species|kind|type$|name$")
@@ -64,6 +68,7 @@ class _Columns:
         at: the column of each role.
         box: the columns of a box, and `form` what they hold.
         hot: the class of each column of 0 and 1.
+        separator: what divides several classes in one cell.
     """
 
     header: list[str]
@@ -71,10 +76,17 @@ class _Columns:
     box: list[int]
     form: str
     hot: dict[int, str]
+    separator: str = ""
 
     @property
-    def labelled(self) -> bool:
-        return bool(self.hot or self.box or "label" in self.at or "mask" in self.at)
+    def tasks(self) -> list[str]:
+        classes = bool(self.hot or "label" in self.at)
+        return [
+            *["classification"] * classes,
+            *["findings"] * (classes and not self.box),
+            *["detection"] * bool(self.box),
+            *["segmentation"] * ("mask" in self.at),
+        ]
 
     @property
     def unused(self) -> list[int]:
@@ -88,34 +100,66 @@ def read_tables(folder: Folder) -> list[Entry]:
     files += [] if folder.legacy else folder.files(".jsonl", ".ndjson")
     files = [f for f in files if not re.search("submission|^hmnist", os.path.basename(f))]
     rows: dict[str, list[Entry]] = defaultdict(list)
+    asked: dict[str, set[str]] = {}
     for file in [folder.only] if folder.only else files:
         with folder.reading(file):
             if file.lower().endswith((".jsonl", ".ndjson")):
                 sheet = read_lines(folder, file)
             else:
                 sheet = read_sheet(file, words=True, limit=MAX_LABEL_FILE)
-            for entry in _entries(folder, sheet):
+            for entry in _entries(folder, sheet, asked):
                 rows[entry.record.path].append(entry)
-    entries = []
+    entries, conflicts = [], []
     for path, own in rows.items():
-        with folder.reading(path):
-            entries.append(_joined(own))
+        entry, conflict = _joined(own, folder.current)
+        files = {row.source.rpartition(":")[0] for row in own if row.record.findings is not None}
+        if files and files <= asked.keys():
+            known = set().union(*(asked[file] for file in files))
+            if unasked := tuple(c for c in folder.finding_columns if key_of(c) not in known):
+                record = replace(entry.record, uncertain=entry.record.uncertain + unasked)
+                entry = entry._replace(record=record)
+        if not conflict:
+            entries.append(entry)
+            continue
+        folder.flaw(path, conflict, skipped=True)
+        remedy = findings.READ_AS_FINDINGS if len(files) == 1 else "Give one table, or --label"
+        folder.fail(path, ["classification"], f"{path}: {conflict}", remedy)
+        if len(files) == 1:
+            conflicts.append(entry._replace(record=replace(entry.record, label=None)))
+        else:
+            folder.fail(
+                path,
+                {*filter(entry.record.serves, TASKS)} - {"classification"},
+                f"{path}: {conflict}",
+                remedy,
+            )
     if any(len({box.label for box in entry.record.boxes or ()}) > 1 for entry in entries):
-        return [entry._replace(record=replace(entry.record, label=None)) for entry in entries]
-    return entries
+        entries = [
+            e._replace(record=replace(e.record, label=None)) if e.record.findings is None else e
+            for e in entries
+        ]
+    return findings.settle(folder, entries, conflicts)
 
 
-def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
+def _entries(folder: Folder, sheet: Sheet, asked: dict[str, set[str]]) -> Iterator[Entry]:
+    """An entry for each row. `asked` gets the columns of a table that has one for each class."""
     file = sheet.name
     header, rows = _header(folder, sheet)
     if not rows and "label" in roles_of(header, folder.chosen):
         folder.unclear[file] = "has a header, but no rows"
     if not rows or not (columns := _columns(folder, file, header, rows)):
         return
-    at, labelled = columns.at, columns.labelled
+    at, tasks = columns.at, columns.tasks
+    labelled, labels = bool(tasks), _Labels(sheet, columns, rows, folder)
+    images = (row.at(at["image"]) for row in rows)
+    if key_of(header[at["image"]]) in ("id", "name") and not any(
+        is_picture(name) or folder.index.matches(name, file) for name in images
+    ):
+        tasks = []  # it may list the classes, and then no image is lost with its rows
     masks = Index((folder.masks or folder.pictures) if "mask" in at else [])
     names = list(map(column_name, header))
-    parents = {_parent(row.at(at["image"])) for row in rows}
+    depth = 3 if folder.current else 1
+    parents = {pair for row in rows for pair in enumerate(_parents(row.at(at["image"]), depth))}
     patients = {}
     if "patient" in at and "lesion" in at:
         pairs = ((row.at(at["lesion"]), row.at(at["patient"])) for row in rows)
@@ -123,37 +167,116 @@ def _entries(folder: Folder, sheet: Sheet) -> Iterator[Entry]:
     for row in rows:
         if not labelled and not folder.index.matches(row.at(at["image"]), file):
             continue
-        with folder.reading(source := f"{file}:{row.line}"):
+        source, name = f"{file}:{row.line}", row.at(at["image"])
+        with folder.reading(source, name, tasks if name else ()):
             cells = {role: row.at(i) for role, i in at.items() if row.at(i).lower() not in BLANK}
-            path = folder.index.find(name := row.at(at["image"]), file)
+            path = folder.index.find(name, file)
             # A missing p2/1.png must not find p1/1.png.
-            if _parent(name) != _parent(path) and _parent(name) and _parent(path) in parents:
-                raise InputError(f"image {name!r} not found")
-            label = _hot_label(row, columns.hot) if columns.hot else cells.get("label")
-            label = label and _class_name(label, folder.legacy)
+            places = zip(_parents(name, depth), _parents(path, depth), strict=False)
+            if any(named != own and (i, own) in parents for i, (named, own) in enumerate(places)):
+                raise UnmatchedError(f"image {name!r} not found")
+            label, present, uncertain = labels.classes(row)
             split = _split(cells["split"], header[at["split"]]) if "split" in cells else None
             lesion, mask, boxes = cells.get("lesion"), None, None
             group = cells.get("patient") or (lesion and patients.get(lesion, lesion))
-            with folder.reading(source, skipped=False):
+            with folder.reading(source, path, ["segmentation"], skipped=False):
                 mask = Mask(masks.find(cells["mask"], file)) if "mask" in cells else None
-            with folder.reading(source, skipped=False):
-                boxes = _boxes(sheet, row, columns, label or "object")
+            with folder.reading(source, path, ["detection"], skipped=False):
+                boxes = labels.boxes(row, label)
             if labelled and not split:
                 in_class = os.path.basename(os.path.dirname(path)) == label
                 split = folder.split_of(os.path.dirname(path) if in_class else path, file)
             elif not (split or folder.legacy):
-                split = split_in(os.path.basename(file))
+                split = folder.split_in(os.path.basename(file))
             own = dict(zip(names, row.cells, strict=False))
             folder.used.add(file)
-            yield Entry(
-                Record(path, label, split, group, cells.get("client"), mask, boxes, own), source
-            )
+            record = Record(path, label, split, group, cells.get("client"), mask, boxes, own)
+            yield Entry(replace(record, findings=present, uncertain=uncertain), source)
     if "label" in at and all(row.at(at["label"]).lower() in BLANK for row in rows):
         folder.unclear[file] = f"its column {header[at['label']]!r} is empty"
     if file in folder.used:
         _account(folder, file, columns, rows)
+        if labels.healthy:
+            folder.notes.append(
+                f"{folder.relative(file)}: rows without a box are images without objects, if their "
+                f"class is {some([repr(name) for name in sorted(labels.healthy)])}."
+            )
+        if columns.hot and folder.current:
+            asked[file] = set(map(key_of, header))
+            names = [*folder.finding_columns, *columns.hot.values()]
+            folder.finding_columns = list(dict.fromkeys(names))
     elif labelled:
         folder.unclear[file] = "none of its rows could be used"
+
+
+class _Labels:
+    """Reads a row's classes and box. What an empty cell means follows from the whole table.
+
+    Attributes:
+        healthy: the classes whose rows have been read as images without objects.
+    """
+
+    def __init__(self, sheet: Sheet, columns: _Columns, rows: Sequence[Row], folder: Folder):
+        self._sheet, self._columns, self._folder = sheet, columns, folder
+        self._flags = findings.Flags(columns.hot, rows)
+        self.healthy: set[str] = set()
+        boxed = [row for row in rows if not self._without_box(row)] if columns.box else []
+        self._boxed = {self._cell(row, "label").casefold() for row in boxed} - {""}
+        # A split whose cells are all empty has not been labelled.
+        self._splits_with_boxes = {self._cell(row, "split") for row in boxed}
+        filled = [row for row in rows if self._cell(row, "label") or not self._flags.blank(row)]
+        self._splits_with_classes = {self._cell(row, "split") for row in filled}
+        self._blank_is_healthy = bool(columns.separator) and not any(
+            findings.is_no_finding(self._cell(row, "label")) for row in filled
+        )
+
+    def _cell(self, row: Row, role: str) -> str:
+        cell = row.at(self._columns.at[role]) if role in self._columns.at else ""
+        return "" if cell.lower() in BLANK else cell
+
+    def classes(self, row: Row) -> tuple[str | None, tuple[str, ...] | None, tuple[str, ...]]:
+        """A row's class if it has just one, its findings, and those that are uncertain."""
+        columns, cell = self._columns, self._cell(row, "label")
+        if not self._folder.current or columns.box:
+            cell = _hot_label(row, columns.hot) if columns.hot else cell
+            return (_class_name(cell, self._folder.legacy) if cell else None), None, ()
+        if self._cell(row, "split") not in self._splits_with_classes:
+            return None, None, ()
+        if columns.hot:
+            present, uncertain = self._flags.read(row)
+            if present is None or present[1:] or uncertain:
+                return None, present, uncertain
+            return (
+                _class_name(present[0] if present else _unmarked(columns.hot), False),
+                present,
+                (),
+            )
+        if not cell:
+            return None, () if self._blank_is_healthy else None, ()
+        if findings.plainly_several(cell, columns.separator):
+            return None, findings.listed(cell, columns.separator), ()
+        label = _class_name(cell, False)
+        if label is None:
+            return None, () if columns.separator else None, ()
+        return label, findings.listed(label, columns.separator), ()
+
+    def boxes(self, row: Row, label: str | None) -> tuple[Box, ...] | None:
+        """A row's box; none for an image without objects, and None if it is not annotated."""
+        if not (self._folder.current and self._columns.box and self._without_box(row)):
+            return _boxes(self._sheet, row, self._columns, label or "object")
+        cell = self._cell(row, "label")
+        annotated = self._cell(row, "split") in self._splits_with_boxes
+        if findings.is_no_finding(cell) or (annotated and cell.casefold() not in self._boxed):
+            self.healthy.add(cell)
+            return ()
+        return () if [row.at(i) for i in self._columns.box] == ["[]"] else None
+
+    def _without_box(self, row: Row) -> bool:
+        """Tables fill the cells of a missing box with nothing, 0, -1, or the pixel 0 0 1 1."""
+        cells = [row.at(i).lower() for i in self._columns.box]
+        if all(cell in BLANK or re.fullmatch(r"(0|-1)([.,]0+)?|\[\]", cell) for cell in cells):
+            return True
+        return key_of(self._cell(row, "label")).startswith("nofinding")
 
 
 def _header(folder: Folder, sheet: Sheet) -> tuple[list[str], Sequence[Row]]:
@@ -161,7 +284,7 @@ def _header(folder: Folder, sheet: Sheet) -> tuple[list[str], Sequence[Row]]:
     if not sheet.rows:
         return [], []
     first = sheet.rows[:5]
-    known = {*IMAGE_KEYS, *(key_of(name) for name in folder.chosen if name)}
+    known = {*IMAGE_KEYS, *(key_of(name) for name in folder.chosen[:3] if name)}
     top = next((i for i, row in enumerate(first) if known & set(map(key_of, row.cells))), None)
     if top is None:  # below a title, the header is the first row that is as wide as the others
         width = min(2, len(first[-1].cells))
@@ -196,11 +319,13 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     flags = [i for i, key in enumerate(keys) if _SPLIT_FLAG.fullmatch(key)]
     if "split" not in at and len(flags) == 1 and not folder.legacy:
         at["split"] = flags[0]
-    forms = list(_BOXES)[: 8 if folder.legacy else None]
+    forms = list(_BOXES)[: 8 if folder.legacy else None if folder.current else 13]
     names = next((names for names in forms if set(names.split()) <= set(keys)), "")
     columns = _Columns(
         header, at, [keys.index(n) for n in names.split()], _BOXES.get(names, ""), {}
     )
+    if folder.current and not names:
+        return _with_classes(folder, columns, rows)
     if "label" in at or folder.chosen.label is not None:
         return columns
     if not names:
@@ -210,6 +335,38 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
         choice = " or ".join(header[i] for i in found[:12])
         raise InputError(f"the class of a box could be in {choice}. Choose with --label")
     return replace(columns, at=at | {"label": found[0]}) if found else columns
+
+
+def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Columns:
+    """Add where a table without boxes has its classes: in a column each, or together in one."""
+    header, at, chosen = columns.header, dict(columns.at), folder.chosen.label
+    keys, sample = list(map(key_of, header)), rows[:: max(1, len(rows) // (20 * _SAMPLE))]
+
+    def flags(i: int) -> bool:
+        return findings.holds_flags(header[i], (row.at(i) for row in sample))
+
+    def separator(i: int, among: Sequence[Row]) -> str:
+        return findings.separator_of({row.at(i) for row in among} - {""})
+
+    if chosen is not None and "label" not in at:
+        wanted = [key_of(name) for name in chosen.split(",")] if "," in chosen else []
+        hot = {keys.index(key): header[keys.index(key)] for key in wanted if key in keys}
+        return replace(columns, hot=hot)
+    if chosen is None:
+        unused = columns.unused
+        marked = [i for i in unused if flags(i)]
+        for role in ("lesion", "mask", "label"):  # a finding may be called so too
+            plain = role != "label" or (role in at and keys[at[role]] in ("malignant", "disease"))
+            if role in at and plain and marked[1:] and flags(at[role]):
+                marked.append(at.pop(role))
+        lists = [i for i in unused if keys[i] in _LISTS and i not in marked]
+        if "label" not in at and not (lists or marked[1:]):
+            lists = [i for i in unused if separator(i, sample[:_SAMPLE]) == "|"]
+        if "label" not in at and len(lists) == 1:
+            at["label"] = lists[0]
+        elif "label" not in at and (marked[1:] or len(unused) == 1):
+            return replace(columns, at=at, hot={i: header[i] for i in sorted(marked)})
+    return replace(columns, at=at, separator=separator(at["label"], rows) if "label" in at else "")
 
 
 def _image_column(
@@ -236,7 +393,16 @@ def _image_column(
     fitting = [i for i, count in found.items() if count and 2 * count >= most]
     numbers = {i for i in fitting if all(is_number(row.at(i)) for row in sample)}
     fitting = [i for i in fitting if i not in numbers or i == 0 or keys[i].endswith(IMAGE_KEYS)]
-    return max(fitting, key=rank, default=named)
+    if not folder.current:
+        return max(fitting, key=rank, default=named)
+    # Where another column is meant to name the files, numbers that fit them do so by chance.
+    meant = [i for i in found if any(is_picture(row.at(i)) for row in sample)]
+    meant += [named] * (named >= 0 and keys[named] != "id" and named not in numbers)
+    if meant:
+        return max((i for i in fitting if i not in numbers), key=rank, default=meant[0])
+    # A patient with one image may lend it its name.
+    lent = [i for role in ("patient", "lesion") if (i := at.get(role, -1)) >= 0 and hits(i)]
+    return max(fitting or lent, key=rank, default=named)
 
 
 def _box_classes(columns: _Columns, rows: Sequence[Row]) -> list[int]:
@@ -260,6 +426,8 @@ def _account(folder: Folder, file: str, columns: _Columns, rows: Sequence[Row]) 
     parts = [f"{r} from {header[i]!r}" for r, i in columns.at.items() if key_of(header[i]) != r]
     if columns.hot:
         parts.append(f"label from 0 and 1 in {some(list(columns.hot.values()), 12)}")
+    if columns.separator:
+        parts.append(f"several classes in a cell, divided by {columns.separator!r}")
     if columns.box and columns.form != "corners":
         parts.append(f"boxes as {columns.form}")
     said = [", ".join(parts)] if parts else []
@@ -267,7 +435,7 @@ def _account(folder: Folder, file: str, columns: _Columns, rows: Sequence[Row]) 
         said.append(f"columns that are not used: {some([header[i] for i in unused], 60)}")
     if said:
         folder.notes.append(f"{folder.relative(file)}: {'; '.join(said)}.")
-    if columns.labelled or folder.chosen.label == FOLDER:
+    if columns.tasks or folder.chosen.label == FOLDER:
         return
     rows = rows[:_SAMPLE]
     for i in unused:
@@ -301,8 +469,10 @@ def _split(cell: str, column: str) -> str:
     raise InputError(f"split {cell!r} is not train, val or test")
 
 
-def _parent(name: str) -> str:
-    return stem(os.path.dirname(name.replace("\\", "/")))
+def _parents(name: str, depth: int) -> list[str]:
+    """The names of the nearest folders of a path, from the inside out."""
+    folders = name.replace("\\", "/").split("/")[-2::-1]
+    return [stem(each) for each in folders if each][:depth]
 
 
 def _one_hot(header: list[str], rows: Sequence[Row], at: dict[str, int]) -> dict[int, str]:
@@ -321,8 +491,12 @@ def _hot_label(row: Row, hot: dict[int, str]) -> str:
     marked = [name for i, name in hot.items() if row.at(i).startswith("1")]
     if len(marked) > 1 or not all(_FLAG.fullmatch(row.at(i)) for i in hot):
         raise InputError(f"expected 1 in at most one class column and 0 in the rest: {row.text}")
+    return marked[0] if marked else _unmarked(hot)
+
+
+def _unmarked(hot: dict[int, str]) -> str:
     isic_2017 = sorted(map(column_name, hot.values())) == ["melanoma", "seborrheic_keratosis"]
-    return marked[0] if marked else "nevus" if isic_2017 else "other"
+    return "nevus" if isic_2017 else "other"
 
 
 def _boxes(sheet: Sheet, row: Row, columns: _Columns, label: str) -> tuple[Box, ...] | None:
@@ -343,15 +517,20 @@ def _boxes(sheet: Sheet, row: Row, columns: _Columns, label: str) -> tuple[Box, 
     )
 
 
-def _joined(rows: list[Entry]) -> Entry:
-    """One entry from all rows about an image."""
-    record = joined([row.record for row in rows])
-    for other in rows:
+def _joined(rows: list[Entry], current: bool) -> tuple[Entry, str]:
+    """One entry from all rows about an image, and how they contradict each other, if they do."""
+    record, deciding, conflict = joined([row.record for row in rows]), rows, ""
+    if current and rows[1:]:
+        # A table of the images' classes comes before one of boxes, and a box before its absence.
+        deciding = [row for row in rows if row.record.findings is not None]
+        deciding = deciding or [r for r in rows if r.record.boxes != () or not record.boxes]
+        record = replace(record, label=joined([row.record for row in deciding]).label)
+    for other in deciding:
         one, two = record.label, other.record.label
         if one and two and not other.record.boxes and tidy(one).casefold() != tidy(two).casefold():
-            raise InputError(f"labelled {one!r}, but {two!r} in {other.source}")
+            conflict = conflict or f"labelled {one!r}, but {two!r} in {other.source}"
     fractions = record.boxes and max(max(box[:4]) for box in record.boxes) <= 1.01
-    return Entry(record, rows[0].source, (1, 1) if fractions else (0, 0))
+    return Entry(record, rows[0].source, (1, 1) if fractions else (0, 0)), conflict
 
 
 def joined(records: Sequence[Record]) -> Record:
@@ -363,6 +542,9 @@ def joined(records: Sequence[Record]) -> Record:
         return next(filter(None, (getattr(record, field) for record in records)), None)
 
     lists = [record.boxes for record in records if record.boxes is not None]
+    stated = [record.findings for record in records if record.findings is not None]
+    present = tuple(dict.fromkeys(name for names in stated for name in names))
+    uncertain = dict.fromkeys(name for record in records for name in record.uncertain)
     return Record(
         records[0].path,
         first("label"),
@@ -372,4 +554,6 @@ def joined(records: Sequence[Record]) -> Record:
         first("mask"),
         tuple(dict.fromkeys(box for boxes in lists for box in boxes)) if lists else None,
         {key: cell for record in reversed(records) for key, cell in record.columns.items()},
+        findings=present if stated else None,
+        uncertain=tuple(name for name in uncertain if name not in present),
     )

@@ -14,24 +14,27 @@ from thinwire.vision.readers.folder import Entry, Folder
 # The tags that are read, and those that can hold no label, group or split.
 _TOP = ("object", "size", "filename", "folder", "path", "source", "owner", "segmented")
 _OBJECT = ("name", "bndbox", "difficult", "pose", "truncated", "occluded")
+_BOXES = ("detection",)
 
 
 def read_voc(folder: Folder) -> list[Entry]:
     """Read every XML file. Its own name finds the image, since the name inside is often stale."""
     entries = []
     for file in folder.files(".xml"):
-        with folder.reading(file):
+        own = os.path.basename(file)[:-4]
+        with folder.reading(file, own, _BOXES if folder.index.matches(own, file) else ()):
             root = read_xml(file)
             if root.tag != "annotation":
                 continue
-            name = os.path.basename(file)[:-4]
-            if not folder.index.matches(name, file):
-                name = root.findtext("filename", name).strip()
-            path = folder.index.find(name, file)
+            name = (
+                own if folder.index.matches(own, file) else root.findtext("filename", own).strip()
+            )
+            if not (path := folder.labelled(name, file, _BOXES)):
+                continue
             boxes, size = [], (0, 0)
             for each in root.findall("object"):
                 folder.pass_over("VOC's objects", (c.tag for c in each if c.tag not in _OBJECT))
-                with folder.reading(file, skipped=False):
+                with folder.reading(file, path, _BOXES, skipped=False):
                     boxes.append(_box(each))
             with suppress(ValueError):
                 size = _number(root, "size/width"), _number(root, "size/height")
@@ -43,6 +46,7 @@ def read_voc(folder: Folder) -> list[Entry]:
             )
             if lost and not boxes and not folder.legacy:
                 record = replace(record, boxes=None)
+                folder.fail(path, _BOXES, f"{file}: none of its objects is read", "Correct it")
             else:
                 folder.used.add(file)
             entries.append(Entry(folder.with_keys(record, "VOC's files", tags, _TOP), file, size))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from thinwire.vision.readers.folder import SPLITS, Entry, Folder
 
 _LINE = re.compile(r"^[^\S\n]*[\d.]+([ \t,;]+[\d.eE+-]+){4}", re.M)
 _KEYS = ("names", "nc", "path", "download", "roboflow", *SPLITS)
+_BOXES = ("detection",)
 
 
 def read_yolo(folder: Folder) -> list[Entry]:
@@ -28,14 +30,21 @@ def read_yolo(folder: Folder) -> list[Entry]:
         base = os.path.splitext(path)[0].lower()
         files[path] = texts.get("/labels/".join(base.rsplit("/images/", 1))) or texts.get(base)
     labels = {}
-    for file in filter(None, files.values()):
-        with folder.reading(file):
-            labels[file] = read_text(file)
+    for path, file in files.items():
+        if file:
+            with folder.reading(file, path, _BOXES):
+                labels[file] = read_text(file)
     if not any(map(_LINE.search, labels.values())):
         return []
     labelled = {os.path.dirname(path) for path, file in files.items() if file}
     parsed = cache(lambda file: _parsed(folder, file))
-    settings = cache(lambda place: _settings(folder, Path(place), parsed))
+    below: dict[Path, list[Path]] = defaultdict(list)
+    for file in map(
+        Path, folder.files(".yaml", ".yml", ".names", "/classes.txt", "/_darknet.labels")
+    ):
+        for place in (file.parent / "*", *file.parents):
+            below[place].append(file)
+    settings = cache(lambda place: _settings(folder, Path(place), below, parsed))
     entries = []
     for path, file in files.items():
         if os.path.dirname(path) not in labelled or (file and file not in labels):
@@ -52,7 +61,7 @@ def read_yolo(folder: Folder) -> list[Entry]:
         boxes, flaws = [], len(folder.flaws)
         for number, line in enumerate(labels.get(file, "").splitlines(), start=1):
             if line.strip() and not line.lstrip().startswith("#"):
-                with folder.reading(f"{file}:{number}", skipped=False):
+                with folder.reading(f"{file}:{number}", path, _BOXES, skipped=False):
                     boxes.append(_box(line, known))
         if not boxes and len(folder.flaws) > flaws:
             folder.flaws[-1] = folder.flaws[-1]._replace(skipped=True)
@@ -65,20 +74,34 @@ def read_yolo(folder: Folder) -> list[Entry]:
     used = set(files.values())
     for file in texts.values():
         if file not in used and "/labels/" in file and not file.endswith("/classes.txt"):
-            folder.flaw(file, "no image has this name", skipped=True)
+            folder.flaw(file, problem := "no image has this name", skipped=True)
+            remedy = "Put each image at the same place below images/ as its file below labels/"
+            folder.fail(file, _BOXES, f"{file}: {problem}", remedy)
+            folder.failed.add(file)
     return entries
 
 
 def _settings(
-    folder: Folder, place: Path, parsed: Callable[[Path], dict[str, Any] | None]
+    folder: Folder,
+    place: Path,
+    below: Mapping[Path, list[Path]],
+    parsed: Callable[[Path], dict[str, Any] | None],
 ) -> dict[str, Any]:
-    """What the nearest data.yaml or list of names says."""
-    files = map(Path, folder.files(".yaml", ".yml", ".names", "/classes.txt", "/_darknet.labels"))
-    nearest = sorted(files, key=lambda file: -len(os.path.commonpath([file, place])))
-    above = folder.root.parent / "data.yaml"
-    files = [Path(folder.only)] if folder.only else [*nearest, *[above] * above.is_file()]
+    """What the nearest data.yaml or list of names says.
+
+    `below` has the files under each folder, and at FOLDER/* those that lie directly in it.
+    """
     found: dict[str, Any] = {"names": {}, "splits": {}}
-    for file in files:
+
+    def nearest() -> Iterator[Path]:
+        for top in (place, *place.parents):
+            # Once the names are known, only a file above this place can add to them: its splits.
+            files = below.get(top / "*", []) if found["names"] else below.get(top, [])
+            yield from (file for file in files if not found["names"] or file.parent == top)
+        if (above := folder.root.parent / "data.yaml").is_file():
+            yield above
+
+    for file in [Path(folder.only)] if folder.only else nearest():
         # LabelImg's classes.txt lies nearer than the data.yaml that has the splits.
         if not found["names"] or (file.suffix.lower() in (".yaml", ".yml") and not found["splits"]):
             own = parsed(file)
@@ -157,7 +180,7 @@ def _images_at(folder: Folder, file: Path, base: str, place: str) -> list[str]:
             if path.lower().endswith(".txt") and os.path.isfile(path):
                 return folder.images_in_list(path)
             if os.path.isdir(path):
-                inside = [image for image in folder.images if image.startswith(f"{path}/")]
+                inside = folder.images_under(path)
                 # The tail "images" of a missing valid/images must not claim every image.
                 if inside and (tail.lower().strip("/") != "images" or tail == place.lstrip("./")):
                     return inside
