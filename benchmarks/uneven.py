@@ -62,7 +62,7 @@ def tune_ashl(
 
 
 def study_ashl_cnn(args: argparse.Namespace) -> None:
-    """A CNN with momentum, on the authors' three workers with speeds that drift.
+    """A CNN with momentum, on three workers with the authors' ratios and speeds that drift.
 
     The authors' times are not in their code, so two are tried: a transfer takes 0.6 steps, or 4.
     VGG-16's 59 MB at 1 GB/s, with their slow-downs, give these for steps of 200 and of 30 ms.

@@ -142,7 +142,7 @@ def test_ashl_that_diverges(monkeypatch):
     tuned["ADSP, accumulating"] = 0.001, 1
 
     def saves() -> bool | None:
-        lines = ashl.compare(Quadratic(), ashl.MIXES["3 workers as published"], tuned, seeds=1)
+        lines = ashl.compare(Quadratic(), ashl.MIXES["3 workers, steps of 2:3:4"], tuned, seeds=1)
         return next(x.holds for x in lines if x.name == "ASHL against ADSP, accumulating")
 
     assert saves() is True
@@ -151,7 +151,7 @@ def test_ashl_that_diverges(monkeypatch):
 
 
 def test_ashl_whose_fine_stage_sends_nothing(monkeypatch):
-    task, cluster = Quadratic(noise=0.0, num_samples=512), "the authors' cluster"
+    task, cluster = Quadratic(noise=0.0, num_samples=512), "fast links"
     tuned = {"ASHL": stages.Setting(0.1, 0), "ADSP": stages.Setting(0.001, 2)}
     variants = {"ADSP": stages._VARIANTS["ADSP"], "ASHL": {"threshold": 1e9}}
     monkeypatch.setattr(stages, "_VARIANTS", variants)

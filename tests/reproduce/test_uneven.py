@@ -29,7 +29,7 @@ def test_adsp_reaches_the_loss_sooner_than_bsp():
 
 def test_ashls_saving_is_that_of_the_times_shown():
     tuned = dict.fromkeys(("ASHL", "ASHL as released", "ADSP", "ADSP, accumulating"), (0.3, 1))
-    lines = list(ashl.compare(Quadratic(), ashl.MIXES["3 workers as published"], tuned, seeds=1))
+    lines = list(ashl.compare(Quadratic(), ashl.MIXES["3 workers, steps of 2:3:4"], tuned, seeds=1))
     assert lines[4].ours == pytest.approx(100 * (1 - lines[0].ours / lines[2].ours))
 
 

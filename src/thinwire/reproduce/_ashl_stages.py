@@ -27,9 +27,11 @@ IMAGES, LOSS = 2000, 0.01
 """A run ends at the training loss of the authors' code."""
 
 CLUSTERS = {
-    "the authors' cluster": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
+    "fast links": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
     "slow links": Mix((2, 3, 4), (48, 64, 80)),
 }
+"""The times are ours. Only the ratios 2:3:4 of the steps and 4:6:8 of the fast links are the
+authors'."""
 
 FINE_FROM = dict(zip(CLUSTERS.values(), (0.6, 1.1), strict=True))
 """The authors' code switches stages when the server's model has a loss of 0.3. thinwire reads the
@@ -99,7 +101,7 @@ class Setting(NamedTuple):
 
 
 TUNED = {
-    "the authors' cluster": {"ADSP": Setting(0.025, 0), "ASHL": Setting(0.05, 0)},
+    "fast links": {"ADSP": Setting(0.025, 0), "ASHL": Setting(0.05, 0)},
     "slow links": {"ADSP": Setting(0.025, 1), "ASHL": Setting(0.0125, 2)},
 }
 """What benchmarks/ashl_cifar.py has found."""

@@ -29,13 +29,14 @@ __all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "fine_share", "tr
 SAMPLES, LOSS = 2048, 0.3
 
 MIXES = {
-    "3 workers as published": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
-    "9 workers as published": Mix((2, 3, 4) * 3, (1.2, 1.8, 2.4) * 3),
+    "3 workers, steps of 2:3:4": Mix((2, 3, 4), (1.2, 1.8, 2.4)),
+    "9 workers, steps of 2:3:4": Mix((2, 3, 4) * 3, (1.2, 1.8, 2.4) * 3),
     "4 workers, one straggler": Mix((2, 2, 2, 6), (1.2,) * 4),
     "4 workers, slow links": Mix((2, 2, 2, 2), (1.2, 2.4, 4.8, 9.6)),
     "5 workers, the fast on slow links": Mix((2, 2, 3, 4, 4), (4.8, 4.8, 2.4, 1.2, 1.2)),
 }
-"""The authors slow computing down 2, 3 and 4 times, and links 4, 6 and 8 times."""
+"""The times are ours. The authors' code has only the ratios of the first cluster: it slows
+computing down 2, 3 and 4 times, and links 4, 6 and 8 times."""
 
 _TUNED = {
     "ASHL": (0.3, 2),
@@ -48,7 +49,7 @@ _TUNED = {
 
 @dataclass(frozen=True)
 class ASHLPaper:
-    """Three workers with the authors' slow-downs, and a server of its own.
+    """Three workers whose speeds have the authors' ratios, and a server of its own.
 
     Args:
         data: a folder with CIFAR-10, for both stages on two clusters, which takes ten minutes.
@@ -76,8 +77,9 @@ class ASHLPaper:
             f"A CNN with batch norm learns {stages.IMAGES:,} images of CIFAR-10 by plain SGD at a "
             "constant rate, and is tested on 10,000. The authors' code trains VGG-16 with "
             "momentum. Times are virtual.",
-            "Steps take 2, 3 and 4 s. Sending the model takes 1.2 to 2.4 s on the authors' "
-            "cluster, and 48 to 80 s on the slow links.",
+            "Steps take 2, 3 and 4 s. Sending the model takes 1.2 to 2.4 s on the fast links, "
+            "and 48 to 80 s on the slow links. These times are ours: the authors' code has only "
+            "the ratios of the steps and of the fast links.",
             "Figures are medians of three seeds. Variants have their method's settings and seed 0.",
             "benchmarks/ashl_cifar.py has tried six settings of each method on another seed.",
         )
@@ -94,7 +96,7 @@ class ASHLPaper:
             "four clusters of 4 to 9 workers.",
         )
         task = fashion(self.data, "mlp", SAMPLES)
-        lines = compare(task, MIXES["3 workers as published"], _TUNED)
+        lines = compare(task, MIXES["3 workers, steps of 2:3:4"], _TUNED)
         untested = (
             "the two stages together. These runs end at the loss at which the authors' fine stage "
             "begins; --data with a folder of CIFAR-10 trains on",
