@@ -360,13 +360,13 @@ class Workload(NamedTuple):
 
 WORKLOADS = {
     "gpt": Workload(Shakespeare(), 2, 4, 300, "adamw", 0.006),
-    "gpt-4": Workload(Shakespeare(), 4, 4, 240, "adamw", 0.01),
+    "gpt-on-4": Workload(Shakespeare(), 4, 4, 240, "adamw", 0.01),
     "mlp": Workload(DenseClothes(), 2, 32, 400, "adam", 0.003),
-    "mlp-3": Workload(DenseClothes(), 3, 16, 400, "adam", 0.006),
+    "mlp-on-3": Workload(DenseClothes(), 3, 16, 400, "adam", 0.006),
     "rec": Workload(Clicks(), 2, 256, 400, "adamw", 0.02, 0.05),
     "vit": Workload(Patterns(), 2, 16, 150, "adamw", 0.002, 0.05),
     "cnn": Workload(Clothes(), 2, 16, 300, "sgd", 0.04, 5e-4),
-    "cnn-4": Workload(Clothes(), 4, 16, 240, "sgd", 0.06, 5e-4),
+    "cnn-on-4": Workload(Clothes(), 4, 16, 240, "sgd", 0.06, 5e-4),
     "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.005),
     "full": Workload(FullFineTune(), 2, 4, 160, "adamw", 0.0003),
     "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01),

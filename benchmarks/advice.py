@@ -47,9 +47,9 @@ FROM_SCRATCH = (
     SPARSE,
 )
 TABLE = {
-    **dict.fromkeys(("gpt", "mlp", "vit", "coder", "cloze", "gpt-4", "mlp-3"), FROM_SCRATCH),
+    **dict.fromkeys(("gpt", "mlp", "vit", "coder", "cloze", "gpt-on-4", "mlp-on-3"), FROM_SCRATCH),
     "rec": (*FROM_SCRATCH[2:4], "localsgd"),
-    **dict.fromkeys(("cnn", "cnn-4"), ("localsgd",)),
+    **dict.fromkeys(("cnn", "cnn-on-4"), ("localsgd",)),
     **dict.fromkeys(("lora", "full"), (*FROM_SCRATCH[:2], FROM_SCRATCH[4])),
 }
 """The workloads and methods of the planner's table."""
@@ -59,8 +59,8 @@ IN_TABLE = {"streaming": (8, 16, 32), "sparseloco": (8, 32)}
 
 LONGER = {
     "gpt": {4: (16, 64)},
-    "gpt-4": {4: (16, 64), 16: (64,)},
-    "mlp-3": {4: (16, 64)},
+    "gpt-on-4": {4: (16, 64), 16: (64,)},
+    "mlp-on-3": {4: (16, 64)},
 }
 """Multiples of a workload's steps, and the rounds of diloco that show how its price falls."""
 
@@ -160,7 +160,7 @@ def judge(runs: Runs, seeds: Sequence[int], machines: Machines, searching: bool)
         f"{advice.best.price:.1f}",
         f"{price:.1f} ({min(each):.1f} to {max(each):.1f})",
         *((f"`{best}`", f"{over_best:.2f}") if best else ("", "")),
-        f"{over_alone:.2f}{', says so' * warns}",
+        f"{over_alone:.2f}{', with a warning' * warns}",
     )
     print(f"| {' | '.join(cells)} |", flush=True)
     return price <= NEAR and not over_best > AS_FAST and (warns or over_alone <= 1)
