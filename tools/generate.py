@@ -70,7 +70,7 @@ USE_WHEN = {
     "dpsgd": "latency limits you, not bandwidth",
     "dcdpsgd": "you need a compressed gossip baseline",
     "choco": "slow links form a fixed graph",
-    "sgp": "links are one-way or irregular",
+    "sgp": "the graph of peers is directed",
     "adpsgd": "machines are uneven and you want no server",
     "saps": "links are very uneven",
 }
