@@ -28,13 +28,25 @@ from thinwire.run.settings import TrainSettings, WireSettings
 FOLDER = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Written by tools/references.py. Change the code, then run `make docs`. -->"
 
-FOR_SCRIPTS = (
-    "thinwire",
-    "thinwire.integrations.transformers",
-    "thinwire.integrations.lightning",
-    "thinwire.integrations.flower",
-)
-"""The modules that a training script imports."""
+TASKS = {
+    "Train in your own loop": "distribute shard rounds finish exchange weigh rank size",
+    "Train with DDP or a framework": "ddp_hook keep_frozen",
+    "Train a model that fits on no machine": "split_pretrained",
+    "Evaluate and monitor": "evaluate total log stats digests",
+    "Save and resume": "save load state_dict load_state_dict",
+    "Decide beforehand": "plan compare simulate load_cluster Cluster",
+    "Write a method, a codec or a task": "Method Worker Server Traits Paper Work Comm Packet ANY "
+    "Codec Task",
+    "Errors and version": "ThinwireError InputError __version__",
+}
+"""The names of `thinwire`, by what a user wants to do. The page must have every one."""
+
+CALLBACKS = {
+    "Train with Transformers' Trainer": "thinwire.integrations.transformers",
+    "Train with Lightning": "thinwire.integrations.lightning",
+    "Compress a Flower app's traffic": "thinwire.integrations.flower",
+}
+"""The other modules that a training script imports."""
 
 CONSTANTS = {
     "tw.__version__": "The version of thinwire, as text.",
@@ -48,17 +60,37 @@ _ENTRY = re.compile(r"^(\*{0,2}[\w.]+(?:, \w+)*): ", re.MULTILINE)
 
 def api_page() -> str:
     """What scripts use, with whole docstrings."""
+    sections = [
+        (task, "", [(f"tw.{name}", getattr(thinwire, name)) for name in names.split()])
+        for task, names in TASKS.items()
+    ]
+    sections[2:2] = [
+        (task, f"Import these from `{name}`.", _exported(importlib.import_module(name)))
+        for task, name in CALLBACKS.items()
+    ]
+    contents = [
+        f"| [{task}](#{_anchor(task)}) | {', '.join(f'`{name}`' for name, _ in entries)} |"
+        for task, _, entries in sections
+    ]
     parts = [
         "# Python API",
         "This page lists what a training script uses after `import thinwire as tw`. "
         "[The packages](packages.md) have further names, for methods and tools of your own.",
+        "\n".join(["| task | names |", "|---|---|", *contents]),
     ]
-    for module in map(importlib.import_module, FOR_SCRIPTS):
-        prefix = "tw." if module is thinwire else ""
-        parts.append(f"## {module.__name__}")
-        for name in sorted(module.__all__, key=lambda name: (not name.islower(), name)):
-            parts += _described(prefix + name, getattr(module, name))
+    for task, source, entries in sections:
+        parts += [f"## {task}", source]
+        for name, value in entries:
+            parts += _described(name, value)
     return _page(parts)
+
+
+def _exported(module: ModuleType) -> list[tuple[str, Any]]:
+    return [(name, getattr(module, name)) for name in sorted(module.__all__)]
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def packages_page() -> str:
