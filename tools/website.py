@@ -29,7 +29,11 @@ _LINK = re.compile(r'\]\(([^)\s#:]+)(?:#[^)]*)?\)|src="([^":]+)"')
 def copy_pages() -> None:
     """Copy the pages, and the files that they link to."""
     shutil.rmtree(SOURCE, ignore_errors=True)
-    for page in [*HOUSE.glob("*.md"), *(HOUSE / "docs").rglob("*.md")]:
+    for page in [
+        *HOUSE.glob("*.md"),
+        HOUSE / "benchmarks/README.md",
+        *(HOUSE / "docs").rglob("*.md"),
+    ]:
         linked = [(page.parent / "".join(x)).resolve() for x in _LINK.findall(page.read_text())]
         for file in filter(Path.is_file, [page, *linked]):
             copy = SOURCE / file.relative_to(HOUSE)
