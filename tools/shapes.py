@@ -1,4 +1,4 @@
-"""Makes README's picture of federated vision: draws shapes, runs `fed train`, tiles predictions.
+"""Makes the picture of the tutorial on sites: draws shapes, runs `fed train`, tiles predictions.
 
 python tools/shapes.py
 """

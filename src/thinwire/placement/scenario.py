@@ -32,7 +32,7 @@ _MAX_TASKS = 7
 """Of a device: the bound is found by trying each of their 3^7 placements."""
 _ADD_PLACEMENT = (
     "add [placement] with edges, cloud and delay_price, and [[placement.tasks]]; "
-    "see docs/guides/placement.md"
+    f"copy them from {Path(__file__).with_name('scenarios') / 'cameras.toml'}"
 )
 
 

@@ -23,7 +23,7 @@ from thinwire.run.settings import MethodSpec
 NEEDS_DISTRIBUTE = (
     "compare needs a script that calls tw.distribute(model, optimizer), or that trains with "
     "DistributedDataParallel, Transformers' Trainer, Lightning, Accelerate or Fabric. For a plain "
-    "loop, see docs/guides/own_loop.md"
+    "loop, add `model, optimizer = tw.distribute(model, optimizer)` before it"
 )
 
 _VARIABLE = "THINWIRE_IMPOSED"

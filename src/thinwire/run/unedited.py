@@ -232,7 +232,7 @@ class _Watch:
             "act. --method needs a training by Transformers' Trainer, Lightning, Accelerate, "
             "Fabric or DistributedDataParallel, each with a whole model on every rank: no FSDP or "
             "DeepSpeed. In a plain loop, add `model, optimizer = tw.distribute(model, optimizer)`; "
-            "see docs/guides/own_loop.md"
+            "see docs/guides/own_loop.md in thinwire's repository"
         )
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:

@@ -213,7 +213,7 @@ class ClockServer:
             if len(absent) == self.size:
                 raise InputError(
                     "the script has ended without tw.distribute(): there is nothing to simulate. "
-                    "Add thinwire to its loop: docs/guides/own_loop.md"
+                    "Add `model, optimizer = tw.distribute(model, optimizer)` before its loop"
                 )
             if absent:
                 raise InputError(
