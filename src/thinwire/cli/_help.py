@@ -11,6 +11,22 @@ from typer.utils import get_params_from_function
 
 from thinwire._base.system.kind import refuse_windows
 
+ADVICE = """Train a PyTorch model on the machines that you have: slow links, uneven speeds.
+
+* A few PCs: `thinwire run --hosts 2 train.py`, then `thinwire join` on the others
+
+* A model that fits on none of them: `thinwire run --hosts 2 --split train.py`
+
+* Machines that come and go: `thinwire serve --listen 0.0.0.0 --method auto train.py`
+
+* A cluster: your torchrun line, with `-m thinwire run` before the script
+
+* Images that stay at their sites: `thinwire fed train photos`
+
+* Not sure that it will help: `thinwire plan --model gpt2 --nodes 2 --link 100mbit`
+"""
+"""The beginning of `--help`. The manual's table of the ways to train has the same commands."""
+
 _NEED_POSIX = {
     "launch": "train with thinwire run --hosts",
     "energy sweep": "",
@@ -19,12 +35,12 @@ _NEED_POSIX = {
 """The verbs that can't work on Windows, and what to do there instead."""
 
 _PANELS = {
-    "Decide": ("compare", "plan", "simulate"),
-    "Train": ("run", "launch", "serve", "join", "report"),
-    "Check your machines": ("doctor", "probe"),
+    "Train": ("run", "join", "serve", "report"),
     "Images that stay at their sites": ("fed", "skin"),
+    "Decide": ("plan", "compare", "simulate"),
+    "Check your machines": ("doctor", "probe"),
     "Look up": ("methods", "model", "cite"),
-    "Side subjects": ("energy", "bench", "place", "reproduce", "check", "topology"),
+    "Side subjects": ("launch", "energy", "bench", "place", "reproduce", "check", "topology"),
 }
 """The verbs as `--help` shows them, the core first."""
 

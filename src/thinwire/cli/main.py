@@ -29,7 +29,7 @@ from thinwire.cli import (
     serving,
     skin,
 )
-from thinwire.cli._help import Verbs
+from thinwire.cli._help import ADVICE, Verbs
 from thinwire.cli._streams import close_streams, prepare_streams
 from thinwire.cli.comparing import CompareCommand, compare
 from thinwire.cli.plan import plan
@@ -47,9 +47,10 @@ app = typer.Typer(
     rich_markup_mode="markdown",
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Distributed PyTorch training for slow links and uneven machines. Simulates your cluster, "
-    "recommends a method, then trains with it.",
-    epilog="Start with `thinwire compare`: it needs no network, no GPU and no data.",
+    help=ADVICE,
+    epilog="To look around, run `thinwire compare`: it needs no network, no GPU and no data. "
+    "Paths that begin with docs/, examples/ or benchmarks/ are in thinwire's repository, which pip "
+    "doesn't install.",
 )
 
 
