@@ -125,6 +125,19 @@ def test_a_function_is_also_patched_where_it_was_imported_by_name(lib, monkeypat
     assert script.keep is lib.save is plain
 
 
+def test_a_module_that_is_loaded_later_or_has_grown_is_searched_too(lib, monkeypatch):
+    early, late = types.ModuleType("early"), types.ModuleType("late")
+    monkeypatch.setitem(sys.modules, "early", early)
+    patch_everywhere("lib", ["save"], print)()
+    early.keep = lib.save = plain = lambda x: x
+    undo = patch_everywhere("lib", ["save"], lambda name, plain, x: name)
+    assert early.keep(1) == "save"
+    late.keep = lib.save
+    monkeypatch.setitem(sys.modules, "late", late)
+    undo()
+    assert early.keep is late.keep is plain
+
+
 def test_only_what_the_registry_lists_is_patched():
     with pytest.raises(AssertionError, match="not in the registry"):
         patch("torch.load", print)

@@ -18,6 +18,7 @@ import sys
 import threading
 import warnings
 import weakref
+from array import array
 from collections.abc import Callable, Iterable, Sequence
 from types import ModuleType
 from typing import Any, TypeAlias
@@ -172,8 +173,14 @@ _arounds: dict[Any, list[Callable[..., Any]]] = {}
 _Place: TypeAlias = tuple[dict[str, Any], str, Callable[..., Any]]
 """A module's names, one of them, and the wrapper that belongs there."""
 
-_searched: dict[Any, dict[str, list[_Place]]] = {}
-"""By the wrappers of one call and by module. Searching thousands of modules is slow."""
+_searched: dict[Any, tuple[set[str], dict[str, list[_Place]]]] = {}
+"""By the wrappers of one call: the modules searched, and the places in those that have any."""
+
+_indexed: dict[int, tuple[dict[str, Any], int, Sequence[int]]] = {}
+"""By the id of a module's names: those, their number, and the identities of the callables."""
+
+_identity = object.__hash__
+"""In place of `id`, of which each call also calls the audit hook of `thinwire run`."""
 
 
 def patch_everywhere(
@@ -244,19 +251,27 @@ def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_Place]:
     """Where modules name these functions, wrapped or not. torch's own modules are left out, so that
     a function which calls another is seen once."""
-    by_module = _searched.setdefault(tuple(wrappers), {})
-    meant = {
-        id(x): wrapper for wrapper in wrappers for x in (wrapper, vars(wrapper)["__wrapped__"])
-    }
-    for name, module in list(sys.modules.items()):
-        # A script may import anything at any time; a library has done so when it is loaded.
-        due = name not in by_module or name == "__main__" or module is home
-        if (
-            due
-            and issubclass(type(module), ModuleType)
-            and (module is home or name[:6] != "torch.")
+    seen, by_module = _searched.setdefault(tuple(wrappers), (set(), {}))
+    meant = {_identity(x): own for own in wrappers for x in (own, vars(own)["__wrapped__"])}
+    # A script may import anything at any time; a library has done so when it is loaded.
+    for name in (sys.modules.keys() - seen) | {"__main__", home.__name__}:
+        seen.add(name)
+        module = sys.modules.get(name)
+        if not issubclass(type(module), ModuleType) or (
+            module is not home and name[:6] == "torch."
         ):
-            names = ModuleType.__getattribute__(module, "__dict__")  # a lazy module stays unloaded
-            named = () if meant.keys().isdisjoint(map(id, names.values())) else list(names.items())
-            by_module[name] = [(names, key, meant[id(x)]) for key, x in named if id(x) in meant]
+            continue
+        names = ModuleType.__getattribute__(module, "__dict__")  # a lazy module stays unloaded
+        if name == "__main__" or module is home or not meant.keys().isdisjoint(_callables(names)):
+            named = [(key, meant.get(_identity(x))) for key, x in list(names.items())]
+            by_module[name] = [(names, key, wrapper) for key, wrapper in named if wrapper]
     return [place for places in by_module.values() for place in places]
+
+
+def _callables(names: dict[str, Any]) -> Sequence[int]:
+    """The identities of what a module can call. One search serves all groups of functions."""
+    _, size, identities = _indexed.get(id(names), (names, -1, ()))
+    if size != len(names):
+        identities = array("q", map(_identity, filter(callable, list(names.values()))))
+        _indexed[id(names)] = names, len(names), identities
+    return identities
