@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import importlib.util
@@ -11,12 +12,14 @@ import signal
 import socket
 import subprocess
 import sys
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
+from _pytest.assertion import rewrite
 
 HERE = Path(__file__).parent
 sys.path.append(str(HERE / "helpers"))
@@ -56,6 +59,20 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     gc.set_threshold(50_000)
     programs.install()
     programs.active = bool(getattr(session.config.option, "numprocesses", 0))
+    if programs.active and not sys.dont_write_bytecode:
+        programs.begin()
+        _rewrite_asserts(session.config)
+
+
+def _rewrite_asserts(config: pytest.Config) -> None:
+    """Fill pytest's cache of test modules while the server imports, or each worker would do it."""
+    for file in HERE.rglob("test_*.py"):
+        cached = rewrite.get_cache_dir(file) / (file.stem + rewrite.PYC_TAIL)
+        with contextlib.suppress(Exception):  # the workers then do it, and report what is wrong
+            if rewrite._read_pyc(file, cached) is None:
+                cached.parent.mkdir(exist_ok=True)
+                stamp, code = rewrite._rewrite_test(file, config)
+                rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, cached)
 
 
 def pytest_sessionfinish() -> None:
@@ -70,12 +87,25 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return (os.cpu_count() or 1) + ("not distributed" not in config.option.markexpr)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Where a mark says so, the programs of a test and of all its fixtures start warm."""
+    programs.active = any(item.get_closest_marker(m) for m in ("distributed", "warm"))
+
+
+@pytest.fixture(scope="session")
+def _state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(folder := tmp_path_factory.mktemp("state")))
+        yield folder
+
+
 @pytest.fixture(autouse=True)
-def _warm(request: pytest.FixtureRequest) -> Iterator[None]:
-    """The programs that tests start have their libraries imported, where a mark says so."""
-    programs.active = any(request.node.get_closest_marker(m) for m in ("distributed", "warm"))
-    yield
-    programs.active = False
+def _own_state(_state_folders: Path) -> Iterator[None]:
+    """No test sees the ledgers and saved clocks of the user or of another test."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(_state_folders / uuid.uuid4().hex))
+        yield
 
 
 @pytest.fixture
@@ -150,7 +180,9 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Reject a line of the support table that its page has no place for."""
+    """Reject a line of the support table that its page has no place for. Put the pages of the
+    manual first: they take longest, and at the end other workers would have nothing left to do."""
+    items.sort(key=lambda item: item.path.name != "test_docs.py")
     support = None
     for item in items:
         for mark in item.iter_markers("support"):

@@ -159,16 +159,19 @@ def test_the_code_of_a_page_runs(page: Path, own: list[Block], desk: Path, monke
 @pytest.mark.warm
 @pytest.mark.parametrize(("page", "own"), with_kind("console"))
 def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path, request):
-    checker = Checker()
+    checker, by_shell = Checker(), page.name == "README.md"
     for name in re.findall(r"<!-- hub: (\S+) -->", page.read_text() if page.exists() else ""):
         fetch_model(name, request)
+    if any(block.file and "transformers" in block.text for block in own):
+        request.getfixturevalue("frameworks")
     for block in own:
         if block.file:
             (desk / block.file).write_text(block.text)
         if block.kind != "console":
             continue
         for command, output in commands(block):
-            done = run(command, desk, by_shell=page.name == "README.md")
+            done = run(command, desk, by_shell)
+            by_shell = False  # one start as a user's shows what a warm one can't
             where = f"{name_of(page)}:{block.line}: {command}"
             assert done.returncode == 0, f"{where}\n{done.stdout}{done.stderr}"
             got = f"{done.stdout.strip()}\n"
@@ -292,7 +295,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
     ],
 )
 def test_the_generated_pages_are_up_to_date(script: str, function: str, page: str):
-    spec = importlib.util.spec_from_file_location(script, DOCS / f"{script}.py")
+    spec = importlib.util.spec_from_file_location(script, HOUSE / "tools" / f"{script}.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

@@ -77,6 +77,24 @@ def test_a_signal_that_comes_before_it_has_begun_ends_it():
     assert process.wait(30) == -signal.SIGTERM
 
 
+def test_a_folder_on_the_path_is_found_alike_and_may_hide_a_library(tmp_path: Path, monkeypatch):
+    (folder := tmp_path / "site").mkdir()
+    (folder / "sitecustomize.py").write_text("import sys; print('first', sys.orig_argv[1])")
+    path = filter(None, [str(folder), os.environ.get("PYTHONPATH")])
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(path))
+    ask = "import sys; print(sys.path[1]); sys.exit('torch' in sys.modules)"
+    shown = f"first -c\n{folder}\n"
+    assert both(tmp_path, "-c", ask) == [(0, shown, ""), (1, shown, "")]
+    (folder / "pytest.py").touch()
+    assert both(tmp_path, "-c", ask) == [(0, shown, "")] * 2
+
+
+def test_settings_of_the_hub_reach_its_library(tmp_path: Path, monkeypatch):
+    ask = "from huggingface_hub import constants; print(constants.HF_HUB_CACHE)"
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path))
+    assert both(tmp_path, "-c", ask) == [(0, f"{tmp_path}\n", "")] * 2
+
+
 def test_torch_is_there_and_settings_of_the_interpreter_are_kept():
     ask = "import sys; print('torch' in sys.modules, sys.flags.optimize)"
     for level, known in ("", "True 0"), ("1", "False 1"):

@@ -9,7 +9,8 @@ It is a child of the process that started it, as any other: with its pid, exit c
 descriptors, folder, environment, signals and group. What differs: all share the order of sets of
 words, and imports have no effects or costs that a test could see. A program starts afresh where it
 asks for something that is settled when an interpreter starts (options, variables like
-`OMP_NUM_THREADS`), in the hands of another program (a shell), and elsewhere than on Linux.
+`OMP_NUM_THREADS`), in the hands of another program (a shell), and elsewhere than on Linux. Folders
+may be added to `PYTHONPATH`, also with a `sitecustomize`, unless they hide a loaded module.
 
 Frameworks cost five seconds more. Within `programs.with_frameworks()`, programs come from a second
 server that has imported them, too.
@@ -26,6 +27,7 @@ import importlib
 import io
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import socket
@@ -55,11 +57,18 @@ FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics")
 """What the trainers spend their import on. They themselves stay out: Lightning reads its rank on
 import, and thinwire patches and recognizes them by their import."""
 SETTLED = ("PYTHON", "OMP_", "MKL_", "GOMP_", "LD_", "MALLOC_", "GLIBC_", "TORCH_", "LC_",
-           "LANG", "LOGLEVEL", "HF_", "NUMBA_")  # fmt: skip
+           "LANG", "LOGLEVEL", "NUMBA_")  # fmt: skip
 """Variables that are read when an interpreter starts or a library is imported."""
+SETTLED_BY_FRAMEWORKS = (*SETTLED, "HF_")
+UNSETTLED = ("PYTHONUNBUFFERED=", "PYTHONPATH=", "PYTHONIOENCODING=utf-8", "TORCH_NCCL",
+             "TORCH_DISABLE_SHARE", "TORCH_CPP_LOG_LEVEL=ERROR")  # fmt: skip
+"""Exceptions that a copy follows, or reads later. With the last, it only prints more than asked."""
 HELD = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT}
 """Signals that reach a whole group: a server outlives them, and ends with the one it serves."""
 PATH = [folder for folder in sys.path if folder != str(Path(__file__).parent)]
+PYTHONPATH = os.environ.get("PYTHONPATH", "")
+YOUNG_OBJECTS = 50_000
+"""Between two collections. With Python's 700, they take a quarter of the time of imports."""
 PDEATHSIG, CHILD_SUBREAPER = 1, 36
 
 
@@ -73,6 +82,7 @@ class Order:
 
     command: list[str]
     network: str
+    host_setup: list[str]
     variables: dict[str, str]
     folder: str
     descriptors: list[int]
@@ -89,12 +99,14 @@ class Server:
     def __init__(self, line: socket.socket | None = None):
         self.active = True
         self._line = line
-        self._frameworks: socket.socket | None = None
+        self._frameworks: dict[frozenset[str], socket.socket] = {}
         self._servers: list[subprocess.Popen[bytes]] = []
         self._owner = os.getpid()
         self._lock = threading.Lock()
         self._fork_exec: Callable[..., int] = _posixsubprocess.fork_exec
-        self._settled = _settled(os.environ)
+        copied = sys.modules if line else ()
+        self._names = SETTLED_BY_FRAMEWORKS if "huggingface_hub" in copied else SETTLED
+        self._settled = _settled(os.environ, self._names)
 
     def install(self) -> None:
         """From now on, what this process starts comes from here where that is possible."""
@@ -110,12 +122,16 @@ class Server:
     def with_frameworks(self) -> Iterator[None]:
         """Within, programs have FRAMEWORKS imported as well."""
         self.begin()
-        self._frameworks = self._frameworks or self._server(True, FRAMEWORKS)
-        plain, self._line = self._line, self._frameworks
+        plain = self._line, self._names, self._settled
+        settled = _settled(os.environ, SETTLED_BY_FRAMEWORKS)
+        if settled not in self._frameworks:
+            self._frameworks[settled] = self._server(True, FRAMEWORKS)
+        self._line = self._frameworks[settled]
+        self._names, self._settled = SETTLED_BY_FRAMEWORKS, settled
         try:
             yield
         finally:
-            self._line = plain
+            self._line, self._names, self._settled = plain
 
     def _server(self, warm: bool, libraries: Sequence[str]) -> socket.socket:
         ours, theirs = socket.socketpair()
@@ -156,10 +172,12 @@ class Server:
     ) -> tuple[Order, list[int]] | None:  # fmt: skip
         """What the arguments of `_posixsubprocess.fork_exec` ask for, and the descriptors to send;
         None: an interpreter must be started."""
-        command, network = list(map(os.fsdecode, args)), ""
+        command, network, host_setup = list(map(os.fsdecode, args)), "", []
         executable = os.fsdecode(executables[0])
         if command[:3] == ["ip", "netns", "exec"]:
             network, executable, command = command[3], command[4], command[4:]
+            if command[:4] == ["unshare", "-u", "sh", "-c"]:  # a script that ends in `exec "$@"`
+                host_setup, executable, command = command[2:6], command[6], command[6:]
         variables = dict(os.environ)
         if env is not None:
             variables = dict(os.fsdecode(pair).split("=", 1) for pair in env)
@@ -173,6 +191,7 @@ class Server:
         order = Order(
             command=command,
             network=network,
+            host_setup=host_setup,
             variables=variables,
             folder=os.path.join(os.getcwd(), os.fsdecode(folder or "")),
             descriptors=list(pairs),
@@ -188,7 +207,8 @@ class Server:
         """Whether a copy of the server can be what this asks for."""
         _, words = _options(command)
         known = words and (words[0] in ("-m", "-c") or words[0][0] != "-")
-        return bool(known) and executable == sys.executable and _settled(variables) == self._settled
+        alike = _settled(variables, self._names) == self._settled and _can_extend_path(variables)
+        return bool(known) and executable == sys.executable and alike
 
 
 def _options(command: list[str]) -> tuple[bool, list[str]]:
@@ -199,13 +219,24 @@ def _options(command: list[str]) -> tuple[bool, list[str]]:
     return "-u" in command[1:start], command[start:]
 
 
-def _settled(variables: Any) -> dict[str, str]:
-    return {
-        name: value
-        for name, value in variables.items()
-        if name.startswith(SETTLED)
-        and not name.startswith(("PYTHONUNBUFFERED", "TORCH_NCCL", "TORCH_DISABLE_SHARE"))
+def _settled(variables: Any, names: tuple[str, ...]) -> frozenset[str]:
+    pairs = (f"{name}={value}" for name, value in variables.items() if name.startswith(names))
+    return frozenset(pair for pair in pairs if not pair.startswith(UNSETTLED))
+
+
+def _added_folders(variables: Any) -> list[str]:
+    folders = variables.get("PYTHONPATH", "").split(os.pathsep)
+    return [folder for folder in folders if folder and folder not in PATH]
+
+
+def _can_extend_path(variables: Any) -> bool:
+    """Whether PYTHONPATH has all of the server's folders, and others only with other modules."""
+    kept = {*PYTHONPATH.split(os.pathsep)} <= {
+        "",
+        *variables.get("PYTHONPATH", "").split(os.pathsep),
     }
+    names = {module.name for module in pkgutil.iter_modules(_added_folders(variables))}
+    return kept and sys.modules.keys().isdisjoint(names - {"sitecustomize"})
 
 
 def _is_open(fd: int) -> bool:
@@ -232,6 +263,7 @@ def _receive(line: socket.socket, size: int) -> bytes:
 def main(orders: int, libraries: Sequence[str]) -> NoReturn:
     """The server of a whole run of tests."""
     signal.pthread_sigmask(signal.SIG_BLOCK, HELD)
+    gc.set_threshold(YOUNG_OBJECTS)
     for name in libraries:
         importlib.import_module(name)
     importlib.import_module("thinwire._base.forks").load_compiler()
@@ -321,6 +353,9 @@ def _take_place(order: Order, received: list[int]) -> None:
             os.setpgid(0, order.group)
     if order.network:
         _enter(order.network)
+    if order.host_setup:
+        assert ctypes.CDLL(None).unshare(0x04000000) == 0  # a host name of its own
+        assert os.spawnvp(os.P_WAIT, "sh", [*order.host_setup, "true"]) == 0
     if order.umask >= 0:
         os.umask(order.umask)
     os.chdir(order.folder)
@@ -366,7 +401,7 @@ def _execve(execve: Any, path: Any, args: Sequence[Any], env: Any) -> NoReturn:
 
 def _become(command: list[str]) -> NoReturn:
     """Be what the interpreter would be with these words, to the end of the process."""
-    sys.path[:] = PATH
+    sys.path[:] = [*(added := _added_folders(os.environ)), *PATH]
     unbuffered, words = _options(command)
     _streams(unbuffered or bool(os.environ.get("PYTHONUNBUFFERED")))
     sys.orig_argv = command
@@ -374,6 +409,9 @@ def _become(command: list[str]) -> NoReturn:
     main.__dict__["__builtins__"] = __builtins__
     interrupted = False
     try:
+        if any(Path(folder, "sitecustomize.py").exists() for folder in added):
+            sys.modules.pop("sitecustomize", None)
+            importlib.import_module("sitecustomize")
         _run(words, main)
         code = 0
     except SystemExit as end:

@@ -29,15 +29,6 @@ main()
 """The real launchers, with ranks that are plain scripts and a store that echoes."""
 
 
-WARM = """
-from thinwire.hosts import _ranks
-_ranks.DEFAULTS.clear()
-from thinwire.cli import main
-main()
-"""
-"""With those variables, tests/warm.py would start each rank afresh."""
-
-
 class Pc:
     """One command at a time runs in `folder`, and all that it prints goes to a file."""
 
@@ -47,7 +38,7 @@ class Pc:
         self.home.mkdir()
         self._log, self._prefix = root / name / "log", list(prefix)
         light = WITHOUT_TORCH.format(notice=notice)
-        self._program = ["-c", WARM if torch else light]
+        self._program = ["-m", "thinwire"] if torch else ["-c", light]
         self.process = None
 
     def write(self, files: dict[str, str]) -> None:
