@@ -94,6 +94,11 @@ def test_class_folders_beside_a_table_of_test_images_are_a_loss(make):
         check_images(found)
 
 
+def test_absent_images_are_lost_unless_those_at_hand_have_a_table_of_their_own(make):
+    assert make("", IMAGES | {"all.csv": labels(range(50))}).losses["classification"].lost == 40
+    assert not make("", {"sample.csv": labels(ALL)}).losses
+
+
 def test_a_fifth_is_accounted_for_and_not_refused(make):
     found = make("", IMAGES | {"t.csv": labels(range(8), ["x.png,a", "y.png,b"])})
     usage.check_loss(found, "classification")

@@ -43,6 +43,7 @@ from thinwire.vision.examples import write_examples
 from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
 from thinwire.vision.images import RULES
 from thinwire.vision.metrics import tally_labels
+from thinwire.vision.readers.account import SPLIT_NOT_READ
 from thinwire.vision.splits import (
     LIKE_IID,
     class_counts,
@@ -222,7 +223,9 @@ def train_images(
             data="digits" if shipped else train.root.name,
             notes=notes,
             warnings=[
-                n for n in notes if SCORES_TOO_HIGH in n or LIKE_IID in n or n in beside_score
+                n
+                for n in notes
+                if SCORES_TOO_HIGH in n or LIKE_IID in n or n in (*beside_score, SPLIT_NOT_READ)
             ],
             skews={"split": skew[0], "iid": skew[1]},
         )

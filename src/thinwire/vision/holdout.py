@@ -99,6 +99,11 @@ def compare_classes(train: ImageSet, test: ImageSet, task: str) -> list[str]:
             f"{train.root}: the training images have the classes {some(list(taught), 6)}, and the "
             f"test images {some(list(tested), 6)}. Give both sets the same names"
         )
+    if tested and train and not taught and train.rules > 2:
+        raise InputError(
+            f"{train.root}: no training image shows {some(list(tested), 6)}, so there is nothing "
+            "to learn. Move some of the test images that do to the training set"
+        )
     notes = []
     if unknown := [f"{name} ({n:,})" for name, n in tested.items() if name not in taught]:
         notes.append(

@@ -185,6 +185,8 @@ class ImageSet:
         Findings are listed only where single classes don't say the same.
         """
         order = list(TASKS if len(self.classes) > 1 else (*TASKS[1:], TASKS[0]))
+        if self.layout == "masks":
+            order.sort(key=lambda task: task != "segmentation")
         if self.findings_table:
             order.sort(key=lambda task: task != "findings")
         elif all(record.label or record.findings is None for record in self):

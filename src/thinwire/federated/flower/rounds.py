@@ -154,8 +154,12 @@ class Coordinator:
     def _agree(self, sites: Sites) -> dict[str, Any]:
         request = {"step": "labels", "terms": self.terms}
         found = _parsed(sites, request, lambda reply: msgspec.convert(reply, _Labels))
-        task = self._task or max(TASKS, key=lambda t: sum(t in f.classes for f in found.values()))
-        if not self._task and any(next(iter(f.classes), "") == "findings" for f in found.values()):
+        offers = [list(each.classes) for each in found.values()]  # each site's default comes first
+        task = self._task or max(
+            TASKS,
+            key=lambda t: (sum(t in own for own in offers), sum(own[:1] == [t] for own in offers)),
+        )
+        if not self._task and any(own[:1] == ["findings"] for own in offers):
             task = "findings"  # a site whose images each have one finding calls them classes
         for name, own in found.items():
             self._sites[name] = {"classes": own.classes.get(task, []), "samples": None}

@@ -18,6 +18,11 @@ from thinwire.vision.readers.folder import Folder, is_picture, stem
 
 EXPORTS = "COCO, Pascal VOC, YOLO, or a CSV table with the columns image and label"
 
+SPLIT_NOT_READ = (
+    "The data seem to have a split of their own, which is not read. To keep it, list the images' "
+    "names in train.txt and test.txt."
+)
+
 _PROSE = re.compile(
     r"/(readme[^/]*|(licen[cs]e|attribution|copyright|citation|checksum|(md5|sha\d+)sum)s?)"
     r"(\.txt)?$"
@@ -173,6 +178,10 @@ def leftovers(folder: Folder, records: Sequence[Record]) -> Iterator[str]:
         yield f"Files that may hold labels but are not used: {_listed(folder, suspects)}."
     if rest := [file for file in others if file not in unread]:
         yield f"Other files that are not used: {_listed(folder, rest)}."
+    names = [os.path.basename(file) for file in others if not _PROSE.search(file)]
+    lists = {"train", "test"} <= set(map(folder.split_in, names)) or "split" in " ".join(names)
+    if lists and not any(record.split for record in records):
+        yield SPLIT_NOT_READ
     for where, keys in folder.unused_keys.items():
         if keys:
             yield f"Keys of {where} that are not used: {some(sorted(keys), 40)}."

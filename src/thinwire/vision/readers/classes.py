@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from thinwire.vision.images import Record
-from thinwire.vision.readers.folder import SITE, SPLITS, Entry, Folder, own_folders
+from thinwire.vision.readers.folder import HEALTHY, SITE, SPLITS, Entry, Folder, own_folders
 
 
 def read_classes(folder: Folder) -> list[Entry]:
@@ -24,11 +24,16 @@ def read_classes(folder: Folder) -> list[Entry]:
     while all(names[1:] and names[0] == paths[0][0] for names in paths):
         for names in paths:
             del names[0]
+    # So does a level further down that is the same everywhere: it tells no images apart.
+    named_sites = all(SITE.match(names[0]) for names in paths)
+    while folder.current and not named_sites and all(n[1:] and n[1] == paths[0][1] for n in paths):
+        for names in paths:
+            del names[1]
     nested = Counter(name for _, name in {tuple(names[:2]) for names in paths if names[1:]})
     shared = sum(count for count in nested.values() if count > 1)
-    sites = bool(nested) and (
-        2 * shared >= nested.total() or all(SITE.match(names[0]) for names in paths)
-    )
+    sites = bool(nested) and (2 * shared >= nested.total() or named_sites)
+    if folder.current and any(HEALTHY.fullmatch(n[0]) or n[0].lower() == "benign" for n in paths):
+        sites = False
     if nested:
         form = "SITE/CLASS" if sites else "CLASS/SUBFOLDER"
         folder.notes.append(f"Folders are read as {form}. If that is wrong, add a CSV table.")

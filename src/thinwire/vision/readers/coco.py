@@ -35,6 +35,7 @@ def read_coco(folder: Folder) -> list[Entry]:
                 entries += (own := list(_entries(folder, file, data)))
                 if own:
                     folder.used.add(file)
+                    folder.labels[file] = {entry.record.path for entry in own}
                 else:
                     folder.unclear[file] = "none of its images is found"
             elif is_labelme(data):

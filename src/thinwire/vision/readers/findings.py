@@ -110,7 +110,7 @@ def listed(cell: str, separator: str) -> tuple[str, ...]:
     if not separator:
         return (cell,)
     inner = cell[1:-1] if (cell[:1], cell[-1:]) == ("[", "]") else cell
-    names = (name.strip().strip("'\"") for name in inner.split(separator))
+    names = (name.strip("'\" ") for name in inner.split(separator))
     return tuple(dict.fromkeys(name for name in names if name and not is_no_finding(name)))
 
 

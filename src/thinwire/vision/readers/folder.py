@@ -34,6 +34,9 @@ SPLITS = {
 }
 SITE = re.compile(r"(site|client|clinic|hospital|center|centre)(?![a-z]{2})", re.I)
 
+HEALTHY = re.compile(r"good|ok|normal|healthy|negatives?|(no|non|without)[ _-]\w+", re.I)
+"""The name of a folder whose images show nothing to find."""
+
 # DICOM is listed so that such files are reported, not passed over.
 _IMAGE = re.compile(r"\.(jpe?g|jfif|png|bmp|gif|tiff?|webp|avif|jp2|p[bgp]m|hei[cf]|dcm)$", re.I)
 _PLAIN = re.compile(r"(jpeg)?images?|imgs?|data", re.I)
@@ -181,8 +184,10 @@ class Folder:
         mask_files: those of each image.
         unpaired: the masks without an image, each with the reason.
         doubts: pictures that may be masks, each with the reason.
+        drawings: pictures among photos that hold few values, and are named after no other.
         failures: by task, and by the image or name that a label was for.
-        failed: the label files that have such failures.
+        failed: the label files that have such failures, each with the names that fit no image.
+        labels: the images that each table or COCO file labels.
         finding_columns: the classes that have a column of their own.
         findings_table: see `ImageSet`.
         used: the files, other than pictures, that have contributed to a record.
@@ -201,8 +206,10 @@ class Folder:
         self.mask_files: dict[str, list[MaskFile]] = defaultdict(list)
         self.unpaired: dict[str, str] = {}
         self.doubts: dict[str, str] = {}
+        self.drawings: set[str] = set()
         self.failures: dict[str, dict[str, list[Failure]]] = defaultdict(lambda: defaultdict(list))
-        self.failed: set[str] = set()
+        self.failed: dict[str, set[str]] = {}
+        self.labels: dict[str, set[str]] = defaultdict(set)
         self.finding_columns: list[str] = []
         self.findings_table = ""
         self.flaws: list[Flaw] = []
@@ -287,8 +294,9 @@ class Folder:
             if not tasks:
                 return
             label_file = re.sub(r"(:\d+|, annotation .*)$", "", file)
-            self.failed.add(label_file)
+            unmatched = self.failed.setdefault(label_file, set())
             if isinstance(error, UnmatchedError):
+                unmatched.add(image)
                 remedy = "Add the images, or give the one label file, or the column with --image"
             else:
                 remedy = "Correct such labels"

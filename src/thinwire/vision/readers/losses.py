@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from thinwire.vision.images import TASKS, Loss, Record
 from thinwire.vision.readers import account
@@ -32,6 +32,8 @@ def losses(folder: Folder, entries: Sequence[Entry], records: Sequence[Record]) 
     left = [p for p in folder.images if not (p in kept or p in failed or p in folder.excluded)]
     _report_unread_files(folder, records, left)
     _report_class_folders(folder, records, left)
+    if not left:
+        _forget_the_larger_set(folder, kept)
     by_task, pictures = {}, {*folder.images, *kept}
     for task, failures in folder.failures.items():
         lost = {
@@ -42,6 +44,16 @@ def losses(folder: Folder, entries: Sequence[Entry], records: Sequence[Record]) 
             unused = sum(p in pictures and not kept.get(p, Record(p)).serves(task) for p in lost)
             by_task[task] = Loss(len(lost), usable, tuple(_causes(lost.values())), unused)
     return by_task
+
+
+def _forget_the_larger_set(folder: Folder, kept: Mapping[str, Record]) -> None:
+    """A sample with a label file of its own loses nothing by also having the whole set's."""
+    whole = (images for file, images in folder.labels.items() if not folder.failed.get(file))
+    covered = set().union(*whole)
+    for file, images in folder.labels.items():
+        for name in folder.failed.get(file, set()) - kept.keys() if images <= covered else ():
+            for failures in folder.failures.values():
+                failures.pop(name, None)
 
 
 def _lost(record: Record | None, task: str, failures: Sequence[Failure]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -16,8 +17,9 @@ from thinwire.errors import InputError
 from thinwire.vision.decode import COLOUR, ImageError, mask_values
 from thinwire.vision.images import IGNORE, Mask, Record
 from thinwire.vision.readers.account import some
+from thinwire.vision.readers.classes import read_classes
 from thinwire.vision.readers.columns import key_of
-from thinwire.vision.readers.folder import Entry, Folder, MaskFile
+from thinwire.vision.readers.folder import HEALTHY, SITE, Entry, Folder, MaskFile, own_folders
 from thinwire.vision.readers.pairing import mask_stem, spread
 
 _NAME_KEYS = ("class", "classname", "classnames", "name", "label", "labelname")
@@ -26,9 +28,22 @@ _MAX_CLASS_TABLE = 1 << 20
 
 
 def read_masks(folder: Folder) -> list[Entry]:
-    """Images whose only labels are masks, which `pair_masks` adds."""
+    """Images whose labels are masks, which `pair_masks` adds, and perhaps their folders."""
     images = folder.images if folder.masks else []
-    return [Entry(Record(path, split=folder.split_of(path))) for path in images]
+    labels = _folder_classes(folder) if len(folder.mask_files) > len(folder.unpaired) else {}
+    return [Entry(Record(path, labels.get(path), folder.split_of(path))) for path in images]
+
+
+def _folder_classes(folder: Folder) -> dict[str, str | None]:
+    """The images' classes, if their folders are a few words and not, say, patients' numbers."""
+    num_notes = len(folder.notes)
+    labels = {entry.record.path: entry.record.label for entry in read_classes(folder)}
+    names = set(map(str, labels.values()))
+    words = not any(re.search(r"\d", name) or SITE.match(name) for name in names)
+    if words and len(labels) == len(folder.images) and 2 <= len(names) <= len(labels) / 3:
+        return labels
+    del folder.notes[num_notes:]
+    return {}
 
 
 def pair_masks(folder: Folder, entries: list[Entry]) -> list[Entry]:
@@ -47,18 +62,36 @@ def pair_masks(folder: Folder, entries: list[Entry]) -> list[Entry]:
         return entries
     labelled = {entry.record.path for entry in entries} | folder.excluded
     others = [path for path in folder.mask_files if path not in labelled]
-    paired = []
-    for entry in [*entries, *(Entry(Record(path, split=folder.split_of(path))) for path in others)]:
+    entries = [*entries, *(Entry(Record(path, split=folder.split_of(path))) for path in others)]
+    paired, healthy = [], _healthy_folders(folder, [entry.record for entry in entries])
+    for entry in entries:
+        if os.path.dirname(entry.record.path) in healthy and not entry.record.boxes:
+            entry = entry._replace(record=replace(entry.record, mask=Mask()))
         if files := sorted(folder.mask_files.get(entry.record.path, ()), key=lambda f: f.value):
             layers = tuple((file.path, file.value) for file in files)
             mask = Mask(files[0].path, layers=layers if files[1:] or files[0].value else ())
             entry = entry._replace(record=replace(entry.record, mask=mask))
         paired.append(entry)
+    if healthy:
+        places = some(sorted(map(folder.relative, healthy)))
+        folder.notes.append(f"Images that have no mask and count as background: those in {places}.")
     if several := [files for files in folder.mask_files.values() if files[1:]]:
         names = some([folder.relative(file.path) for file in several[0]])
         how = "" if several[0][0].value else " For a class each, give their names as --masks A,B."
         folder.notes.append(f"Images whose masks are merged: {len(several):,} ({names}).{how}")
     return paired
+
+
+def _healthy_folders(folder: Folder, records: Sequence[Record]) -> set[str]:
+    """The folders called "normal" or the like that have no masks, unless their split has none."""
+    splits = {os.path.dirname(record.path): record.split for record in records}
+    masked = {os.path.dirname(path) for path in folder.mask_files}
+    names = {place: own_folders(folder.relative(f"{place}/")) for place in splits}
+    healthy = {
+        place for place in splits.keys() - masked if any(map(HEALTHY.fullmatch, names[place]))
+    }
+    unannotated = {splits[p] for p in splits.keys() - healthy} - {splits.get(p) for p in masked}
+    return {place for place in healthy if splits[place] not in unannotated}
 
 
 def _unlike_kinds(folder: Folder) -> tuple[str, str] | None:
@@ -124,6 +157,15 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
         return ()
     values = sorted(frozenset().union(*held) - {0})
     names = {0: "background"} | (folder.mask_names or _listed_names(folder) or _table_names(folder))
+    if folder.current and len(names) == 1 and _number_objects(records):
+        names |= dict.fromkeys(values, "object")
+        folder.notes.append(
+            "The masks number their objects from 1, so all are read as one class. If the numbers "
+            "are classes, list their names in class_names.txt."
+        )
+    elif folder.current and len(names) == 1 and _on_white(records, values):
+        names = {255: "background", 0: "object" if values == [255] else "object 0"}
+        folder.notes.append("The masks are white all around, so 255 is read as the background.")
     binary = set(values) <= {1, 255} and not any({1, 255} <= each for each in held)
     if 255 in values and 255 not in names:
         if binary and (len(names) <= 2 or values == [255]):
@@ -150,6 +192,23 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
             own = {value: index.get(value, IGNORE) for value in record.mask.index}
             records[i] = replace(record, mask=replace(record.mask, index=own))
     return classes
+
+
+def _number_objects(records: Sequence[Record]) -> bool:
+    """Whether the masks count 1, 2, 3 and so on, each up to its own end. Classes leave gaps."""
+    held = [set(record.mask.index) - {0} for record in records if record.mask]
+    ends = [len(values) for values in held if values and max(values) == len(values)]
+    return len(set(ends)) >= 3 and max(ends) >= 5 and len(ends) >= 0.9 * sum(map(bool, held))
+
+
+def _on_white(records: Sequence[Record], values: Sequence[int]) -> bool:
+    """Whether masks of grey levels have white all along their borders."""
+    if 255 not in values or values[0] < 32:
+        return False
+    paths = [record.mask.path for record in records if record.mask and record.mask.path]
+    masks = map(mask_values, spread(paths))
+    borders = (np.concatenate([x[0], x[-1], x[:, 0], x[:, -1]]) for x in masks)
+    return bool(paths) and all((border == 255).mean() > 0.9 for border in borders)
 
 
 def _table_names(folder: Folder) -> dict[int, str]:

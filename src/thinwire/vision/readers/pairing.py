@@ -44,7 +44,7 @@ class _Look(NamedTuple):
 
 
 def find_masks(folder: Folder) -> None:
-    """Set the folder's `masks`, and by today's rules also `mask_files` and `doubts`."""
+    """Set the folder's `masks`, and by today's rules also what follows them in its attributes."""
     if folder.chosen.masks == NO_MASKS:
         return
     named = _named_like_masks(folder)
@@ -61,6 +61,9 @@ def find_masks(folder: Folder) -> None:
         flat = {path for family in families for path in family}
         photos = [path for path in folder.pictures if path not in flat and path not in masks]
         masks.update(_masks_among(folder, families, _Owners(photos, masks | flat), look))
+        if any(seen.num_values > 64 for seen in filter(None, map(look, photos[:2]))):
+            unpaired = (own for own in families if own[0] not in masks and _drawn(own[:8], look))
+            folder.drawings.update(path for own in unpaired for path in own)
     folder.masks = [path for path in folder.pictures if path in masks]
     owners = _Owners(folder.images if masks else [], masks)
     for path in chosen or folder.masks:
@@ -85,6 +88,9 @@ def refuse_masks_as_classes(folder: Folder, records: Sequence[Record]) -> None:
     labelled = {record.path for record in records}
     rest = [path for path in folder.images if path not in labelled]
     doubts = [why for path, why in folder.doubts.items() if path in labelled]
+    for own in by_class.values() if len(by_class) <= 2 else ():
+        if 2 * len(folder.drawings.intersection(own)) > len(own):
+            doubts.append(f"{own[0]} holds few values, unlike the pictures of other folders")
     if not doubts and len(by_class) <= 3:
         groups = [*by_class.values(), *[rest] * bool(rest and len(by_class) == 1)]
         doubts = [why for own in groups[1:] if (why := _twins(groups[0], own, len(by_class) == 1))]
@@ -314,15 +320,18 @@ class _Owners:
                 images = images[:1]
             if images:
                 theirs = images[0].split("/")[:-1]
-                folders = (name for name in mask.split("/")[:-1] if name not in theirs)
-                return images, MaskKind("/".join(folders), "_".join(ending))
+                folders = "/".join(name for name in mask.split("/")[:-1] if name not in theirs)
+                own = rf"(?<![^\W_]){re.escape(stem(images[0]))}[\W_]+"
+                return images, MaskKind(re.sub(own, "", folders, flags=re.I), "_".join(ending))
         return [], MaskKind("", "")
 
     def _candidates(self, mask: str) -> Iterator[tuple[list[str], Iterable[str]]]:
         tokens, place = _tokens(mask), os.path.dirname(mask)
         cuts = list(_cuts(tokens)) or [((), (stem(mask),), ())]
-        for index in (self._whole, self._shortened):
-            for head, middle, tail in cuts:
+        inner = [i for i in range(1, len(tokens) - 1) if not tokens[i].isdigit()]
+        without_word = [((tokens[i],), tokens[:i] + tokens[i + 1 :], ()) for i in inner]
+        for index, own in (self._whole, cuts + without_word), (self._shortened, cuts):
+            for head, middle, tail in own:
                 # 10_left_mask.png doesn't belong to 10_right.png if 10_left.png is missing.
                 if index is self._whole or ((), tail[:1]) not in self._usual:
                     words = [word for word in head + tail if not word.isdigit()] or ["#"]

@@ -19,7 +19,7 @@ from thinwire.vision.readers.classes import read_classes
 from thinwire.vision.readers.coco import read_coco
 from thinwire.vision.readers.columns import FOLDER, Chosen
 from thinwire.vision.readers.documents import read_yaml
-from thinwire.vision.readers.folder import SITE, Entry, Folder, own_folders
+from thinwire.vision.readers.folder import SITE, Entry, Folder, own_folders, split_in
 from thinwire.vision.readers.labelme import read_labelme
 from thinwire.vision.readers.losses import losses
 from thinwire.vision.readers.masks import name_values, pair_masks, read_masks
@@ -119,7 +119,7 @@ def read_images(
         records and not folder.flaws and folder.category_ids  # a site may have backgrounds alone
     ):
         count = f"{len(folder.images):,} images, none usable" if folder.images else "no images"
-        if folder.mask_files and "segmentation" in lost:
+        if folder.masks and "segmentation" in lost:
             raise InputError("\n  ".join([f"{path}: {count}.", *lost["segmentation"].causes]))
         causes = account.causes(folder, account.unread_labels(folder))
         raise InputError(f"{path}: {count}. {_EXPECTED}{causes}")
@@ -127,6 +127,7 @@ def read_images(
     if patients_per_site:
         _separate_patients(records)
     if folder.current:
+        _split_by_names(folder, records)
         _train_on_val(folder, records)
     _share_levels(folder, records)
     mask_classes = name_values(folder, records)
@@ -232,6 +233,19 @@ def _separate_patients(records: list[Record]) -> None:
             "--split column:NAME, or --clinic for skin"
         )
     records[:] = [replace(r, group=f"{r.group} at {r.client}") if r.group else r for r in records]
+
+
+def _split_by_names(folder: Folder, records: list[Record]) -> None:
+    """Take the split from names such as train_1.png and testA_1.png, if nothing else gives one."""
+    splits = []
+    for record in records:
+        words = re.sub(r"(?<=[a-z])[A-Z](?![a-z])", "", os.path.basename(record.path))
+        if record.split or not (split := folder.split_in(words)) or split_in(record.label or ""):
+            return
+        splits.append(split)
+    if "train" in splits and len(set(splits)) > 1:
+        records[:] = [replace(r, split=split) for r, split in zip(records, splits, strict=True)]
+        folder.notes.append("The split is read from the images' names.")
 
 
 def _train_on_val(folder: Folder, records: list[Record]) -> None:

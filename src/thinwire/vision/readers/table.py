@@ -17,6 +17,7 @@ from thinwire.vision.readers.account import some
 from thinwire.vision.readers.columns import BLANK, FOLDER, IMAGE_KEYS, column_name, key_of, roles_of
 from thinwire.vision.readers.documents import MAX_LABEL_FILE
 from thinwire.vision.readers.folder import (
+    HEALTHY,
     MAX_COLUMNS,
     Entry,
     Folder,
@@ -46,6 +47,7 @@ _BOXES = {
     "bboxx y w h": "left, top, width and height",
 }
 _LISTS = ("findinglabels", "findings")
+_NUMBERS = re.compile(r"[\[(\s]*+(\d[\d.]*+[\s,;()\[\]]*+){4,}+")
 _FLAG = re.compile(r"[01]([.,]0+)?")
 _SPLIT_FLAG = re.compile(r"is(train|training|val|valid|validation|test)")
 _BOX_CLASS = re.compile(r"label|class|categ|species|kind|type$|name$")
@@ -190,6 +192,8 @@ def _entries(folder: Folder, sheet: Sheet, asked: dict[str, set[str]]) -> Iterat
                 split = folder.split_in(os.path.basename(file))
             own = dict(zip(names, row.cells, strict=False))
             folder.used.add(file)
+            if labelled:
+                folder.labels[file].add(path)
             record = Record(path, label, split, group, cells.get("client"), mask, boxes, own)
             yield Entry(replace(record, findings=present, uncertain=uncertain), source)
     if "label" in at and all(row.at(at["label"]).lower() in BLANK for row in rows):
@@ -226,8 +230,9 @@ class _Labels:
         self._splits_with_boxes = {self._cell(row, "split") for row in boxed}
         filled = [row for row in rows if self._cell(row, "label") or not self._flags.blank(row)]
         self._splits_with_classes = {self._cell(row, "split") for row in filled}
+        names = {self._cell(row, "label").strip("[]'\"") for row in filled}
         self._blank_is_healthy = bool(columns.separator) and not any(
-            findings.is_no_finding(self._cell(row, "label")) for row in filled
+            findings.is_no_finding(name) or HEALTHY.fullmatch(name) for name in names
         )
 
     def _cell(self, row: Row, role: str) -> str:
@@ -308,6 +313,8 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     folder.columns.update(dict.fromkeys(filter(None, header)))
     if folder.chosen.image is None and (found := _image_column(folder, file, keys, at, rows)) >= 0:
         at["image"] = found
+    if folder.current and "client" in at and is_picture(rows[0].at(at["client"])):
+        del at["client"]  # "clinic" may hold the clinical photo
     if "image" not in at:
         if folder.only or "label" in at:
             folder.unclear[file] = (
@@ -325,7 +332,10 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
         header, at, [keys.index(n) for n in names.split()], _BOXES.get(names, ""), {}
     )
     if folder.current and not names:
-        return _with_classes(folder, columns, rows)
+        columns = _with_classes(folder, columns, rows)
+        if "label" in columns.at and not (folder.chosen.label or folder.masks or "mask" in at):
+            _refuse_shapes(columns, sample)
+        return columns
     if "label" in at or folder.chosen.label is not None:
         return columns
     if not names:
@@ -367,6 +377,18 @@ def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Co
         elif "label" not in at and (marked[1:] or len(unused) == 1):
             return replace(columns, at=at, hot={i: header[i] for i in sorted(marked)})
     return replace(columns, at=at, separator=separator(at["label"], rows) if "label" in at else "")
+
+
+def _refuse_shapes(columns: _Columns, rows: Sequence[Row]) -> None:
+    """Beside a column of run lengths or points, a class is that of one object, not of its image."""
+    for i in columns.unused:
+        shapes = [bool(_NUMBERS.fullmatch(row.at(i))) for row in rows if row.at(i)]
+        if 2 * sum(shapes) > len(shapes):
+            raise InputError(
+                f"its column {columns.header[i]!r} seems to hold masks or boxes, in a form that is "
+                "not read. Convert them to mask files or COCO. To train on the classes alone, give "
+                f"--label {columns.header[columns.at['label']]}"
+            )
 
 
 def _image_column(

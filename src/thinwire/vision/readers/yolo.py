@@ -77,7 +77,7 @@ def read_yolo(folder: Folder) -> list[Entry]:
             folder.flaw(file, problem := "no image has this name", skipped=True)
             remedy = "Put each image at the same place below images/ as its file below labels/"
             folder.fail(file, _BOXES, f"{file}: {problem}", remedy)
-            folder.failed.add(file)
+            folder.failed[file] = {file}
     return entries
 
 
