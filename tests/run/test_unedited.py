@@ -277,6 +277,31 @@ def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_li
     assert read_record(page).runs[0].start.label == "localsgd"
 
 
+WAITS_OF_DDP = """
+from thinwire.loop.interface import open_hooks
+dist, seen = torch.distributed, set()
+def note(place): seen.update((place, hook.comm.meter.phases.current) for hook in open_hooks)
+plain = dist._broadcast_coalesced
+dist._broadcast_coalesced = lambda *args: note("buffers") or plain(*args)
+dist.init_process_group("gloo")
+net.register_buffer("statistics", torch.zeros(1))
+model = nn.parallel.DistributedDataParallel(net, find_unused_parameters=True)
+for x in rows[:8].split(2):
+    def queue(_): torch.autograd.Variable._execution_engine.queue_callback(lambda: note("unused"))
+    loss = loss_of(model, x)
+    handle = net.weight.view(-1).grad_fn.next_functions[0][0].register_hook(lambda *_: queue(_))
+    loss.backward()
+    handle.remove()
+    note("step")
+assert seen == {("buffers", "wait"), ("unused", "wait"), ("step", "other")}, seen
+"""
+
+
+def test_the_waits_inside_ddp_do_not_count_as_work(tmp_path):
+    codes, output = ranks(tmp_path, WAITS_OF_DDP, "--method", "ddp", "t.py")
+    assert codes == [0, 0], output
+
+
 OWN_HOOK = """
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 model.register_comm_hook(None, allreduce_hook)

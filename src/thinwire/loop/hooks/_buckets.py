@@ -314,6 +314,10 @@ class DDPHook(AbstractHook):
         if self._error is not None:
             raise self._error
         self._average_unfrozen()
+        if self.journal is not None:
+            # DDP's own callback comes next. With find_unused_parameters it waits for an all-reduce.
+            phases = self.comm.meter.phases
+            queue_callback(partial(phases.enter, phases.enter("wait")))
 
     def _average_unfrozen(self) -> None:
         """DDP has no bucket for a parameter that was frozen when it wrapped the model, and would
