@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -31,6 +30,7 @@ from thinwire.compress.cost import selection_work
 from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
+from thinwire.loop import public
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
@@ -113,7 +113,7 @@ def bucket_hook(
         if sends:
             _hook_of[ddp] = hook
             _start_journal(hook)
-        elif current_launch().record is not None and group_of(ddp).size() == dist.get_world_size():
+        elif current_launch().record is not None and group_of(ddp).size() == public.size():
             _start_journal(hook, timed=False)
             hook.undo.callback(add_forward_pre_hook(ddp, hook.count_step))
         failed.pop_all()
