@@ -32,7 +32,7 @@ MAX_ROWS = 25
 GRACE = 60.0
 """Seconds for which a site that has disconnected is awaited, by default."""
 
-SKIN_OPTIONS = ("secure", "epsilon", "delta", "min_sites")
+SKIN_OPTIONS = ("secure", "epsilon", "delta", "min_sites", "classes")
 
 _SIGN_OFF = {signal.SIGTERM: signal.default_int_handler}
 """SIGTERM acts as Ctrl-C does, so that a site signs off."""
@@ -94,6 +94,7 @@ def serve(
     skin: dict[str, str] | None = None,
     personalize: int = 0,
     personal_lr: float | None = None,
+    classes: Sequence[str] = (),
     say: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Scores] | None:
     """Coordinate a real federated run until its end; returns the scores by site, if it has any.
@@ -111,6 +112,7 @@ def serve(
         skin: the settings of the skin app, which then runs instead of the vision app.
         personalize: epochs for which each site then fine-tunes the model, which it keeps to itself.
         personal_lr: their learning rate; by default that of the first round.
+        classes: with epsilon, the model's classes. The sites then don't name theirs.
         say: takes the progress.
     """
     from thinwire.federated.flower.keys import ServerKeys, read_keys
@@ -134,14 +136,15 @@ def serve(
         if personalize or personal_lr is not None:
             raise InputError("personalize is for the vision app: skin has one model for all")
         deployed.check(skin)
-        app, terms = "skin", terms_of(settings, clients, "")
+        deployed.check_privacy(settings, clients, out, classes)
+        app, terms = "skin", terms_of(settings, clients, "", classes)
 
         def run(sites: Sites) -> dict[str, Scores] | None:
             sites.closed = True
-            return deployed.serve(sites, skin, out, say, settings, sites.names)
+            return deployed.serve(sites, skin, out, say, settings, sites.names, classes)
     else:
         coordinator = Coordinator(
-            out, task, model or {}, rounds or {}, clients, personalize, personal_lr
+            out, task, model or {}, rounds or {}, clients, personalize, personal_lr, classes
         )
         app, terms, run = "vision", coordinator.terms, coordinator.run
     terms.summary()  # a budget that can't be met fails now
@@ -151,6 +154,8 @@ def serve(
             f"HOST:{link.address.port} PATH --keys NAME.key" if keys else f"{link.address} PATH"
         )
         say(f"Waiting for {clients} of: thinwire fed client {example}")
+        if terms.secure and clients == 2:
+            say("Warning: in a secure sum of two sites, each can work out the other's values")
         connected = Sites(link, app, say, wait, grace, terms)
         connected.wait_for(clients)
         scores = run(connected)
@@ -174,12 +179,17 @@ def join(
     delta: float | None = None,
     read: Callable[..., ImageSet] | None = None,
     columns: dict[str, Any] | None = None,
+    min_sites: int | None = None,
+    own_noise: bool = False,
+    accept_disclosure: bool = False,
+    dry_run: bool = False,
+    confirm: Callable[[str], bool] | None = None,
     say: Callable[[str], None] = lambda text: None,
 ) -> None:
     """Train for a server on the images at `path`, until its run ends.
 
-    The arguments are the options of `thinwire fed client`. `read` replaces `read_images`, and `say`
-    takes the progress.
+    The arguments are the options of `thinwire fed client`. `confirm` puts a question to the site's
+    staff, `read` replaces `read_images`, and `say` takes the progress.
     """
     from thinwire.federated.flower.keys import SiteKeys, read_keys
     from thinwire.federated.flower.site import Site
@@ -194,11 +204,20 @@ def join(
     from thinwire.vision.images import RULES
     from thinwire.vision.usage import check_some_task
 
-    limits = Limits(secure=secure, epsilon=epsilon, delta=Limits.delta if delta is None else delta)
+    limits = Limits(
+        secure=secure,
+        epsilon=epsilon,
+        delta=Limits.delta if delta is None else delta,
+        min_sites=min_sites,
+        own_noise=own_noise,
+        accept_disclosure=accept_disclosure,
+    )
+    if dry_run and confirm:
+        raise InputError("--confirm has no effect with --dry-run, which sends nothing")
     if name is not None:
         _check_name(name)
     secrets = read_keys(keys, SiteKeys) if keys else None
-    if keys is None:
+    if keys is None and not dry_run:
         check_local(server)
     device = str(choose_device(device))
     own_name = Path(os.path.abspath(path)).name if path.is_dir() else path.stem
@@ -221,7 +240,14 @@ def join(
             raise refusal from None
     _check_name(name)
     ledger, offered = Ledger(ledger_file(name)), Terms()
-    gate = Gate(name, [r.path for r in images], limits, ledger, folder / "sent.jsonl", say)
+    if dry_run:
+        from thinwire.federated.flower.preview import preview
+        from thinwire.skin.fields import declared
+
+        say("\n".join([*images.warnings(), *preview(images, name, limits, ledger, declared)]))
+        return
+    paths = [record.path for record in images]
+    gate = Gate(name, paths, limits, ledger, folder / "sent.jsonl", say, confirm)
 
     @cache
     def site_of(app: str) -> Any:
@@ -253,7 +279,7 @@ def join(
         attend(node, name, lambda app, request: site_of(app).answer(request), say, wait, greet)
         if offered.budget:
             spent = ledger.spent(limits.delta)
-            say(f"All runs of {name} have spent ε = {spent:.3g} at δ = {limits.delta:g}")
+            say(f"All runs on these images have spent ε = {spent:.3g} at δ = {limits.delta:g}")
 
 
 def _check_name(name: str) -> None:

@@ -29,6 +29,7 @@ from thinwire.cli.columns import (
     PatientsPerSite,
     chosen,
 )
+from thinwire.cli.privacy import CLASSES_HELP, ask_staff, class_list
 from thinwire.errors import InputError, nearest
 from thinwire.run.folders import Stopped
 from thinwire.serve.address import Address
@@ -81,6 +82,7 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
             "trains a classifier's head on a frozen backbone, one step a round.",
         ),
         "delta": (float, "This is the δ of that budget. The default is 1e-5."),
+        "classes": (str, CLASSES_HELP),
     },
     "Variants of FedAvg": {
         "proximal": (float, "Use FedProx with this pull toward the global model, such as 0.01."),
@@ -170,6 +172,8 @@ def _with_training_options(command: Callable[..., None]) -> Callable[..., None]:
     def run(**values: Any) -> None:
         given = {p.name: value for p in added if (value := values.pop(p.name)) is not None}
         model = {key: given.pop(key) for key in _OPTIONS["Model"] if key in given}
+        if "classes" in given:
+            given["classes"] = class_list(given["classes"])
         command(**values, model=model, rounds=given)
 
     parameters = [p for name, p in own.items() if name not in ("model", "rounds")] + added
@@ -374,6 +378,8 @@ def train(
         raise
     render(folder, console=page())
     _print_model(folder)
+    if rounds.get("epsilon") is None:
+        print("Before you share the folder, remove report.html and the pictures in predictions")
     if rounds.get("personalize"):
         print(f"Each client's own model is a folder in {folder / 'personalized'}")
 
@@ -493,7 +499,7 @@ def server(
         )
     _silence_flower()
     settings = {key: value for key, _, value in (each.partition("=") for each in set_ or ())}
-    personal = {key: rounds.pop(key) for key in _OPTIONS[_PERSONAL] if key in rounds}
+    others = {key: rounds.pop(key) for key in (*_OPTIONS[_PERSONAL], "classes") if key in rounds}
     scores = fed.serve(
         Address.parse(listen, _PORT),
         out,
@@ -506,7 +512,7 @@ def server(
         rounds=rounds,
         skin=settings if app == "skin" else None,
         say=_say,
-        **personal,
+        **others,
     )
     if scores is not None:
         lines, only = fed.closing_lines(out)
@@ -559,6 +565,39 @@ def client(
     delta: Annotated[
         float | None, typer.Option(help="This is the δ of --epsilon. The default is 1e-5.")
     ] = None,
+    min_sites: Annotated[
+        int | None,
+        typer.Option(
+            help="Take part only in secure sums of at least this many sites, this one included."
+        ),
+    ] = None,
+    own_noise: Annotated[
+        bool,
+        typer.Option(
+            "--own-noise",
+            help="With --epsilon, add all the noise here instead of relying on the other sites.",
+        ),
+    ] = False,
+    accept_disclosure: Annotated[
+        bool,
+        typer.Option(
+            "--accept-disclosure",
+            help="Send values although, with those of an earlier run, they reveal a single site's "
+            "values to the server. It never lifts a limit on ε.",
+        ),
+    ] = False,
+    dry_run: Annotated[
+        bool,
+        typer.Option("--dry-run", help="Print what would leave this site, and contact no server."),
+    ] = False,
+    confirm: Annotated[
+        bool,
+        typer.Option(
+            "--confirm",
+            help="Wait for a yes after the list of what is sent, and after the sites' names and "
+            "fingerprint.",
+        ),
+    ] = False,
     label: LabelColumn = None,
     image: ImageColumn = None,
     group: GroupColumn = None,
@@ -590,9 +629,15 @@ def client(
         delta=delta,
         read=_read_with_progress,
         columns=chosen(label, image, group, masks=masks, accept_loss=accept_loss),
+        min_sites=min_sites,
+        own_noise=own_noise,
+        accept_disclosure=accept_disclosure,
+        dry_run=dry_run,
+        confirm=ask_staff if confirm else None,
         say=_say,
     )
-    _say("The run has ended")
+    if not dry_run:
+        _say("The run has ended")
 
 
 def predict(

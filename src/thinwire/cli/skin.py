@@ -20,6 +20,7 @@ from thinwire.cli.columns import (
     PatientsPerSite,
     chosen,
 )
+from thinwire.cli.privacy import CLASSES_HELP, class_list
 from thinwire.errors import InputError
 from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import (
@@ -132,6 +133,9 @@ def train(
     delta: Annotated[
         float, typer.Option(help="This is the δ of that budget.", rich_help_panel=_PRIVACY)
     ] = 1e-5,
+    classes: Annotated[
+        str | None, typer.Option(metavar="NAME,NAME", help=CLASSES_HELP, rich_help_panel=_PRIVACY)
+    ] = None,
     fine_tune: Annotated[
         bool,
         typer.Option(
@@ -222,6 +226,7 @@ def train(
             secure=secure,
             epsilon=epsilon,
             delta=delta,
+            classes=() if classes is None else class_list(classes),
         )
     if results:
         from thinwire.skin.report import detector_comparison, headline

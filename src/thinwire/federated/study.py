@@ -10,7 +10,7 @@ import os
 import tempfile
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -26,12 +26,24 @@ from thinwire.federated import attendance, client_models
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.machines import SITES
 from thinwire.federated.personal import personalization_of, personalized
-from thinwire.federated.privacy.patients import split_by_patient
+from thinwire.federated.privacy import sharing
+from thinwire.federated.privacy.classes import (
+    checked_classes,
+    refuse_rare_classes,
+    with_given_classes,
+)
+from thinwire.federated.privacy.names import Names, all_names
+from thinwire.federated.privacy.patients import (
+    on_own_scales,
+    split_by_patient,
+    whom_the_budget_protects,
+)
 from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings
 from thinwire.federated.simulation import Result, alone, central, simulate
 from thinwire.federated.store import Store
 from thinwire.report.heading import header
+from thinwire.report.private_notes import write_private_notes
 from thinwire.report.record import Clients, Header, Run, Scores
 from thinwire.report.recorder import Recorder
 from thinwire.report.scores import uneven
@@ -41,7 +53,7 @@ from thinwire.vision import ImageSet, read_images, usage
 from thinwire.vision.assessment import assess, leading_metric, parts_of, with_constant_from
 from thinwire.vision.examples import write_examples
 from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
-from thinwire.vision.images import RULES
+from thinwire.vision.images import OWN_EXTREMES, RULES
 from thinwire.vision.metrics import tally_labels
 from thinwire.vision.readers.account import SPLIT_NOT_READ
 from thinwire.vision.splits import (
@@ -69,6 +81,9 @@ _BALANCED = (
 )
 
 _DIGITS_MODEL = {"model": "small", "size": 8}
+
+_COVERED = ("model", "checkpoints/federated")
+"""The weights in a run's folder that its budget covers."""
 
 Progress: TypeAlias = Callable[[str, int, int, str], None]
 """Takes a stage's name, how much of it is done, its total, and a remark."""
@@ -107,6 +122,7 @@ def train_images(
     eval_every: int | None = None,
     personalize: int = 0,
     personal_lr: float | None = None,
+    classes: Sequence[str] = (),
     progress: Progress = lambda *_: None,
     warn: Callable[[str], None] = lambda _: None,
     **rounds: Any,
@@ -128,6 +144,7 @@ def train_images(
         personalize: epochs for which each client then fine-tunes the global model; see
             `Personalization`. The models are saved in the folder `personalized` of `out`.
         personal_lr: their learning rate.
+        classes: with epsilon, the model's classes. Images of other classes are left out.
         progress: see `Progress`.
         warn: takes flaws of the data, and clients as they are first left out.
         **rounds: fields of `Settings`; the defaults depend on the model.
@@ -137,6 +154,10 @@ def train_images(
     # Checks the settings before any image is read.
     given = Settings(**{key: value for key, value in rounds.items() if value is not None})
     seed, how = given.seed, personalization_of(personalize, personal_lr, given)
+    private, classes = given.epsilon is not None, checked_classes(classes, given.epsilon)
+    resumed = out is not None and Path(out, "checkpoints", "federated", "server.pt").exists()
+    if private and out is not None:  # 0.4.0 has kept its baselines in `checkpoints`
+        sharing.refuse_other_weights(Path(out), ["model", "checkpoints"] * resumed)
     if data is None and columns:
         option = next(iter(columns)).replace("_", "-")
         raise InputError(f"--{option} has no effect on the digits: give PATH")
@@ -164,10 +185,10 @@ def train_images(
         whole = data if isinstance(data, ImageSet) else None
         if whole is not None and not stored:
             usage.check_loss(whole, task or next(iter(whole.tasks), "classification"))
-        if rounds.get("epsilon") is not None and isinstance(data, ImageSet):
-            # Under a privacy budget, where a patient goes must not depend on the other patients.
-            task = task or next(iter(data.tasks), "classification")
-            data = split_by_patient(data.for_task(task), seed)
+        both = _joined(data)
+        if private:
+            task = task or next(iter(both.tasks), "classification")
+            data = _within_budget(data, task, classes, seed, resumed=resumed)
         task, train, test = _train_and_test(
             data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
         )
@@ -195,12 +216,14 @@ def train_images(
         metric = leading_metric(task, class_counts(test, task).sum(0))
         log = _Log(vision, settings, metric, (train, test), progress, warn)
         if folder:
-            log.recorder = stack.enter_context(_open_record(folder))
+            log.recorder, log.names = stack.enter_context(_open_record(folder)), all_names(both)
             shown = about | asdict(settings) | ({"personalize": asdict(how)} if how else {})
             log.header = header(shown, cluster_to_toml(cluster or SITES))
             if how:
                 client_models.check_room(folder, vision, len(parts))
         _prepare(vision, train, test, progress)
+        if private:  # as deep images are scaled, whether or not there are any
+            vision.levels = OWN_EXTREMES
 
         workload = ImageWorkload(vision, train, test)
         tests = _test_parts(test, task, split, counts, seed)
@@ -212,7 +235,9 @@ def train_images(
         }
 
         def stage(kind: str) -> dict[str, Any]:
-            return options | {"folder": folder and folder / "checkpoints" / kind, "on_round": log}
+            kept = folder and (kind == "federated" or not private)  # baselines have no noise
+            own = folder / "checkpoints" / kind if folder and kept else None
+            return options | {"folder": own, "on_round": log}
 
         table = Clients(
             run=settings.name,
@@ -229,18 +254,19 @@ def train_images(
             ],
             skews={"split": skew[0], "iid": skew[1]},
         )
-        log.begin("federated", settings.name, list(parts), table)
+        log.begin("federated", settings.name, list(parts), log.without_names(table))
         result = simulate(workload, parts, settings, trace=True, **stage("federated"))
         held = {
             name: [chosen.classes[i] for i in np.flatnonzero(n).tolist()]
             for name, n in counts.items()
         }
         result.notes.extend(attendance.warnings(attendance.attendance(result.rounds, held)))
+        result.notes.extend([whom_the_budget_protects(train)] * private)
         federated = log.end(result)
         if not any(each.clients for each in federated.rounds):
             raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
         if folder:
-            _export(vision, federated, test, folder)
+            _export(vision, federated, test, folder, with_pictures=not private)
             if client_models.remove_earlier(folder) and not how:
                 warn("The personalized models of the earlier run in this folder are removed.")
         pooled, singles, own = None, {}, None
@@ -265,6 +291,9 @@ def train_images(
                 constant = client_models.commonest_class_scores(test, tests, counts, metric)
                 others["always answering its commonest class"] = constant
             log.writer_of(own.run).note(federated.time, client_models.comparison(own, others))
+        for line in _warnings_on_folder(folder, both, private=private) if folder else ():
+            warn(line)
+            log.writer_of(settings.name).note(federated.time, log.names.cut(line))
     vision.model.load_state_dict(federated.model.state_dict())
     return Study(
         task=vision,
@@ -276,6 +305,44 @@ def train_images(
         tests=tests,
         personalized=own,
     )
+
+
+def _joined(data: ImageSet | tuple[ImageSet, ImageSet]) -> ImageSet:
+    if isinstance(data, ImageSet):
+        return data
+    return replace(data[0], records=(*data[0], *data[1]), flaws=(*data[0].flaws, *data[1].flaws))
+
+
+def _within_budget(
+    data: ImageSet | tuple[ImageSet, ImageSet],
+    task: str,
+    classes: Sequence[str],
+    seed: int,
+    *,
+    resumed: bool,
+) -> tuple[ImageSet, ImageSet]:
+    """Training and test images, such that no patient changes the classes or another's images."""
+    if not (classes or resumed):
+        refuse_rare_classes(_joined(data).for_task(task))
+
+    def chosen(images: ImageSet) -> ImageSet:
+        images, notes = with_given_classes(images, classes)
+        return on_own_scales(replace(images, notes=(*images.notes, *notes)).for_task(task))
+
+    if isinstance(data, tuple):
+        return chosen(data[0]), chosen(data[1])
+    return split_by_patient(chosen(data), seed)
+
+
+def _warnings_on_folder(folder: Path, images: ImageSet, *, private: bool) -> list[str]:
+    """What keeps the written folder from being safe to share, beside its report."""
+    warnings = sharing.warnings_on_names(folder, images)
+    if private and (weights := sharing.weights_in(folder, _COVERED)):
+        warnings.append(
+            f"Warning: the budget doesn't cover {weights[0]}, which was trained without noise. "
+            "Leave out `checkpoints` if you share the folder."
+        )
+    return warnings
 
 
 def _write_digits(folder: Path) -> Path:
@@ -383,11 +450,14 @@ def _test_parts(
     return {name: np.flatnonzero(owners == i) for i, name in enumerate(counts)}
 
 
-def _export(vision: VisionTask, result: Result, test: ImageSet, folder: Path) -> None:
+def _export(
+    vision: VisionTask, result: Result, test: ImageSet, folder: Path, *, with_pictures: bool
+) -> None:
     vision.save(folder / "model", test.category_ids)
     if result.local:
         torch.save(result.local, folder / "model" / "local_layers.pt")
-    write_examples(vision, test, folder / "predictions")
+    if with_pictures:
+        write_examples(vision, test, folder / "predictions")
 
 
 def _known(scores: Mapping[str, float | None]) -> dict[str, float]:
@@ -428,6 +498,16 @@ class _Log:
         self._task, self._settings, self._progress, self._warn = task, settings, progress, warn
         self.recorder: Recorder | None = None
         self.header: Header | None = None
+        self.names, self._private_notes = Names(()), list[str]()
+
+    def without_names(self, table: Clients) -> Clients:
+        """The table for the record. Its notes are kept whole for the page."""
+        notes, warnings = (
+            [cut for note in own if (cut := self.names.cut(note)) != "…"]
+            for own in (table.notes, table.warnings)
+        )
+        self._private_notes = table.notes if notes != table.notes else []
+        return msgspec.structs.replace(table, notes=notes, warnings=warnings)
 
     def writer_of(self, label: str) -> RunWriter:
         return RunWriter(label, *([self.recorder.write] if self.recorder else []))
@@ -459,6 +539,8 @@ class _Log:
             os.truncate(self.recorder.path, 0)
             self.recorder.write(self.header)
             self.header = None
+            if self._private_notes:
+                write_private_notes(Path(self.recorder.path).parent, self._private_notes)
         while self._first:
             writer.write(self._first.pop(0))
         self._seen += closed.seen
@@ -496,7 +578,7 @@ class _Log:
         for done, (name, _, problem) in enumerate(models, start=1):
             if problem:
                 self._warn(text := f"{name} keeps the global model: it {problem}")
-                writer.note(0.0, text)
+                writer.note(0.0, self.names.cut(text))
             pooled.add(tests.get(name, ()), name)
             if folders:
                 task.save(folders[name], test.category_ids)
@@ -527,7 +609,7 @@ class _Log:
         """Returns the result with a copy of the model, which the next run overwrites."""
         writer, by_client, networked = self._writer, result.by_client, self._networked
         for note in result.notes:
-            writer.note(result.time, note)
+            writer.note(result.time, self.names.cut(note))
         if result.world.spans and not result.resumed:
             writer.timeline(result.world.spans, len(result.sent))
         if self.recorder:

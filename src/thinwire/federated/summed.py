@@ -57,7 +57,7 @@ def check_typed(task: str | None, model: Mapping[str, Any], rounds: Mapping[str,
         raise InputError(NEEDS_HEAD)
 
 
-def terms_of(settings: Settings, num_sites: int, run: str) -> Terms:
+def terms_of(settings: Settings, num_sites: int, run: str, classes: Sequence[str] = ()) -> Terms:
     """What a run of so many sites offers them."""
     if settings.epsilon is None:
         return Terms(secure=settings.secure)
@@ -68,7 +68,7 @@ def terms_of(settings: Settings, num_sites: int, run: str) -> Terms:
         shared_by=settings.fewest(num_sites) if settings.secure else 1,
         run=run,
     )
-    return Terms(secure=settings.secure, budget=budget)
+    return Terms(secure=settings.secure, budget=budget, classes=tuple(classes))
 
 
 def steps_of(terms: Terms) -> Steps:
@@ -94,21 +94,27 @@ def weighted_update(
         raise RefusalError(Kind(info["error"]))
     if "loss" not in info:
         raise RefusalError(Kind.BEHIND if "resend" in info else Kind.MODEL)
-    whole, share = job.tensors.get("params"), info["samples"] / request["samples"]
+    # By the size that the server has, the shares add up to 1 even if a site has changed.
+    share = request["own_samples"] / request["samples"]
     (change_P,) = group("change", reply.tensors) or [
         reply.tensors["params"] - job.tensors["params"]
     ]
     first = torch.tensor([info["seen"], share * info["loss"]], dtype=torch.float64)
     rest = [share * x.double() for x in group("buffers", reply.tensors)]
-    start = job.info["checksum"] if whole is None else checksum(whole)
     return {
         "change": share * change_P.double(),
         "statistics": torch.cat([first, *rest]),
-        # Whatever the seed and the rate, updates of one model are too alike to sum with others.
-        "subject": f"update of model {job.info['model']} at {start}",
+        "subject": subject_of(job),
         "seen": info["seen"],
         "loss": info["loss"],
     }, state
+
+
+def subject_of(job: Message) -> str:
+    """Whatever the seed and the rate, updates of one model are too alike to sum with others."""
+    whole = job.tensors.get("params")
+    start = job.info["checksum"] if whole is None else checksum(whole)
+    return f"update of model {job.info['model']} at {start}"
 
 
 class SecureAveraging:
@@ -153,6 +159,7 @@ class SecureAveraging:
                 "tensors": job.tensors if current else whole,
                 "info": job.info | {"seed": seed_for(s.seed, number, name)},
                 "samples": max(1, sum(sizes[each] for each in sites)),
+                "own_samples": sizes[name],
             }
 
         names = choose(sorted(sizes), s.per_round or len(sizes), s.seed, number - 1)

@@ -17,6 +17,7 @@ from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, chart_pair, percent
 from thinwire.report.curves import Curve
 from thinwire.report.html import record_page
+from thinwire.report.private_notes import read_private_notes
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Clients, Scores
 from thinwire.report.scores import doubts, ends, result, share, yardstick
@@ -260,4 +261,5 @@ class FederatedReport:
             swatches={self.clients.run: svg.swatch(4)} | central,
             alone=len(self._finished("alone")),
             shown=self._examples(),
+            private_notes=read_private_notes(self.record.folder),
         )

@@ -88,6 +88,11 @@ def sums(maps: Sequence[Tensor], cases: Sequence[Case]) -> Tensor:
     return both[:, :-1].T @ both
 
 
+def num_inputs(channels: Sequence[int]) -> int:
+    """The length of the weights, for a backbone whose stages have these channels."""
+    return 2 * sum(min(count, 256) for count in channels[:3]) + 3
+
+
 def solve(total: Tensor) -> Tensor:
     """The detector's weights from the total of `sums`."""
     gram = total[:, :-1]

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from thinwire.federated.privacy import head
 from thinwire.federated.privacy.classes import class_names
 from thinwire.federated.privacy.gate import Field, Steps, descriptions
+from thinwire.federated.privacy.ledger import TEST_COUNTS
 from thinwire.federated.privacy.masks import FixedPoint
 from thinwire.federated.privacy.terms import Terms
 
@@ -24,16 +25,18 @@ _SCORES = ("auc", "auc_by_class", "balanced_accuracy")
 
 def declared(terms: Terms, classes: Collection[str] = ()) -> Steps:
     """The fields of each step, for a clinic with these classes."""
-    names = {"classes": Field(class_names(classes), classes)}
+    names = {} if terms.classes else {"classes": Field(class_names(classes), classes)}
     if terms.budget:
         return {"classes": names, "sum": head.FIELDS, "score": {}}
     if terms.secure:
-        return {"classes": names, **_SUMMED}
+        return {"classes": names, **_SUMMED, "score": {}}
     counts = Field(_CENSUS, classes)
     each = Field("for each image its class, the members' scores and its novelty")
     boxes = Field("each unseen image's box IoU, and how many got no box", ("val", "test"))
     return {
-        "census": names | dict.fromkeys(("train", "test", "annotated", "no_patient"), counts),
+        "census": names | dict.fromkeys(("train", "annotated", "no_patient"), counts),
+        "test_census": {"test": counts},
+        "score": {},
         "detector_sums": {"sums": Field(_DETECTOR)},
         "head_sums": {"sums": Field(_MOMENTS)},
         "validate": dict.fromkeys(("labels", "logits", "distances"), each),
@@ -44,6 +47,11 @@ def declared(terms: Terms, classes: Collection[str] = ()) -> Steps:
             "alone": Field("the scores of a model from its images alone", _SCORES),
         },
     }
+
+
+def subject_of(step: str) -> str:
+    """For the ledger. Counts and sums of features are the same in every run on the same images."""
+    return TEST_COUNTS if step in ("test_census", "test", "variances") else "skin"
 
 
 def listed(terms: Terms) -> list[str]:
@@ -59,6 +67,7 @@ _TESTED = "on the test images, counts of answers, patients and warnings, and the
 _LOSSES = "the sums of the calibration's loss and of its derivatives"
 _SUMMED: Steps = {
     "census": {"counts": Field(_CENSUS, summed=_COUNTS)},
+    "test_census": {"counts": Field(_CENSUS, summed=_COUNTS)},
     "largest": {"sum": Field("the largest value of each of the next two", summed=_LARGE_REALS)},
     "detector": {"sums": Field(_DETECTOR, summed=_FRACTIONS)},
     "moments": dict.fromkeys(("counts", "sums", "products"), Field(_MOMENTS, summed=_FRACTIONS)),

@@ -22,9 +22,15 @@ _BLOCK = 512
 _ABSENT = -1e20  # the logit of a class without training images; scaled, it stays below PRESENT
 
 
+def block_layout(num_features: int) -> tuple[int, int]:
+    """M and K."""
+    count = -(-num_features // _BLOCK)
+    return count, -(-num_features // count)
+
+
 def _blocks(x_ND: Tensor) -> Tensor:
     """M × N × K. Every block has features of every stage."""
-    count = -(-x_ND.shape[1] // _BLOCK)
+    count, _ = block_layout(x_ND.shape[1])
     padded = F.pad(x_ND, (0, -x_ND.shape[1] % count))
     return padded.unflatten(1, (padded.shape[1] // count, count)).permute(2, 0, 1).contiguous()
 

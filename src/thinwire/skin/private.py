@@ -56,7 +56,8 @@ def examples_of(clinic: Clinic) -> Examples:
     """A clinic's training images."""
     rows = clinic.folds != TEST
     patients = [case.record.group for case in clinic.cases if case.fold != TEST]
-    return Examples(torch.cat(clinic.encoded[1], 1)[rows], clinic.labels[rows], patients)
+    features_ND = torch.cat(clinic.encoded[1], 1)[rows]
+    return Examples(features_ND, clinic.labels[rows], patients, len(clinic.classes))
 
 
 def summand(examples: Examples) -> Compute:
@@ -65,20 +66,25 @@ def summand(examples: Examples) -> Compute:
 
 
 def fit_head(
-    total: Callable[[Mapping[str, Any]], Tensor],
+    total: Callable[[Mapping[str, Any]], Tensor | None],
     noise: float,
     releases: int,
     encoders: Encoders,
     classes: Sequence[str],
     progress: Progress = silent,
 ) -> Fit:
-    """Train on `releases` sums. `total` answers a question, with noise of this deviation."""
+    """Train on `releases` sums. `total` answers a question, with noise of this deviation.
+
+    If it answers None, the head stays as it is then.
+    """
     if len(classes) < 2:
         raise InputError(f"training needs two classes; found {', '.join(classes)}")
     widths = [2 * sum(backbone.channels) for backbone in encoders.backbones]
     head = PrivateHead(sum(widths), len(classes))
     for done in range(1, releases + 1):
-        head.learn(total(head.question()), noise)
+        if (answer := total(head.question())) is None:
+            break
+        head.learn(answer, noise)
         if noise:
             progress("Noised sums", done, releases)
     weights_DC, bias_C = head.linear()

@@ -1,4 +1,4 @@
-"""The folder of a training within a privacy budget."""
+"""The folder of a training within a privacy budget, or of one whose clinics keep their scores."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+
+from torch import Tensor
 
 from thinwire._base.files import write_whole
 from thinwire._version import __version__
@@ -20,6 +22,7 @@ from thinwire.skin.fields import listed
 from thinwire.skin.fitting import Fit
 from thinwire.skin.model import save_model
 from thinwire.skin.settings import NOTICE
+from thinwire.vision.images import OWN_EXTREMES
 
 
 def protection(terms: Terms, names: Sequence[str], num_rounds: int) -> dict[str, Any]:
@@ -36,7 +39,12 @@ def protection(terms: Terms, names: Sequence[str], num_rounds: int) -> dict[str,
 
 
 def write_private_folder(
-    out: Path, classes: Sequence[str], encoders: Encoders, fit: Fit, about: Mapping[str, Any]
+    out: Path,
+    classes: Sequence[str],
+    encoders: Encoders,
+    fit: Fit,
+    about: Mapping[str, Any],
+    detector: Tensor | None = None,
 ) -> dict[str, Any]:
     """Write the model, results.json and report.html.
 
@@ -44,7 +52,8 @@ def write_private_folder(
     """
     results = {"notice": NOTICE, "version": __version__, "classes": list(classes), **about}
     sites = {name: Attendance(**own) for name, own in results["sites"].items()}
-    sections = [("Clinics", "Each round is one noised sum.", sites_table(sites, {}))]
+    rounds = "Each round is one noised sum." if results["privacy"]["epsilon"] else ""
+    sections = [("Clinics", rounds, sites_table(sites, {}))]
     if "models" in results:
         table = Table("model", "mean AUC", "balanced accuracy")
         for name, row in results["models"].items():
@@ -60,8 +69,10 @@ def write_private_folder(
         protection=results["protection"],
         settings={"classes": ", ".join(classes), "members": ", ".join(map(str, encoders.members))},
     )
+    for backbone in encoders.distinct:  # as clinics scale deep images, whether or not they have any
+        backbone.spec["levels"] = OWN_EXTREMES
     try:
-        save_model(out, classes, encoders, None, fit)
+        save_model(out, classes, encoders, detector, fit)
         write_whole(out / "results.json", json.dumps(results).encode())
         write_whole(out / "report.html", page)
     except OSError as error:

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Any
 
 import torch
 
 from thinwire.errors import InputError
-from thinwire.federated.privacy.classes import small_classes
+from thinwire.federated.privacy.classes import (
+    refuse_rare_classes,
+    small_classes,
+    with_given_classes,
+)
 from thinwire.federated.privacy.gate import Gate, Steps
 from thinwire.federated.privacy.head import Examples
+from thinwire.federated.privacy.image_list import ImageList
+from thinwire.federated.privacy.patients import whom_the_budget_protects
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.terms import Terms
 from thinwire.report.words import score_words
 from thinwire.skin import private
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import Encoders, frozen_encoders
-from thinwire.skin.fields import declared
+from thinwire.skin.fields import declared, subject_of
 from thinwire.skin.fitting import Blend, Fit
 from thinwire.skin.folds import TEST, Case, split_cases
 from thinwire.skin.progress import Progress, shown
+from thinwire.skin.questions import check_question
 from thinwire.skin.scores import brief
 from thinwire.skin.settings import Member
 from thinwire.skin.summed import Summands
@@ -50,6 +57,8 @@ class ClinicSite:
     ):
         self._images, self._device, self._model, self._say = images, device, model, say
         self._gate = gate or Gate("clinic", say=say)
+        self._list = ImageList(images, self._gate, say)
+        self._split: tuple[Any, list[Case]] | None = None
         self._progress: Progress = lambda *_: None
         self._encoders = lru_cache(1)(self._load)
         self._key: Any = None
@@ -61,47 +70,61 @@ class ClinicSite:
 
     def answer(self, request: Mapping[str, Any]) -> Any:
         """The reply to one request."""
+        if self._list.select(request):
+            self._split = self._key = None
+        # A bar would be drawn over the question that the gate may put to the staff.
+        return self._gate.answer(request, self.declare, self._compute_with_bars)
+
+    def _compute_with_bars(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         with shown() as self._progress:
-            return self._gate.answer(request, self.declare, self._compute)
+            return self._compute(request)
 
-    @cached_property
-    def _cases(self) -> list[Case]:
-        cases, notes = split_cases(self._images, progress=self._progress)
-        training = [case.record for case in cases if case.fold != TEST]
-        for line in (*notes, *small_classes(training, FEW_PATIENTS)):
+    def _cases(self, terms: Terms) -> list[Case]:
+        kind, images = (bool(terms.budget), terms.classes), self._list.images
+        if self._split and self._split[0] == kind:
+            return self._split[1]
+        if terms.budget:
+            images, notes = with_given_classes(images, terms.classes)
+            cases = private.private_cases(images)
+            notes.append(whom_the_budget_protects(c.record for c in cases if c.fold != TEST))
+        else:
+            cases, notes = split_cases(images, progress=self._progress)
+            notes += small_classes((c.record for c in cases if c.fold != TEST), FEW_PATIENTS)
+        for line in notes:
             self._say(line)
-        return cases
-
-    @cached_property
-    def _private_cases(self) -> list[Case]:
-        cases = private.private_cases(self._images)
-        unit = "patient" if any(case.record.group for case in cases) else "image"
-        self._say(f"The budget protects each {unit}")
+        self._split, self._key = (kind, cases), None
         return cases
 
     def _compute(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         step, terms = request["step"], Terms.of(request)
-        cases = self._private_cases if terms.budget else self._cases
+        if step not in ("classes", "score"):
+            self._list.check()
+        cases, subject = self._cases(terms), {"subject": subject_of(step)}
         names = {"classes": sorted({str(case.record.label) for case in cases})}
-        if step == "census" and not terms.secure:
-            return names | census(cases) | {"no_patient": sum(not c.record.group for c in cases)}
+        if step in ("census", "test_census") and not terms.secure:
+            unnamed = sum(not case.record.group for case in cases)
+            return names | census(cases) | {"no_patient": unnamed} | subject
         summands = self._summands_for(request, cases)
         clinic, arguments = summands.clinic, request.get("arguments", {})
+        check_question(request, clinic)
         if step == "classes":
+            budget = terms.budget
+            if budget and not (terms.classes or self._gate.ledger.has_spent_on(budget.run)):
+                refuse_rare_classes(case.record for case in cases)
             return names
         if step == "sum":
             self._examples = self._examples or private.examples_of(clinic)
             return {"sum": self._examples.answer(arguments["question"])}
         if step == "score" or (step == "test" and terms.secure):
             self._say_score(clinic, arguments)
-        if terms.budget:
+        if step == "score":
             return {}
         if terms.secure:
             return summands.answer(request)
         reply = getattr(clinic, step)(**arguments)
         if step == "test":
-            return reply | {"alone": alone(clinic, clinic)}
-        return reply if step == "validate" else {"sums": reply}
+            reply |= {"alone": alone(clinic, clinic)}
+        return (reply if step in ("test", "validate") else {"sums": reply}) | subject
 
     def _summands_for(self, request: Mapping[str, Any], cases: Sequence[Case]) -> Summands:
         members, weights = tuple(Member(*own) for own in request["members"]), request["weights"]
@@ -138,6 +161,8 @@ class ClinicSite:
 
     def _say_score(self, clinic: Clinic, model: Mapping[str, Any]) -> None:
         """The server doesn't learn a single clinic's score, so the clinic prints it."""
+        if self._list.is_incomplete():
+            return
         logits, labels = private.logits_on_test(clinic, model["final"])
         if len(labels):
             blends, none = {"ensemble": Blend(*model["blends"][-1])}, torch.zeros(0)

@@ -7,17 +7,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from thinwire.federated.privacy.refusals import Kind, RefusalError
-from thinwire.federated.privacy.sums import Reachable, Sums
+from thinwire.federated.privacy.sums import Reachable, Sums, TooFewSitesError, Total
 from thinwire.federated.privacy.terms import Terms
 from thinwire.skin import calibration, detector, heads, histograms
 from thinwire.skin.clinic import Clinic, census
-from thinwire.skin.fields import declared
+from thinwire.skin.fields import declared, subject_of
 from thinwire.skin.fitting import FAMILIAR, Blend, Fit, check_validation, teams_of
 from thinwire.skin.folds import NUM_FOLDS
 from thinwire.skin.progress import Progress, silent
@@ -45,8 +46,7 @@ class Summands:
         values = kept[1] if kept[0] == (step, repr(arguments)) else getattr(self, step)(**arguments)
         if unit:
             values = {name: x / unit for name, x in values.items()}
-        # Counts and sums of features are the same in every run on these images.
-        return values | {"subject": "skin"}
+        return values | {"subject": subject_of(step)}
 
     @property
     def held(self) -> tuple[Tensor, Tensor, Tensor]:
@@ -56,11 +56,16 @@ class Summands:
         return self._held
 
     def census(self) -> dict[str, Tensor]:
-        """Training and test images by class; then marked images, and those without a patient."""
-        own, classes = census(self.clinic.cases), self.clinic.classes
-        counts = [own[split].get(name, 0) for split in ("train", "test") for name in classes]
+        """Training images by class; then marked images, and those without a patient."""
+        own = census(self.clinic.cases)
+        counts = [own["train"].get(name, 0) for name in self.clinic.classes]
         unnamed = sum(not case.record.group for case in self.clinic.cases)
         return {"counts": torch.tensor([*counts, own["annotated"], unnamed])}
+
+    def test_census(self) -> dict[str, Tensor]:
+        """Test images by class."""
+        own = census(self.clinic.cases)["test"]
+        return {"counts": torch.tensor([own.get(name, 0) for name in self.clinic.classes])}
 
     def largest(self, of: str, **arguments: Any) -> dict[str, Tensor]:
         """The largest value of a later step, which keeps the values for it."""
@@ -130,19 +135,40 @@ def _blends(pairs: Sequence[Any]) -> list[Blend]:
 class Totals:
     """The server's side: sums over all clinics, or an error that names those that are missing.
 
+    Args:
+        sites: the clinics.
+        names: those to ask.
+        terms: of the run.
+        wait: seconds for each round trip.
+        fewest: clinics that a sum needs; by default all.
+        file: see `Sums`.
+
     Attributes:
+        names: the clinics that are asked for the next sum.
         common: goes with every request.
         count: the sums so far.
     """
 
-    def __init__(self, sites: Reachable, names: Sequence[str], terms: Terms, wait: float):
-        self._sums = Sums(sites, terms, declared(terms), len(names))
-        self._names, self._wait, self._folds = names, wait, {}
+    def __init__(
+        self,
+        sites: Reachable,
+        names: Sequence[str],
+        terms: Terms,
+        wait: float,
+        fewest: int = 0,
+        file: Path | None = None,
+    ):
+        self._sums = Sums(sites, terms, declared(terms), fewest or len(names), file)
+        self.names, self._wait, self._folds = list(names), wait, {}
         self.common: dict[str, Any] = {}
         self.count = 0
 
     def __call__(self, step: str, **arguments: Any) -> dict[str, Tensor]:
         """The total of a step. With `folds`, the clinics first score their held-out images."""
+        return self.take(step, **arguments).values
+
+    def take(self, step: str, **arguments: Any) -> Total:
+        """That total, with the clinics that are in it."""
         if new := "folds" in arguments:
             self._folds = {"folds": arguments.pop("folds")}
         request = {"step": step, "arguments": arguments, **self.common}
@@ -152,7 +178,7 @@ class Totals:
             # A restart makes a clinic forget those scores, and the sum is then attempted again.
             return request | self._folds if new or attempt else request
 
-        return self._sums.total(f"sum {self.count}", with_folds, self._names, self._wait).values
+        return self._sums.total(f"sum {self.count}", with_folds, self.names, self._wait)
 
     def precisely(self, step: str, **arguments: Any) -> dict[str, Tensor]:
         """A total that is as exact as float64, although backbones' features differ in scale."""
@@ -162,19 +188,28 @@ class Totals:
 
 
 def count_images(total: Totals, classes: Sequence[str]) -> dict[str, Any]:
-    """The `census` of all clinics, with the number of images that name no patient."""
-    *counts, annotated, unnamed = total("census")["counts"].long().tolist()
-    halves = {"train": counts[: len(classes)], "test": counts[len(classes) :]}
-    found = {
+    """The `census` of all clinics, with the number of images that name no patient.
+
+    "withheld" lists the clinics that keep their test counts; with any, "test" is empty.
+    """
+    *train, annotated, unnamed = total("census")["counts"].long().tolist()
+    try:
+        test, withheld = total("test_census")["counts"].long().tolist(), []
+    except TooFewSitesError as error:
+        if not {*error.left_out.values()} <= {Kind.WITHHELD, Kind.CLEAR}:
+            raise
+        test, withheld = [0] * len(classes), sorted(error.left_out)
+        total.count -= 1
+    by_class = {
         split: {name: n for name, n in zip(classes, own, strict=True) if n}
-        for split, own in halves.items()
+        for split, own in (("train", train), ("test", test))
     }
-    return found | {"annotated": annotated, "no_patient": unnamed}
+    return by_class | {"annotated": annotated, "no_patient": unnamed, "withheld": withheld}
 
 
 def fit_detector(total: Totals, channels: Sequence[int]) -> Tensor:
     """`channels` are those of the detector's backbone."""
-    width = 2 * sum(min(count, 256) for count in channels[:3]) + 3
+    width = detector.num_inputs(channels)
     return detector.solve(total.precisely("detector", width=width)["sums"])
 
 

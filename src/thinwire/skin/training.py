@@ -17,8 +17,14 @@ from thinwire import loop
 from thinwire._base.files import write_whole
 from thinwire._version import __version__
 from thinwire.errors import InputError
-from thinwire.federated.privacy.classes import small_classes
-from thinwire.federated.privacy.patients import note_on_shared
+from thinwire.federated.privacy.classes import (
+    checked_classes,
+    refuse_rare_classes,
+    small_classes,
+    with_given_classes,
+)
+from thinwire.federated.privacy.patients import note_on_shared, whom_the_budget_protects
+from thinwire.federated.privacy.sharing import refuse_other_weights, warnings_on_names
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.settings import Settings
 from thinwire.federated.summed import terms_of
@@ -62,6 +68,7 @@ def train(
     seed: int = 0,
     device: str = "cpu",
     progress: Progress = silent,
+    classes: Sequence[str] = (),
     **privacy: Any,
 ) -> dict[str, Any]:
     """Train, write model and report to `out`, and return the results; {} on ranks other than 0.
@@ -80,12 +87,14 @@ def train(
         seed: of the folds, of fine-tuning and of that detector.
         device: where backbones compute.
         progress: see `Progress`.
+        classes: with epsilon, the model's classes. Images of other classes are left out.
         **privacy: secure, epsilon and delta, as in `federated.Settings`.
     """
     if unknown := sorted(set(privacy) - {"secure", "epsilon", "delta"}):
         raise TypeError(f"train() got an unexpected keyword argument {unknown[0]!r}")
     protected = Settings(**privacy)
     check_images(images)
+    given = checked_classes(classes, protected.epsilon)
     fine_tuning = fine_tuning or (FineTuning() if tuned else None)
     flag = "--add-tuned" if tuned else "--fine-tune"
     if fine_tuning and (protected.secure or protected.epsilon):
@@ -103,12 +112,17 @@ def train(
     if protected.epsilon is None:
         cases, notes = split_cases(images, seed, progress)
     else:
-        cases, notes = private.private_cases(images, seed), []
+        refuse_other_weights(out)
+        chosen, notes = with_given_classes(images, given)
+        cases = private.private_cases(chosen, seed)
+        if not given:
+            refuse_rare_classes(case.record for case in cases)
     parts = {} if fine_tuning else _parts(images, cases, clinic)
     if protected.secure and not parts:
         raise InputError("--secure needs several clinics: name their column with --clinic")
     counts = census(cases)
-    classes = classes_of(counts)
+    present = classes_of(counts)  # which also checks that there is something to learn
+    classes = list(given) or present
     if detection and parts:
         raise InputError(
             "--detector trains in one place, and these images have clinics: give --clinic none. "
@@ -127,7 +141,8 @@ def train(
     make_folder(out)
     site = Clinic(cases, classes, encoders, progress=progress)
     if protected.epsilon:
-        return _within_budget(out, site, parts, protected, images.warnings())
+        results = _within_budget(out, site, parts, protected, [*images.warnings(), *notes])
+        return _with_names_checked(results, out, images)
     if (fine_tuning or detection) and images.rules == RULES:
         (out / _RULES_MARK).touch()
     if counts["annotated"]:
@@ -169,7 +184,12 @@ def train(
         object_detector.train_detector(named, site, detection.epochs, seed, out / "checkpoints")
         found = object_detector.figures(named, site, fit, replies[0])
         about["object_detector"] = asdict(detection) | found
-    return write_folder(out, site, fit, replies, about, images.warnings(), named)
+    results = write_folder(out, site, fit, replies, about, images.warnings(), named)
+    return _with_names_checked(results, out, images)
+
+
+def _with_names_checked(results: dict[str, Any], out: Path, images: ImageSet) -> dict[str, Any]:
+    return results | {"notes": [*results["notes"], *warnings_on_names(out, images)]}
 
 
 def rules_of_run(out: Path) -> int:
@@ -280,8 +300,8 @@ def _within_budget(
     fits |= {f"{name} alone, without noise": fitted(examples[name].answer) for name in parts}
     about = private.scores_of(site, fits) | protection(terms, list(examples), total.count)
     about |= {"verdict": headline(about), "notes": [private.LEFT_OUT, private.NOT_COVERED]}
+    about["notes"].append(whom_the_budget_protects(case.record for case in training))
     about["notes"] += note_on_shared((c.record.group for c in own) for own in parts.values())
-    site.encoders.keep_levels(case.record for case in site.cases)
     results = write_private_folder(out, site.classes, site.encoders, fit, about)
     return results | {"notes": [*flaws, *results["notes"]]}
 

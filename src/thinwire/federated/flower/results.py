@@ -16,6 +16,7 @@ from thinwire.federated.attendance import Attendance, sentences, warnings
 from thinwire.federated.flower.site import declared
 from thinwire.federated.page import Section, sites_page, sites_table
 from thinwire.federated.privacy.gate import descriptions
+from thinwire.federated.privacy.refusals import WITHHELD_BY
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings, applying
@@ -51,6 +52,8 @@ class Results:
         sizes: their training images, where they have told the server.
         tallies: on the test images, by site and for `ALL`, as far as the terms allow.
         scored_by: the sites whose test images are in `ALL`.
+        withheld: the sites that have kept their test counts to themselves.
+        ended: why the run has fewer rounds than planned, if it has.
     """
 
     plan: dict[str, Any]
@@ -60,6 +63,8 @@ class Results:
     sizes: Mapping[str, int | None]
     tallies: Mapping[str, Tally]
     scored_by: Sequence[str]
+    withheld: Sequence[str] = ()
+    ended: Sequence[str] = ()
 
     @property
     def scores(self) -> dict[str, Scores]:
@@ -102,14 +107,17 @@ class Results:
         if self.terms.budget:
             return [_NO_SCORES]
         absent = [name for name in self.sites if name not in self.scored_by]
-        return [f"The scores lack the test images of {', '.join(absent)}."] if absent else []
+        lines = [f"The scores lack the test images of {', '.join(absent)}."] if absent else []
+        if not self.tallies:
+            lines = ["The server has no scores."]
+        return lines + [WITHHELD_BY.format(", ".join(self.withheld))] * bool(self.withheld)
 
     def _personalized(self) -> list[str]:
         return [_PERSONALIZED] if self.plan.get("personalize") else []
 
     def _summary(self) -> list[str]:
         who = [*sentences(self.sites, len(self.rounds)), *self._personalized()]
-        return [self._verdict(), *who, *self._unscored(), *self.terms.sentences()]
+        return [self._verdict(), *self.ended, *who, *self._unscored(), *self.terms.sentences()]
 
     def _sections(self) -> list[Section]:
         found = [("Sites", "", sites_table(self.sites, self.sizes))]
@@ -155,7 +163,7 @@ class Results:
                 "model": model["model"],
                 "classes": len(model["classes"]),
             },
-            notices=[*warnings(self.sites), *self._unscored(), *self._personalized()],
+            notices=[*self.ended, *warnings(self.sites), *self._unscored(), *self._personalized()],
             sections=self._sections(),
             protection=[*self.terms.sentences(), *sent],
             settings=model | applying(self.plan["settings"]),

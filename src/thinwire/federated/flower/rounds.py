@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,11 @@ from thinwire.federated.flower.sites import Say, Sites
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.message import Message
 from thinwire.federated.personal import personalization_of
-from thinwire.federated.privacy.sums import Event, Sums
+from thinwire.federated.privacy.classes import checked_classes
+from thinwire.federated.privacy.gate import WITHHELD
+from thinwire.federated.privacy.refusals import Kind
+from thinwire.federated.privacy.sharing import refuse_other_weights
+from thinwire.federated.privacy.sums import EndedEarlyError, Event, Sums, TooFewSitesError
 from thinwire.federated.server import Server
 from thinwire.federated.settings import Settings
 from thinwire.federated.store import Store
@@ -35,6 +39,7 @@ from thinwire.vision.task import ModelSettings, VisionTask
 __all__ = ["Coordinator", "Site"]
 
 _MAX_EMPTY_ROUNDS = 3
+_WITHHOLDING = (Kind.WITHHELD, Kind.CLEAR)
 
 
 class _Labels(msgspec.Struct):
@@ -43,7 +48,7 @@ class _Labels(msgspec.Struct):
 
 
 class _Prepared(msgspec.Struct):
-    classes: list[str]
+    classes: list[str] = []
     samples: int | None = None
 
 
@@ -70,6 +75,7 @@ class Coordinator:
         clients: the number of sites that the run starts with.
         personalize: epochs for which each site then fine-tunes the model, which it keeps to itself.
         personal_lr: their learning rate; see `Personalization`.
+        classes: with epsilon, the model's classes. The sites then don't name theirs.
 
     Attributes:
         terms: what the run offers its sites.
@@ -84,6 +90,7 @@ class Coordinator:
         clients: int = 2,
         personalize: int = 0,
         personal_lr: float | None = None,
+        classes: Sequence[str] = (),
     ):
         self._out, self._task, self._model, self._rounds = out, task, model, rounds
         # Wrong settings fail now, before any site has been waited for.
@@ -91,6 +98,8 @@ class Coordinator:
         self._personal = personalization_of(personalize, personal_lr, given)
         chosen = ModelSettings(task=task or TASKS[0], classes=("a", "b"), **model)
         free, typed = ["rounds", "deadline", "min_sites"], {"task": task, **model, **rounds}
+        if classes := checked_classes(classes, given.epsilon):
+            typed["classes"] = list(classes)
         if given.epsilon is not None:
             summed.check_typed(task, model, rounds)
             # The noise depends on these, so a resumed run must keep them.
@@ -106,9 +115,14 @@ class Coordinator:
         self._saved = saved = self._store.load() or {}
         if not saved and (out / "model").exists():
             raise InputError(f"{out / 'model'} belongs to another run; give another --out")
+        if given.epsilon is not None:
+            refuse_other_weights(out, ["model", "checkpoints/server"])
         self._run = saved["plan"]["run"] if saved else uuid.uuid4().hex
         self._sites: dict[str, dict[str, Any]] = saved.get("sites", {})
-        self._fewest, self.terms = given.fewest(clients), summed.terms_of(given, clients, self._run)
+        self._fewest = given.fewest(clients)
+        self.terms = summed.terms_of(given, clients, self._run, classes)
+        self._ended: list[str] = []
+        self._withheld: list[str] = []
 
     def run(self, sites: Sites) -> dict[str, Scores]:
         """Train, and write model, results and report. Returns the scores that the server has."""
@@ -132,7 +146,14 @@ class Coordinator:
         if isinstance(server, Server):
             self._train(sites, server, plan)
         else:
-            self._train_on_sums(sites, sums, server, plan)
+            try:
+                self._train_on_sums(sites, sums, server, plan)
+            except EndedEarlyError as error:
+                if not server.rounds:
+                    raise error.without_model() from None
+                when = f"after round {len(server.rounds)} of {settings.rounds}"
+                self._ended = [error.sentence(when)]
+                sites.say(self._ended[0])
         weights = Weights(server.model, settings.share)
         task.levels = OWN_EXTREMES  # as the sites have scaled images of more than 8 bits
         task.save(self._out / "model", plan["category_ids"])
@@ -147,13 +168,19 @@ class Coordinator:
             sizes={name: own["samples"] for name, own in self._sites.items()},
             tallies=found,
             scored_by=scored,
+            withheld=self._withheld,
+            ended=self._ended,
         )
         results.write(self._out)
         return results.scores
 
     def _agree(self, sites: Sites) -> dict[str, Any]:
-        request = {"step": "labels", "terms": self.terms}
-        found = _parsed(sites, request, lambda reply: msgspec.convert(reply, _Labels))
+        request = {"step": "labels", "terms": self.terms, "run": self._run}
+        if self.terms.classes:
+            given = _Labels({"classification": list(self.terms.classes)}, {})
+            found = dict.fromkeys(sites.names, given)
+        else:
+            found = _parsed(sites, request, lambda reply: msgspec.convert(reply, _Labels))
         offers = [list(each.classes) for each in found.values()]  # each site's default comes first
         task = self._task or max(
             TASKS,
@@ -218,6 +245,8 @@ class Coordinator:
                 return
             for name, job in jobs.items():
                 sites.post(name, {"step": "train", "plan": plan, "job": job.to_bytes()})
+            if not sites.names and Kind.OTHERS in sites.left.values():  # these won't come back
+                raise TooFewSitesError("no site is left to train", sites.left)
             sites.wait_for(1)
             for name in sites.names:
                 if name not in ready:
@@ -291,13 +320,34 @@ class Coordinator:
             sites.ask(request | {"terms": self.terms})
             return {}, []
         if self.terms.secure:
-            total = sums.total("the scores", lambda *_: request, sites.names, sites.patience)
-            for name, why in total.left_out.items():
-                sites.dismiss(name, why)
+            try:
+                total = sums.total("the scores", lambda *_: request, sites.names, sites.patience)
+            except TooFewSitesError as error:
+                if not self._excuse(sites, error.left_out):
+                    raise
+                return {}, []
+            self._excuse(sites, total.left_out)
             return {ALL: tallies.tally_of(task.settings.task, total.values)}, total.sites
         empty = task.evaluate([])
-        found = _parsed(sites, request, lambda reply: empty + Tally.from_arrays(reply))
+
+        def parse(reply: Any) -> Tally | None:
+            return None if reply.keys() == WITHHELD.keys() else empty + Tally.from_arrays(reply)
+
+        found = _parsed(sites, request, parse)
+        self._withheld = [name for name, tally in found.items() if tally is None]
+        if not (found := {name: tally for name, tally in found.items() if tally is not None}):
+            return {}, []
         return found | {ALL: sum(found.values(), empty)}, list(found)
+
+    def _excuse(self, sites: Sites, left_out: Mapping[str, str]) -> bool:
+        """Dismiss the sites that have failed to score. Returns whether others chose not to."""
+        self._withheld = sorted(name for name, why in left_out.items() if why in _WITHHOLDING)
+        failed = {
+            n: why for n, why in left_out.items() if why not in (*_WITHHOLDING, Kind.UNSCORED)
+        }
+        for name, why in failed.items():
+            sites.dismiss(name, why)
+        return len(failed) < len(left_out)
 
 
 def _parsed(sites: Sites, request: dict[str, Any], parse: Callable[[Any], Any]) -> dict[str, Any]:

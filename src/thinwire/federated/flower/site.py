@@ -16,11 +16,23 @@ from thinwire.federated.flower.sites import Say
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.personal import FineTuner, Personalization
-from thinwire.federated.privacy.classes import class_names, small_classes
+from thinwire.federated.privacy.classes import (
+    FEW,
+    class_names,
+    rare_classes,
+    refuse_rare_classes,
+    small_classes,
+    with_given_classes,
+)
 from thinwire.federated.privacy.gate import Field, Gate, Steps
 from thinwire.federated.privacy.head import Examples
-from thinwire.federated.privacy.patients import split_by_patient
+from thinwire.federated.privacy.image_list import ImageList
+from thinwire.federated.privacy.inventory import short_hash
+from thinwire.federated.privacy.ledger import TEST_COUNTS
+from thinwire.federated.privacy.patients import split_by_patient, whom_the_budget_protects
 from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.shapes import check_shapes
+from thinwire.federated.privacy.sharing import weights_in
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.settings import Settings
 from thinwire.federated.store import Store
@@ -29,12 +41,10 @@ from thinwire.federated.workload import build_model
 from thinwire.units import format_size
 from thinwire.vision import usage
 from thinwire.vision.holdout import hold_out
-from thinwire.vision.images import TASKS, ImageSet
+from thinwire.vision.images import OWN_EXTREMES, TASKS, ImageSet
 from thinwire.vision.metrics import Tally
 from thinwire.vision.splits import train_test
 from thinwire.vision.task import ModelSettings, VisionTask
-
-_FEW = 5
 
 
 def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str] = ()) -> Steps:
@@ -47,7 +57,8 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
         }
     }
     if terms.budget:
-        return steps | {"prepare": {"classes": names}, **summed.steps_of(terms), "evaluate": {}}
+        steps = {"prepare": {}} if terms.classes else steps | {"prepare": {"classes": names}}
+        return steps | {**summed.steps_of(terms), "evaluate": {}}
     samples = Field("the number of its training images")
     steps["prepare"] = {"classes": names, "samples": samples}
     if terms.secure:
@@ -96,7 +107,8 @@ class Site:
         self._read_by = read_by or (lambda rules: replace(images, rules=rules))
         self._store = Store(folder / "checkpoints" / "site", {})
         self._classes = {task: list(images.classes_of(task)) for task in images.tasks}
-        self._prepared: tuple[dict[str, Any], bool] | None = None
+        self._list = ImageList(images, self._gate, say)
+        self._prepared: tuple[dict[str, Any], Terms] | None = None
         self._words = {kind.value for kind in Kind}
 
     def declare(self, terms: Terms) -> Steps:
@@ -106,6 +118,8 @@ class Site:
 
     def answer(self, request: dict[str, Any]) -> Any:
         """The reply to a request of `Coordinator`."""
+        if self._list.select(request):
+            self._images, self._prepared = self._list.images, None
         reply = self._gate.answer(request, self.declare, self._compute)
         if request["step"] != "train":
             return reply
@@ -117,16 +131,16 @@ class Site:
     def _compute(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         step, terms = request["step"], Terms.of(request)
         if step == "labels":
-            named = {name for own in self._classes.values() for name in own}
-            ids = {name: i for name, i in self._images.category_ids.items() if name in named}
-            return {"classes": self._classes, "category_ids": ids}
+            return self._labels(terms)
+        if step in ("update", "sum"):
+            self._list.check()
         # Every request has the plan, so a site that was restarted can answer at once.
-        if (wanted := (request["plan"], bool(terms.budget))) != self._prepared:
+        if (wanted := (request["plan"], terms)) != self._prepared:
             self._prepared = None
             self._prepare(*wanted)
             self._prepared = wanted
         if step == "prepare":
-            own = self._classes.get(self._task.settings.task, [])
+            own = self._classes_of(self._task.settings.task, terms)
             return {"classes": own, "samples": len(self._records)}
         if step == "train":
             return self._train(Message.from_bytes(request["job"]))
@@ -138,7 +152,24 @@ class Site:
             return {"sum": self._examples.answer(**request["arguments"])}
         return self._evaluate(request, terms)
 
-    def _prepare(self, plan: dict[str, Any], private: bool) -> None:
+    def _labels(self, terms: Terms) -> dict[str, Any]:
+        if terms.budget:
+            refuse_rare_classes(self._images)
+        # A budget is for classification, and the names of other labels would leave for nothing.
+        tasks = [t for t in self._images.tasks if t == "classification" or not terms.budget]
+        classes = {task: self._classes_of(task, terms) for task in tasks}
+        named = {name for own in classes.values() for name in own}
+        ids = {name: i for name, i in self._images.category_ids.items() if name in named}
+        return {"classes": classes, "category_ids": ids}
+
+    def _classes_of(self, task: str, terms: Terms) -> list[str]:
+        hidden = rare_classes(self._images) if terms.budget else ()
+        own = self._images.classes_of(task) if task in self._images.tasks else ()
+        return [name for name in own if name not in hidden]
+
+    def _prepare(self, plan: dict[str, Any], terms: Terms) -> None:
+        if private := bool(terms.budget):
+            self._refuse_other_weights()
         chosen, settings = ModelSettings(**plan["model"]), Settings(**plan["settings"])
         source, colon, _ = chosen.model.partition(":")
         if colon and source not in ("torchvision", "hf", "hf-hub") and not self._model:
@@ -148,10 +179,11 @@ class Site:
                 "command names it with --model",
             )
         legacy = "rules" not in plan and not private
-        images = self._as_before() if legacy else self._images
+        images = self._list.without_waiting(self._as_before()) if legacy else self._images
         try:
             if not legacy and (rules := plan.get("rules", 2)) != images.rules:
-                images = self._read_by(rules)
+                images = self._list.without_waiting(self._read_by(rules))
+            images, notes = with_given_classes(images, terms.classes)
             whole, images = images, images.for_task(chosen.task)
             if chosen.task == "segmentation":  # tools call it background, _background_ or void
                 images = replace(images, mask_classes=(chosen.classes[0], *images.mask_classes[1:]))
@@ -166,7 +198,7 @@ class Site:
             train, test = train_test(images, seed=settings.seed, task=chosen.task)
         else:
             train, test = hold_out(images, task=chosen.task, seed=settings.seed)
-        for line in train.notes[len(images.notes) :]:
+        for line in (*notes, *train.notes[len(images.notes) :]):
             self._say(line)
         self._account = usage.account(whole, chosen.task, [*train, *test])
         self._say(f"Preparing {len(train):,} training and {len(test):,} test images")
@@ -175,6 +207,7 @@ class Site:
             self._task = task = VisionTask(chosen, settings.seed, self._device, legacy=legacy)
         except InputError as error:
             raise RefusalError(Kind.LOADING, str(error)) from None
+        self._origin = short_hash([checksum(x) for x in task.network.state_dict().values()])
         self._records, self._test = task.prepare(train), task.prepare(test)
         for path, why in task.skipped.items():
             self._say(f"{path}: {why}; skipped")
@@ -184,15 +217,42 @@ class Site:
         if private:
             if not self._records:
                 raise RefusalError(Kind.EMPTY)
-            self._examples = Examples(*workload.examples(torch.arange(len(self._records))))
-            unit = "patient" if any(record.group for record in self._records) else "image"
-            self._say(f"The budget protects each {unit}")
+            examples = workload.examples(torch.arange(len(self._records)))
+            self._examples, task.levels = Examples(*examples, len(chosen.classes)), OWN_EXTREMES
+            self._say(whom_the_budget_protects(self._records))
         elif chosen.task == "classification":
-            for line in small_classes(self._records, _FEW):
+            for line in small_classes(self._records, FEW):
                 self._say(line)
         kept = self._store.load()
         fresh = {"run": plan["run"], "round": 0, "before": {}, "after": {}}
         self._kept = kept if kept and kept["run"] == plan["run"] else fresh
+
+    def _refuse_other_weights(self) -> None:
+        """The run replaces the folder `model`. All other weights would stay beside it."""
+        if weights := weights_in(self._folder, ["model"]):
+            raise RefusalError(
+                Kind.FOLDER,
+                f"--out {self._folder} holds weights of another run, such as {weights[0]}, which "
+                "the budget would not cover. Give another --out; nothing was deleted",
+            )
+
+    def _check_job(self, job: Message) -> None:
+        """A job for another model is answered with this one's layout."""
+        info = {key: job.info.get(key) for key in ("round", "seed")}
+        check_shapes(info, {"round": int, "seed": int})
+        if job.info.get("model") == self._client.weights.digest:
+            self._check_weights(job.tensors.get("params"), group("buffers", job.tensors))
+
+    def _check_weights(self, params_P: Any, buffers: Any) -> None:
+        own_P, own_buffers = self._client.weights.read()
+        check_shapes(
+            {"params": own_P if params_P is None else params_P, "buffers": buffers},
+            {"params": own_P.shape, "buffers": [x.shape for x in own_buffers]},
+        )
+
+    def _subjects(self, job: Message) -> list[str]:
+        """Runs from one start stay close to each other, although rounding changes their weights."""
+        return [summed.subject_of(job), f"round {job.info['round']} from {self._origin}"]
 
     def _state_before(self, number: int) -> State:
         # A round that is repeated must start from the same state.
@@ -204,6 +264,7 @@ class Site:
             self._store.save(self._kept)
 
     def _train(self, job: Message) -> dict[str, Any]:
+        self._check_job(job)
         number = job.info["round"]
         reply, after = self._client.train(
             job, range(len(self._records)), self._state_before(number)
@@ -218,24 +279,34 @@ class Site:
             self._gate.record("train", {}, not_sent=info["traceback"])
             info["error"] = Kind.TRAINING.value
         lists = {name: group(name, reply.tensors) for name in ("change", "buffers")}
-        return {**reply.tensors, **info, **lists}
+        subject = self._subjects(job) if "loss" in info else None
+        return {**reply.tensors, **info, **lists, "subject": subject}
 
     def _update(self, request: Mapping[str, Any]) -> dict[str, Any]:
-        number, index = request["info"]["round"], range(len(self._records))
+        self._check_job(job := Message(request["tensors"], request["info"]))
+        sizes = {key: request.get(key) for key in ("samples", "own_samples")}
+        check_shapes(sizes, dict.fromkeys(sizes, int))
+        number, index = job.info["round"], range(len(self._records))
         before = self._state_before(number)
         values, after = summed.weighted_update(self._client, request, index, before)
         self._keep(number, after)
         self._say(f"round {number}: loss {values['loss']:.4f}")
-        return values
+        return values | {"subject": self._subjects(job)}
 
     def _evaluate(self, request: Mapping[str, Any], terms: Terms) -> Mapping[str, Any]:
+        self._check_weights(*request["weights"])
         self._client.weights.write(*request["weights"])
         self._client.personalize(self._kept["after"])
+        if self._list.is_incomplete():
+            self._task.save(self._folder / "model", self._images.category_ids)
+            self._say(f"Model: {self._folder / 'model'}. It is not scored, as the images changed")
+            if terms.budget:
+                return {}
+            raise RefusalError(Kind.UNSCORED)
         tally = self._save_and_score("Model", self._folder / "model")
         self._personalize(request["plan"])
-        if not terms.secure:
-            return tally.arrays()
-        return tallies.summable(tally) | {"subject": f"scores of {checksum(request['weights'][0])}"}
+        values = tallies.summable(tally) if terms.secure else tally.arrays()
+        return {**values, "subject": TEST_COUNTS}
 
     def _save_and_score(self, title: str, folder: Path) -> Tally:
         self._task.save(folder, self._images.category_ids)

@@ -21,14 +21,20 @@ from thinwire.federated.flower.transport import (
     content_of,
     message_of,
 )
-from thinwire.federated.privacy.refusals import Kind, RefusalError, kind_of
+from thinwire.federated.privacy.refusals import DeclinedError, Kind, RefusalError, kind_of
 from thinwire.federated.privacy.sums import Event
 from thinwire.federated.privacy.terms import Terms
 
 Say = Callable[[str], object]
 
-_PROTOCOL = 2
+_PROTOCOL = 3
 """Raised when requests or replies change, since checkouts between releases share a version."""
+
+_REPEATED = (Kind.RESTARTED, Kind.BEHIND, Kind.CLEAR, Kind.NOT_CLEAR)
+"""The server asks again after these, or else tells the site why it is left out."""
+
+_NOTED = (Kind.WITHHELD, Kind.UNSCORED, Kind.WITHDRAWN, Kind.SPENT)
+"""After these a site still gets the run's model."""
 
 
 class _Reply(msgspec.Struct):
@@ -277,9 +283,12 @@ def attend(
 def _answered(answer: Callable[[str, Any], Any], app: str, request: Any, say: Say) -> _Reply:
     try:
         return _Reply(answer(app, request))
+    except DeclinedError:
+        raise
     except ThinwireError as error:
-        if not (isinstance(error, RefusalError) and error.kind in (Kind.RESTARTED, Kind.BEHIND)):
-            say(f"Error: {error}")
+        kind = error.kind if isinstance(error, RefusalError) else None
+        if kind not in _REPEATED:
+            say(f"{'Note' if kind in _NOTED else 'Error'}: {error}")
         return _Reply(problem=kind_of(error))
     except Exception as error:
         say(traceback.format_exc())

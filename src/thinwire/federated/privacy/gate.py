@@ -9,6 +9,7 @@ from __future__ import annotations
 import datetime
 import hashlib
 import json
+import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
 from pathlib import Path
@@ -18,11 +19,14 @@ import numpy as np
 import torch
 
 from thinwire.errors import InputError
-from thinwire.federated.privacy.ledger import Ledger, sample_of
+from thinwire.federated.privacy.inventory import inventory_of
+from thinwire.federated.privacy.ledger import DESCRIPTION, TEST_COUNTS, Ledger
 from thinwire.federated.privacy.masks import FixedPoint, Masker, fingerprint
+from thinwire.federated.privacy.names import Names
 from thinwire.federated.privacy.noise import gaussian
-from thinwire.federated.privacy.refusals import Kind, RefusalError, kind_of
+from thinwire.federated.privacy.refusals import DeclinedError, Kind, RefusalError, kind_of
 from thinwire.federated.privacy.terms import Limits, Terms
+from thinwire.vision.images import Record
 
 NOISED = FixedPoint(32, 2.0**-10)
 """Of noised sums. The step is far below the noise, and far above the rounding errors of float64,
@@ -52,8 +56,11 @@ Steps: TypeAlias = Mapping[str, Mapping[str, Field]]
 """The fields of each step that a site answers, by name."""
 
 Compute: TypeAlias = Callable[[Mapping[str, Any]], Mapping[str, Any]]
-"""A site's values for a request. For a secure sum, "subject" says what they were computed from,
-beside the images; two sums with the same subject must have the same sites."""
+"""A site's values for a request. "subject" says what they were computed from, beside the images,
+in one or several ways. Two replies with the same subject must be in sums of the same sites."""
+
+WITHHELD = {"withheld": True}
+"""The reply of a site that doesn't send its test counts in the clear."""
 
 
 def descriptions(terms: Terms, steps: Steps) -> list[str]:
@@ -63,6 +70,15 @@ def descriptions(terms: Terms, steps: Steps) -> list[str]:
         how = ["with noise"] * field.noised + ["masked"] * bool(field.summed and terms.secure)
         found.append(f"{field.text} ({' and '.join(how)})" if how else field.text)
     return list(dict.fromkeys(found))
+
+
+def listing(name: str, terms: Terms, steps: Steps) -> list[str]:
+    """An indented line for each thing that a site sends."""
+    lines = [f"its name, {name}, and its version of thinwire", *descriptions(terms, steps)]
+    if terms.secure:
+        lines.append("a public key, and the seeds that unmask a sum once it is complete")
+    lines.append("the kind of an error, without its text")
+    return [f"  {line}" for line in dict.fromkeys(lines)]
 
 
 class Gate:
@@ -75,6 +91,7 @@ class Gate:
         ledger: its memory.
         log: the file that gets a line for each reply.
         say: prints a line.
+        confirm: asks the site's staff a question, before a first reply and before a first sum.
     """
 
     def __init__(
@@ -85,10 +102,12 @@ class Gate:
         ledger: Ledger | None = None,
         log: Path | None = None,
         say: Callable[[str], object] = lambda _: None,
+        confirm: Callable[[str], bool] | None = None,
     ):
         self.name, self.ledger, self._limits = name, ledger or Ledger(), limits or Limits()
-        self._paths, self._log, self._say = paths, log, say
+        self._paths, self._log, self._say, self._confirm = list(paths), log, say, confirm
         self._announced = self._fingerprint = ""
+        self._confirmed: set[str] = set()
         self._accepted: Terms | None = None
         self._upload: tuple[str, str, dict[str, bytes]] | None = None
 
@@ -97,26 +116,30 @@ class Gate:
         return Masker()
 
     @cached_property
-    def _images(self) -> list[str]:
-        return sample_of(self._paths) or ["simulated"]
+    def _names(self) -> Names:
+        return Names(map(os.path.basename, self._paths))
 
     def announce(self, terms: Terms, steps: Steps) -> None:
         """Print what may leave under these terms, unless that has been printed already."""
         lines = ["This site sends the server the following, and nothing else:"]
-        lines.append(f"  its name, {self.name}, and its version of thinwire")
-        lines += [f"  {text}" for text in descriptions(terms, steps)]
-        if terms.secure:
-            lines.append("  a public key, and the seeds that unmask a sum once it is complete")
-        lines.append("  the kind of an error, without its text")
+        lines += listing(self.name, terms, steps)
         if budget := terms.budget:
             lines.append(f"The run's budget is ε = {budget.epsilon:g} at δ = {budget.delta:g}.")
+            if self._limits.own_noise:
+                lines.append("This site adds all the noise that this budget needs.")
+            elif budget.shared_by > 1:
+                lines.append(
+                    "This site adds only a share of the noise, and relies on the other sites for "
+                    "the rest. With --own-noise it adds all."
+                )
         elif not terms.secure:
             lines.append("The run has no secure sums and no noise: this can reveal single images.")
         if self._log:
             lines.append(f"Each reply is logged in {self._log}")
-        if (text := "\n".join(dict.fromkeys(lines))) != self._announced:
-            self._announced = text
+        if (text := "\n".join(lines)) != self._announced:
             self._say(text)
+            self._ask(text, "May this site send that?")
+            self._announced = text
 
     def answer(
         self, request: Mapping[str, Any], declare: Callable[[Terms], Steps], compute: Compute
@@ -124,6 +147,8 @@ class Gate:
         """The reply to a request. Of an error that is raised here, `kind_of` may travel."""
         try:
             reply = self._answer(request, declare, compute)
+        except DeclinedError:
+            raise
         except Exception as error:
             self.record(request.get("step"), {"error": kind_of(error)}, not_sent=str(error))
             raise
@@ -132,9 +157,11 @@ class Gate:
         return reply
 
     def record(self, step: Any, reply: Mapping[str, Any], **remarks: Any) -> None:
-        """Log a reply: small values in full, large ones by shape and hash."""
+        """Log a reply: small values in full, large ones by shape and hash, and no file's name."""
         if self._log is None:
             return
+        if "not_sent" in remarks:
+            remarks["not_sent"] = self._names.cut(remarks["not_sent"])
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         line = json.dumps({"time": now, "step": step, "sent": reply, **remarks}, default=_described)
         try:
@@ -149,6 +176,8 @@ class Gate:
     ) -> dict[str, Any]:
         step, terms = request["step"], Terms.of(request)
         self.announce(terms, steps := declare(terms))
+        if self.ledger.name != self.name:  # a deployed site has named its run's images already
+            self.ledger.use(self.name, inventory_of(list(map(Record, self._paths)), self.name))
         self._accept(terms)
         if terms.secure and step == "key":
             return {"key": self._masker.public}
@@ -166,22 +195,55 @@ class Gate:
             _check(value, fields[name].words, name)
             if fields[name].noised:
                 subject, reply[name] = self._noised(value, request, terms)
-        if summed:
-            assert subject is not None
-            keys = request["keys"]
-            self.ledger.check_sum(subject, self._images, list(keys))
-            arrays = {n: form.encode(np.asarray(reply[n]), len(keys)) for n, form in summed.items()}
-            seeds = self._masker.mask(arrays, self.name, keys, request["label"])
-            # This forgets the seeds of any earlier attempt, which can then never be unmasked.
-            self._upload = request["label"], subject, seeds
-            reply |= arrays
+        subjects = [subject] if isinstance(subject, str) else list(subject or [DESCRIPTION])
+        try:
+            if summed:
+                assert subject is not None
+                return reply | self._masked(
+                    {n: reply[n] for n in summed}, summed, subjects, request
+                )
+            if reply and not any(fields[name].noised for name in reply):
+                self.ledger.release(subjects, accepted=self._limits.accept_disclosure)
+        except RefusalError as error:
+            if error.kind is not Kind.OTHERS or TEST_COUNTS not in subjects:
+                raise
+            text = f"the test counts stay here, because {error}"
+            if summed:  # zeros would leave the others' counts alone in the sum
+                raise RefusalError(Kind.WITHHELD, text) from None
+            self._say(f"Note: {text}")
+            return dict(WITHHELD)
         return reply
+
+    def _masked(
+        self,
+        values: Mapping[str, Any],
+        forms: Mapping[str, FixedPoint],
+        subjects: list[str],
+        request: Mapping[str, Any],
+    ) -> dict[str, np.ndarray]:
+        keys, label, known = request["keys"], request["label"], request.get("known") is True
+        arrays = {n: form.encode(np.asarray(values[n]), len(keys)) for n, form in forms.items()}
+        # The masks cancel only if the server has told all sites the same about `known`.
+        seeds = self._masker.mask(arrays, self.name, keys, f"{label} {known}")
+        # A noised sum among other sites would show a site's values under only a share of the noise.
+        accepted = self._limits.accept_disclosure and not Terms.of(request).budget
+        peers = [name for name in keys if name != self.name]
+        upload = self.ledger.release(subjects, peers, known=known, accepted=accepted)
+        # This forgets the seeds of any earlier attempt.
+        self._upload = label, upload, seeds
+        return arrays
+
+    def _ask(self, subject: str, question: str) -> None:
+        if self._confirm and subject not in self._confirmed:
+            if not self._confirm(question):
+                raise DeclinedError("not confirmed, so this site has left without sending it")
+            self._confirmed.add(subject)
 
     def _accept(self, terms: Terms) -> None:
         if terms == self._accepted:
             return
-        if self._limits.secure and not terms.secure:
-            raise RefusalError(Kind.INSECURE, "this site has --secure, and the server doesn't")
+        if self._limits.needs_secure_sums and not terms.secure:
+            raise RefusalError(Kind.INSECURE, "this site needs --secure, and the server lacks it")
         if terms.budget:
             self.ledger.check_budget(terms.budget, self._limits)
         elif self._limits.epsilon is not None:
@@ -193,20 +255,29 @@ class Gate:
     def _check_keys(self, keys: Mapping[str, bytes], terms: Terms) -> None:
         if keys.get(self.name) != self._masker.public:
             raise RefusalError(Kind.RESTARTED)
-        if len(set(keys.values())) < max(2, terms.budget.shared_by if terms.budget else 0):
-            raise RefusalError(Kind.FEW)
-        if (found := fingerprint(keys)) != self._fingerprint:
-            self._fingerprint = found
-            self._say(
-                f"Secure sums among {', '.join(sorted(keys))}. Compare this fingerprint with the "
-                f"other sites, by phone or mail: {found}"
+        count, sharing = len(set(keys.values())), terms.budget.shared_by if terms.budget else 0
+        if count < (fewest := max(2, sharing, self._limits.min_sites or 0)):
+            raise RefusalError(
+                Kind.FEW, f"a sum among {count} sites has too few: this site needs {fewest}"
             )
+        if (found := fingerprint(keys)) != self._fingerprint:
+            self._say(
+                f"Secure sums among {', '.join(sorted(keys))}. Check that you know each of these "
+                f"sites, and compare this fingerprint with them, by phone or mail: {found}"
+            )
+            if count == 2:
+                self._say(
+                    "Warning: in a sum of two sites, each can work out the other's values. With "
+                    "--min-sites 3 this site refuses such a sum."
+                )
+            self._ask(found, "Are these the right sites, and do they have this fingerprint?")
+            self._fingerprint = found
 
     def _unmask(self, label: str) -> dict[str, Any]:
         if self._upload is None or self._upload[0] != label:
             raise RefusalError(Kind.RESTARTED)
-        _, subject, seeds = self._upload
-        self.ledger.record_sum(subject, self._images, list(seeds))
+        _, upload, seeds = self._upload
+        self.ledger.unmask(upload)
         return {"seeds": seeds}
 
     def _noised(
@@ -214,11 +285,14 @@ class Gate:
     ) -> tuple[str, torch.Tensor]:
         """The name of the release, and its values."""
         assert terms.budget is not None
-        question = request["arguments"]["question"]
-        named = json.dumps([repr(terms), question, exact], default=_hashed, sort_keys=True)
+        facts = [repr(terms), request["arguments"]["question"], exact]
+        deviation = terms.budget.noise if self._limits.own_noise else terms.budget.site_noise
+        if deviation != terms.budget.site_noise:
+            facts.append(deviation)  # one draw at two scales would give the exact values away
+        named = json.dumps(facts, default=_hashed, sort_keys=True)
         release = hashlib.sha256(named.encode()).hexdigest()
         seed = self.ledger.spend(terms.budget, self._limits, release)
-        noisy = exact.double() + terms.budget.site_noise * gaussian(seed, len(exact))
+        noisy = exact.double() + deviation * gaussian(seed, len(exact))
         return release, ((noisy / NOISED.step).round() * NOISED.step).float()
 
 

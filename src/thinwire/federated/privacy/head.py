@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from thinwire.federated.privacy.gate import NOISED, Field
+from thinwire.federated.privacy.shapes import check_shapes
 
 FIELDS = {
     "sum": Field(
@@ -47,18 +48,26 @@ class Examples:
         x_ND: their features.
         labels: their class numbers.
         patients: one for each image; an image with None is a patient of its own.
+        num_classes: of the run. Without it, whether a question fails can depend on the labels.
     """
 
-    def __init__(self, x_ND: Tensor, labels: Tensor, patients: Sequence[str | None]):
+    def __init__(
+        self,
+        x_ND: Tensor,
+        labels: Tensor,
+        patients: Sequence[str | None],
+        num_classes: int | None = None,
+    ):
         numbers: dict[Hashable, int] = {}
         own = [numbers.setdefault((p,) if p else i, len(numbers)) for i, p in enumerate(patients)]
-        self._x_ND, self._labels = x_ND.float(), labels
+        self._x_ND, self._labels, self._num_classes = x_ND.float(), labels, num_classes
         self._last: tuple[Tensor, ...] = ()
         self._patient_N = torch.tensor(own, dtype=torch.int64)
         self.patients, self._sizes = patients, self._patient_N.bincount()
 
     def answer(self, question: Mapping[str, Any]) -> Tensor:
         """The exact sum for a question of `PrivateHead`, whatever numbers the question holds."""
+        self._check(question)
         inputs_ND, lengths_N = self._inputs(question["centre"], question["scale"])
         hot_NC = F.one_hot(self._labels, question["classes"]).double()
         if question["kind"] == "gradient":
@@ -73,11 +82,26 @@ class Examples:
                 rows = (
                     z_ND / norms.clamp(min=1) if question["kind"] == "mean" else z_ND.abs() / norms
                 )
+            # The noise is sized for this bound, so it must not rest on the lines above.
+            rows = rows / (rows.norm(dim=1, keepdim=True) - 1e-12).clamp(min=1)
             total_V = (rows / self._sizes[self._patient_N, None]).sum(0)
         # On a grid, a repeated round has the same values although the order of additions may vary.
         # Rounding moves each value by half a step, so patients get that much less than a norm of 1.
         room = 1 - _GRID * len(total_V) ** 0.5
         return (total_V * room / _GRID).round() * _GRID + 0.0
+
+    def _check(self, question: Mapping[str, Any]) -> None:
+        width = self._x_ND.shape[1]
+        expected = {
+            "kind": {"gradient", *(kind for kind, _ in _SCALING)},
+            "classes": {self._num_classes} if self._num_classes else int,
+            "centre": (width,),
+            "scale": (width,),
+        }
+        if isinstance(question, Mapping) and str(question.get("kind")) == "gradient":
+            check_shapes(question, expected | {"weights": (width + 1, question.get("classes"))})
+        else:
+            check_shapes(question, expected | {"reach": float})
 
     def _inputs(self, centre_D: Tensor, scale_D: Tensor) -> tuple[Tensor, Tensor]:
         """The scaled features with the constant input, and their norms; kept over the rounds."""

@@ -1,78 +1,165 @@
-"""What a site remembers over restarts and runs: with whom it summed, and what budget it spent.
+"""What a site remembers over restarts and runs: what it sent, with whom, and what budget it spent.
 
-The file has a JSON line for each event, which is on the disk before the event's reply leaves.
+A line is on the disk before the reply that it describes leaves. A site writes to the file of its
+name, but counts the lines of every name that concern its images. The kinds of line, by their key:
+
+    marks     an `Inventory`, to which other lines refer by "set"
+    began     a run, and the images that it is fixed to
+    sent      the subjects of a reply; "peers" are the other sites of its sum, and none in the clear
+    unmasked  the site has revealed its seeds for that upload
+    secret    the seed of the noise of the releases after it
+    release   a noised sum
+    claimed   the set that the releases before it count against, where they name none (0.4.0)
+    summed    a secure sum, with up to eight hashes of its images (0.4.0)
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
-import os
+import datetime
 import secrets
-from collections.abc import Iterable, Iterator, Sequence
+import uuid
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote
+from typing import NamedTuple
+from urllib.parse import unquote
 
-from thinwire._base.system.files import lock, open_descriptor
-from thinwire.errors import InputError
 from thinwire.federated.privacy.budget import Budget, epsilon_of
+from thinwire.federated.privacy.inventory import HASH_LENGTH, Inventory, short_hash
+from thinwire.federated.privacy.inventory import content_digest as content_digest
+from thinwire.federated.privacy.ledger_files import Line, opened
+from thinwire.federated.privacy.ledger_files import ledger_file as ledger_file
 from thinwire.federated.privacy.masks import derive
-from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.refusals import WAYS_ON, Kind, RefusalError
 from thinwire.federated.privacy.terms import Limits
 
-_SAMPLE = 8
-_ENDS = 16 << 10
+TEST_COUNTS = "test counts"
+"""The subject of all scores. Whatever the model and the app, they count the test images."""
+
+DESCRIPTION = "description"
+"""The subject of what is never summed, such as the names of a site's classes."""
 
 
-def ledger_file(name: str) -> Path:
-    """A site's file. It is not in --out, so that a run in another folder finds it too."""
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
-    return Path(home, "thinwire", "sites", f"{quote(name, safe='')}.jsonl")
+class _Release(NamedTuple):
+    """An earlier reply. `upload` names a masked one whose seeds this site has not revealed."""
 
-
-def content_digest(path: str) -> str:
-    """A hash of a file's size and both ends, which a copy under another name shares."""
-    with open(path, "rb") as file:
-        head, size = file.read(_ENDS), file.seek(0, os.SEEK_END)
-        file.seek(max(0, size - _ENDS))
-        return hashlib.sha256(b"%d %b%b" % (size, head, file.read())).hexdigest()[:16]
-
-
-def sample_of(paths: Iterable[str]) -> list[str]:
-    """The smallest hashes of these images. Sets that have most images in common share some."""
-    return sorted({content_digest(path) for path in paths if os.path.exists(path)})[:_SAMPLE]
+    subjects: Collection[str]
+    name: str
+    peers: list[str]
+    same_images: bool
+    upload: str
+    file: Path
 
 
 class Ledger:
-    """A site's memory. Without a file it lasts as long as the object, as a simulation needs."""
+    """A site's memory. Without a file it lasts as long as the object, as a simulation needs.
+
+    Attributes:
+        name: the site's, once `use` has been called.
+    """
 
     def __init__(self, file: Path | None = None):
-        self.file = file
-        self._lines: list[dict[str, Any]] = []
+        self.file, self.name = file, ""
+        self._own = file or Path("memory")
+        self._lines: list[Line] = []
+        self._images, self._set, self._contents = Inventory(), "", ""
+        self._overlap: dict[str, bool] = {}
 
-    def check_sum(self, subject: str, images: Sequence[str], sites: Sequence[str]) -> None:
-        """Refuse a sum whose difference from an earlier one would show single sites' values.
+    def use(self, name: str, images: Inventory, *, claim: bool = True) -> None:
+        """Say which images all further calls are about. Without any, the site's own lines count.
+
+        With `claim`, the budget that 0.4.0 has recorded under this name now belongs to them.
+        """
+        self.name, self._images, self._overlap = name, images, {}
+        self._set = short_hash(sorted(images.marks), images.entries)
+        self._contents = short_hash(sorted(images.entries))
+        if claim and images.marks:
+            with self._opened() as files:
+                if _unclaimed(files[self._own]):
+                    self._append(files, {"claimed": True})
+
+    def list_of(self, run: str) -> list[str] | None:
+        """The entries of the images that a run began with, if it has begun here."""
+        with self._opened(write=False) as files:
+            lines = files[self._own]
+            began = next((line["set"] for line in lines if line.get("began") == run), None)
+            sets = (line for line in lines if "marks" in line and line["set"] == began)
+            return next((_hashes(line["entries"]) for line in sets), None)
+
+    def begin(self, run: str) -> None:
+        """Fix a run to the images in use."""
+        with self._opened() as files:
+            self._append(files, {"began": run})
+
+    def release(
+        self,
+        subjects: Sequence[str],
+        peers: Sequence[str] = (),
+        *,
+        known: bool = False,
+        accepted: bool = False,
+    ) -> str:
+        """Record values before they leave, and return the name by which `unmask` knows them.
+
+        The difference of two sums of the same values is the values of the sites that are in only
+        one of them. Values in the clear are a sum without peers.
 
         Args:
-            subject: what is computed from the images.
-            images: see `sample_of`.
-            sites: all that are in the sum.
-        """
-        with self._opened() as lines:
-            self._earlier(lines, subject, images, sites)
+            subjects: what is computed from the images. Replies that share one have the same values.
+            peers: the other sites of the sum.
+            known: the server says that every site of the sum has sent its values in the clear.
+            accepted: record the values whatever they disclose.
 
-    def record_sum(self, subject: str, images: Sequence[str], sites: Sequence[str]) -> None:
-        """Check a sum again, and remember it."""
-        with self._opened() as lines:
-            if not self._earlier(lines, subject, images, sites):
-                lines.append({"summed": subject, "images": list(images), "sites": sorted(sites)})
+        Raises:
+            RefusalError: with an earlier release, this one would reveal a site's values.
+        """
+        peers = sorted(peers)
+        with self._opened() as files:
+            earlier = [x for x in self._releases(files) if not {*x.subjects}.isdisjoint(subjects)]
+            clear = any(x.same_images and not x.peers for x in earlier)
+            # The own name counts too, or three sites could be summed in pairs under changing names.
+            alike = [x for x in earlier if x.peers == peers and (x.name == self.name or not peers)]
+            others = [x for x in earlier if x not in alike and (x.peers or not clear)]
+            # An upload is unmasked only if all sites but one reveal their seeds. A peer that has
+            # done so refuses the new sum, so at most one of the two sums is ever complete.
+            replaced = [x for x in others if x.upload and {*x.peers} & {*peers}]
+            if not accepted:
+                if conflict := next((x for x in others if x not in replaced), None):
+                    raise RefusalError(Kind.OTHERS, _conflict(conflict, peers))
+                if peers and clear != known:
+                    raise RefusalError(Kind.CLEAR if clear else Kind.NOT_CLEAR)
+            if clear and known:
+                peers, alike = [], [x for x in earlier if not x.peers]
+            done = (x for x in alike if x.same_images and not x.upload)
+            if not replaced and any({*subjects} <= {*x.subjects} for x in done):
+                return ""
+            line: Line = {"sent": list(subjects), "name": self.name, "peers": peers}
+            if peers:
+                line |= {"upload": uuid.uuid4().hex, "replaces": [x.upload for x in replaced]}
+            self._append(files, line)
+            return line.get("upload", "")
+
+    def unmask(self, upload: str) -> None:
+        """Record that the seeds of an upload leave. They can't, once another has replaced it."""
+        if not upload:
+            return
+        with self._opened() as files:
+            if any(upload in line.get("replaces", ()) for own in files.values() for line in own):
+                raise RefusalError(Kind.RESTARTED)
+            files[self._own].append({"unmasked": upload})
 
     def check_budget(self, budget: Budget, limits: Limits) -> None:
-        """Refuse a run that, with all earlier ones, would spend more than the site allows."""
-        with self._opened() as lines:
-            self._check_limit(lines, budget, limits)
+        """Refuse a new run that, with all earlier ones, would spend more than the site allows."""
+        with self._opened(write=False) as files:
+            spent = self._spendings(files)
+            if not any(line["run"] == budget.run for line in spent):
+                self._check_limit(spent, budget, limits)
+
+    def has_spent_on(self, run: str) -> bool:
+        """Whether noised sums of this run have left."""
+        with self._opened(write=False) as files:
+            return any(line["run"] == run for line in self._spendings(files))
 
     def spend(self, budget: Budget, limits: Limits, release: str) -> bytes:
         """Charge a release, and return the secret seed of its noise.
@@ -80,88 +167,147 @@ class Ledger:
         `release` is a hash of the request and of the exact values. A repeated round has the same
         hash and so the same noise: it shows nothing new, and costs nothing.
         """
-        with self._opened() as lines:
-            if not any("secret" in line for line in lines):
-                lines.append({"secret": secrets.token_hex(32)})
-            spent = [line["release"] for line in lines if line.get("run") == budget.run]
-            if release not in spent:
-                if len(spent) >= budget.releases:
+        with self._opened() as files:
+            secret, count = "", 0
+            for line in files[self._own]:
+                secret = line.get("secret", secret)
+                count += line.get("run") == budget.run
+                if (line.get("run"), line.get("release")) == (budget.run, release):
+                    break
+            else:
+                if count >= budget.releases:
                     raise RefusalError(
-                        Kind.BUDGET,
-                        f"the run has used all {budget.releases} releases of its budget. A round "
-                        "that is repeated on changed images counts again; start a new run",
+                        Kind.SPENT,
+                        f"the run has used all {budget.releases} releases of its budget, because a "
+                        "repeated sum had other values. It ends with the last model that it had",
                     )
-                self._check_limit(lines, budget, limits)
-                lines.append({"run": budget.run, "noise": budget.noise, "release": release})
-            secret = next(line["secret"] for line in lines if "secret" in line)
+                self._check_limit(self._spendings(files), budget, limits)
+                if not secret:
+                    files[self._own].append({"secret": (secret := secrets.token_hex(32))})
+                self._append(files, {"run": budget.run, "noise": budget.noise, "release": release})
         return derive(bytes.fromhex(secret), "noise", release)
 
     def spent(self, delta: float) -> float:
         """The ε of all releases so far."""
-        with self._opened() as lines:
-            return epsilon_of(_history(lines), delta)
+        with self._opened(write=False) as files:
+            return epsilon_of(_history(self._spendings(files)), delta)
 
-    def _earlier(
-        self, lines: list[dict[str, Any]], subject: str, images: Sequence[str], sites: Sequence[str]
-    ) -> bool:
-        same = [x for x in lines if x.get("summed") == subject and {*images} & {*x["images"]}]
-        for line in same:
-            if line["sites"] != sorted(sites):
-                raise RefusalError(
-                    Kind.OTHERS,
-                    f"this site has summed these values among {', '.join(line['sites'])}. A sum "
-                    f"among {', '.join(sorted(sites))} would show the difference to the server. "
-                    "Run with the same sites, or with --epsilon; `fed` can also take another "
-                    f"--seed. The record is in {self.file or 'memory'}",
-                )
-        return bool(same)
+    def earlier_peers(self) -> list[list[str]]:
+        """The other sites of each earlier sum without noise; none for values in the clear."""
+        with self._opened(write=False) as files:
+            harmless = {DESCRIPTION, *(line["release"] for line in self._spendings(files))}
+            exact = (x for x in self._releases(files) if harmless.isdisjoint(x.subjects))
+            return [list(peers) for peers in sorted({tuple(x.peers) for x in exact})]
 
-    def _check_limit(self, lines: list[dict[str, Any]], budget: Budget, limits: Limits) -> None:
+    def notes_on_unclaimed(self) -> list[str]:
+        """A warning for each other name whose budget may have been spent on these images."""
+        with self._opened(write=False) as files:
+            counted = {id(line) for line in self._spendings(files)}
+            return [
+                f"Warning: thinwire 0.4.0 has recorded a spent budget for the site "
+                f"{unquote(path.stem)!r}, but not on which images, so it doesn't count here. If "
+                f"they were these images, move the lines of {path} to the end of {self._own}."
+                for path, lines in files.items()
+                if any(id(line) not in counted for line in _unclaimed(lines))
+            ]
+
+    def _check_limit(self, spent: list[Line], budget: Budget, limits: Limits) -> None:
+        """A new run must fit as a whole. One that has begun goes on as far as the limit allows."""
         if limits.epsilon is None:
             return
-        done = sum(line.get("run") == budget.run for line in lines)
-        history = _history(lines)
-        total = epsilon_of([*history, (budget.noise, max(0, budget.releases - done))], limits.delta)
-        if total > limits.epsilon:
+        begun, history = any(line["run"] == budget.run for line in spent), _history(spent)
+        more = budget.noise, 1 if begun else budget.releases
+        if (total := epsilon_of([*history, more], limits.delta)) > limits.epsilon:
             raise RefusalError(
-                Kind.BUDGET,
-                f"this run would bring the site's ε from {epsilon_of(history, limits.delta):.3g} "
-                f"to {total:.3g} at δ = {limits.delta:g}, above its --epsilon {limits.epsilon:g}. "
-                f"Earlier runs are recorded in {self.file or 'memory'}",
+                Kind.SPENT if begun else Kind.BUDGET,
+                f"this {'sum' if begun else 'run'} would bring the ε of these images from "
+                f"{epsilon_of(history, limits.delta):.3g} to {total:.3g} at δ = {limits.delta:g}, "
+                f"above the site's --epsilon {limits.epsilon:g}. "
+                + "The run ends with the last model that it had. " * begun
+                + f"Earlier runs are recorded in {self.file.parent if self.file else 'memory'}",
             )
 
+    def _releases(self, files: dict[Path, list[Line]]) -> Iterator[_Release]:
+        for path, lines in files.items():
+            sets = self._sets(path, lines)
+            unmasked = {line["unmasked"] for line in lines if "unmasked" in line}
+            for line in lines:
+                if "sent" in line and line["set"] in sets:
+                    upload = "" if line.get("upload") in unmasked else line.get("upload", "")
+                    same = sets[line["set"]] == self._contents
+                    yield _Release(line["sent"], line["name"], line["peers"], same, upload, path)
+                elif "summed" in line and not self._images.marks.isdisjoint(line["images"]):
+                    name = self.name if path == self._own else unquote(path.stem)
+                    scored = line["summed"] == "skin" or line["summed"].startswith("scores of")
+                    subjects = [line["summed"], *[TEST_COUNTS] * scored]
+                    peers = [site for site in line["sites"] if site != name]
+                    yield _Release(subjects, name, peers, False, "", path)
+
+    def _spendings(self, files: dict[Path, list[Line]]) -> list[Line]:
+        """The noised sums of all runs that had one of these images or patients."""
+        spent = []
+        for path, lines in files.items():
+            sets, claimed = self._sets(path, lines), path == self._own
+            summed = (line["images"] for line in lines if "summed" in line)
+            recognized = any(not self._images.marks.isdisjoint(hashes) for hashes in summed)
+            for line in reversed(lines):
+                if "claimed" in line:
+                    claimed = line["set"] in sets
+                elif "release" in line and (
+                    line["set"] in sets if "set" in line else claimed or recognized
+                ):
+                    spent.append(line)
+        return spent
+
+    def _sets(self, path: Path, lines: list[Line]) -> dict[str, str]:
+        """A file's sets that overlap the images in use, each with a hash of its entries."""
+        sets, marks = {}, self._images.marks
+        for line in (line for line in lines if "marks" in line):
+            if line["set"] not in self._overlap:
+                self._overlap[line["set"]] = not marks.isdisjoint(_hashes(line["marks"]))
+            if self._overlap[line["set"]] or (path == self._own and not (marks and line["marks"])):
+                sets[line["set"]] = line["contents"]
+        return sets
+
+    def _append(self, files: dict[Path, list[Line]], line: Line) -> None:
+        lines = files[self._own]
+        if not any("marks" in old and old["set"] == self._set for old in lines):
+            marks, entries = "".join(sorted(self._images.marks)), "".join(self._images.entries)
+            hashes = {"contents": self._contents, "marks": marks, "entries": entries}
+            lines.append({"set": self._set, **hashes})
+        now = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
+        lines.append(line | {"set": self._set, "time": now})
+
     @contextmanager
-    def _opened(self) -> Iterator[list[dict[str, Any]]]:
-        """The lines, under a lock. Those that are appended to the list are written."""
+    def _opened(self, *, write: bool = True) -> Iterator[dict[Path, list[Line]]]:
         if self.file is None:
-            yield self._lines
-            return
-        try:
-            self.file.parent.mkdir(parents=True, exist_ok=True)
-            with open(open_descriptor(self.file, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
-                lock(file.fileno(), wait=True)
-                data = file.read()
-                whole = data[: data.rfind(b"\n") + 1]  # a kill may have cut the last line short
-                lines = [dict(json.loads(line)) for line in whole.splitlines()]
-                count = len(lines)
-                yield lines
-                if lines[count:]:
-                    file.truncate(file.seek(len(whole)))
-                    file.writelines(json.dumps(line).encode() + b"\n" for line in lines[count:])
-                    file.flush()
-                    os.fsync(file.fileno())
-        except RefusalError:
-            raise
-        except (OSError, ValueError, TypeError, KeyError) as error:
-            raise InputError(
-                f"{self.file} can't be used ({error}). It records this site's secure sums and "
-                "spent budget: restore it, or set XDG_STATE_HOME to a folder that can be written"
-            ) from None
+            yield {self._own: self._lines}
+        else:
+            with opened(self.file, write=write) as files:
+                yield files
 
 
-def _history(lines: Iterable[dict[str, Any]]) -> list[tuple[float, int]]:
-    counts: dict[float, int] = {}
-    for line in lines:
-        if "release" in line:
-            counts[line["noise"]] = counts.get(line["noise"], 0) + 1
-    return list(counts.items())
+def _conflict(earlier: _Release, peers: Sequence[str]) -> str:
+    def how(others: Sequence[str]) -> str:
+        return f"in a secure sum with {', '.join(others)}" if others else "in the clear"
+
+    changed = "" if earlier.peers or earlier.same_images else ", before its images changed"
+    changed += f", under the name {earlier.name}" * (earlier.peers == peers)
+    return (
+        f"this site has sent these values {how(earlier.peers)}{changed}. If it now sent them "
+        f"{how(peers)}, the server could get a single site's values by subtraction. {WAYS_ON}. "
+        f"The record is in {earlier.file}"
+    )
+
+
+def _unclaimed(lines: list[Line]) -> list[Line]:
+    last = max((i for i, line in enumerate(lines) if "claimed" in line), default=0)
+    return [line for line in lines[last:] if "release" in line and "set" not in line]
+
+
+def _hashes(text: str) -> list[str]:
+    return [text[i : i + HASH_LENGTH] for i in range(0, len(text), HASH_LENGTH)]
+
+
+def _history(spent: Iterable[Line]) -> list[tuple[float, int]]:
+    return list(Counter(line["noise"] for line in spent).items())

@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from thinwire.federated.privacy.ledger import content_digest
+from thinwire.federated.privacy.inventory import content_digest
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record
+from thinwire.vision.readers.columns import Chosen, roles_of
 from thinwire.vision.splits import without_patients_of
 
 
@@ -51,6 +52,47 @@ def note_on_shared(parts: Iterable[Iterable[str | None]]) -> list[str]:
         f"Patients at several sites: {shared:,}. The budget holds for each site's images of them, "
         "not for all of their images together."
     ]
+
+
+def whom_the_budget_protects(records: Iterable[Record]) -> str:
+    """A sentence that names the column of the ids, and counts the images without one."""
+    sources = Counter(_source_of_id(record) for record in records)
+    total, unnamed = sources.total(), sources.pop(None, 0)
+    if not sources:
+        return (
+            f"The budget protects each image, not each patient: none of the {total:,} images has "
+            "a patient's id. --group names the column with the ids."
+        )
+    units = " and ".join(f"each {source} for {n:,} images" for source, n in sources.most_common())
+    text = f"The budget protects {units}."
+    if any(str(source).startswith("lesion") for source in sources):
+        text += " A patient with several lesions is protected less."
+    if unnamed:
+        text += (
+            f" {unnamed:,} of {total:,} images have no id, so each of them is protected only by "
+            "itself."
+        )
+    return text
+
+
+def _source_of_id(record: Record) -> str | None:
+    if not (group := record.group):
+        return None
+    header = list(record.columns)
+    roles = {header[i]: role for role, i in roles_of(header, Chosen()).items()}
+    # An id that holds only at one site has that site's name in front of it.
+    cells = {name: cell.strip() for name, cell in record.columns.items() if cell.strip()}
+    columns = [name for name, cell in cells.items() if cell == group] or [
+        name for name, cell in cells.items() if group.endswith(cell) and name in roles
+    ]
+    for unit in ("patient", "lesion"):
+        if column := next((name for name in columns if roles.get(name) == unit), None):
+            return f"{unit} (column {column})"
+    if columns:
+        return f"value of the column {columns[0]}"
+    if "patient" in roles.values():  # the id is that of another image of the lesion
+        return f"patient (column {next(name for name in roles if roles[name] == 'patient')})"
+    return "group of images, such as a folder,"
 
 
 def _is_held_out(record: Record, seed: int) -> bool:

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from thinwire.errors import InputError
+from thinwire.errors import InputError, ThinwireError
 from thinwire.vision.decode import ImageError
+
+WAYS_ON = (
+    "Run with the same sites and the same --secure as before, or with --epsilon, or accept the "
+    "disclosure with `fed client --accept-disclosure`"
+)
+WITHHELD_BY = (
+    "Test counts are withheld by {}, because with those of an earlier run they would reveal a "
+    "single site's. Each site has printed the model's score on its own test images."
+)
 
 
 class Kind(StrEnum):
@@ -26,8 +35,20 @@ class Kind(StrEnum):
     RANGE = "has values outside the range of a secure sum; lower lr or set clip"
     INSECURE = "insists on --secure"
     FEW = "was asked for a secure sum with too few sites"
-    OTHERS = "has summed the same values with other sites before; its own log names them"
+    OTHERS = f"has summed the same values with other sites before, or sent them alone. {WAYS_ON}"
+    CLEAR = (
+        "has sent the same values in the clear before, and sums them only with sites that have "
+        f"done so too. {WAYS_ON}"
+    )
+    NOT_CLEAR = "has not sent these values in the clear before"
+    WITHHELD = "withholds its test counts, which with those of an earlier run would reveal a site's"
     BUDGET = "has a limit on epsilon that this run would exceed; its own log has the figures"
+    SPENT = "has reached its own or the run's limit on epsilon"
+    WITHDRAWN = "no longer has all the images that the run began with"
+    UNSCORED = "sends no scores, because its images have changed"
+    FOLDER = "has weights of another run in its --out, and needs another"
+    RARE = "has a class of too few patients to name it under --epsilon; give the server --classes"
+    QUESTION = "refuses a question whose arguments don't have the expected shapes"
 
 
 class RefusalError(InputError):
@@ -36,6 +57,10 @@ class RefusalError(InputError):
     def __init__(self, kind: Kind, text: str = ""):
         super().__init__(text or f"this site {kind}")
         self.kind = kind
+
+
+class DeclinedError(ThinwireError):
+    """The site's staff have not confirmed. The site leaves without a reply."""
 
 
 def kind_of(error: BaseException) -> str:

@@ -25,6 +25,8 @@ from thinwire.federated.privacy.refusals import Kind
 from thinwire.federated.privacy.terms import Terms
 
 _MAX_RESTARTS = 20
+_ENDING = (Kind.WITHDRAWN, Kind.SPENT)
+_ON_CLEAR = (Kind.CLEAR, Kind.NOT_CLEAR)
 
 
 class Event(NamedTuple):
@@ -49,6 +51,23 @@ class TooFewSitesError(ThinwireError):
     def __init__(self, text: str, left_out: Mapping[str, str]):
         super().__init__("\n".join([text, *(f"  {n} {why}" for n, why in left_out.items())]))
         self.left_out = dict(left_out)
+
+
+class EndedEarlyError(TooFewSitesError):
+    """A site can give no further sum in this run: an image was withdrawn, or a budget is spent."""
+
+    def sentence(self, when: str) -> str:
+        """Why the run has a model that is not the planned one, for its summary."""
+        reasons = "; ".join(f"{name} {why}" for name, why in self.left_out.items())
+        return f"The run ended early, {when}, with the last model that it had: {reasons}."
+
+    def without_model(self) -> ThinwireError:
+        """The error for a run that ends before its first step of training."""
+        return TooFewSitesError(
+            "the run ends before its first step of training, so no model was written. To go on, "
+            "undo the change at the site and start both again; another --out begins a new run",
+            self.left_out,
+        )
 
 
 class Total(NamedTuple):
@@ -81,6 +100,7 @@ class Sums:
         self._fewest = max(fewest, 1 + terms.secure, terms.budget.shared_by if terms.budget else 0)
         self._keys: dict[str, bytes] = {}
         self._fixed: dict[str, list[str]] = {}
+        self._known = False
         if file and file.exists():
             self._fixed = json.loads(file.read_bytes())
 
@@ -97,6 +117,7 @@ class Sums:
 
         Raises:
             TooFewSitesError: fewer than `fewest` sites are left, or one of a fixed sum is missing.
+            EndedEarlyError: a site can't go on with this run.
         """
         left_out: dict[str, str] = {}
         for attempt in range(len(names) + _MAX_RESTARTS):
@@ -110,6 +131,13 @@ class Sums:
             else:
                 added, problems = self._add(requests, deadline)
                 values = {name: torch.from_numpy(x) for name, x in added.items()}
+            if ended := {name: why for name, why in problems.items() if why in _ENDING}:
+                raise EndedEarlyError(f"the run ends at {what}", ended)
+            # Values that every site has sent in the clear may be summed: they reveal nothing new.
+            reasons = list(problems.values())
+            if Kind.NOT_CLEAR in reasons or (Kind.CLEAR in reasons and len(reasons) == len(sites)):
+                self._known = not self._known
+                problems = {name: why for name, why in problems.items() if why not in _ON_CLEAR}
             for name, why in problems.items():
                 self._keys.pop(name, None)
                 if why not in (Kind.RESTARTED, Kind.BEHIND):
@@ -178,7 +206,8 @@ class Sums:
     ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         """One attempt: its sum, or else the reasons why there is none."""
         sites, label = list(requests), secrets.token_hex(16)
-        masks = {"keys": {name: self._keys[name] for name in sites}, "label": label}
+        keys = {name: self._keys[name] for name in sites}
+        masks = {"keys": keys, "label": label, "known": self._known}
         total, problems = self._add({n: {**r, **masks} for n, r in requests.items()}, deadline)
         if problems:
             return {}, problems

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -14,10 +14,12 @@ from thinwire.federated.privacy.budget import DELTA, Budget, check_budget, epsil
 
 @dataclass(frozen=True, kw_only=True)
 class Terms:
-    """What the server states in each of its requests."""
+    """What the server states in each of its requests. With `classes`, no site names its own."""
 
     secure: bool = False
     budget: Budget | None = None
+    # A ledger knows a repeated release by a hash of this class's repr, which must never change.
+    classes: tuple[str, ...] = field(default=(), repr=False)
 
     @staticmethod
     def of(request: Mapping[str, Any]) -> Terms:
@@ -63,14 +65,32 @@ class Limits:
         secure: take part only in runs with secure sums.
         epsilon: take part only in runs with a budget, and only up to this ε for all runs together.
         delta: at which that ε is counted.
+        min_sites: take part only in secure sums of at least so many sites, this one included.
+        own_noise: add all the noise that the budget needs, instead of a share of it.
+        accept_disclosure: send values without noise although, with earlier ones, they reveal a
+            site's values.
     """
 
     secure: bool = False
     epsilon: float | None = None
     delta: float = DELTA
+    min_sites: int | None = None
+    own_noise: bool = False
+    accept_disclosure: bool = False
 
     def __post_init__(self) -> None:
         if self.epsilon is not None:
             check_budget(self.epsilon, self.delta)
+            if self.accept_disclosure:
+                raise InputError("--accept-disclosure has no effect with --epsilon")
         elif self.delta != DELTA:
             raise InputError("delta has no effect without epsilon")
+        elif self.own_noise:
+            raise InputError("--own-noise has no effect without --epsilon")
+        if self.min_sites is not None and self.min_sites < 2:
+            raise InputError(f"--min-sites {self.min_sites}: a secure sum has at least 2 sites")
+
+    @property
+    def needs_secure_sums(self) -> bool:
+        """Whether the site refuses a run without them."""
+        return self.secure or self.min_sites is not None

@@ -1,0 +1,121 @@
+"""The images that a site uses in a run. With secure sums or a budget, they are fixed at its start.
+
+A sum that is repeated on other images reveals their difference, and is charged to the budget again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from thinwire.federated.privacy.gate import Gate
+from thinwire.federated.privacy.inventory import entry_of, inventory_of
+from thinwire.federated.privacy.refusals import Kind, RefusalError
+from thinwire.federated.privacy.terms import Terms
+from thinwire.vision.images import ImageSet, Record
+
+
+class ImageList:
+    """Chooses a run's images from all that a site has, and tells the ledger of them.
+
+    Attributes:
+        images: those of the run that `select` was last called for, in the order of its start.
+    """
+
+    def __init__(self, images: ImageSet, gate: Gate, say: Callable[[str], object]):
+        self.images, self._missing = images, 0
+        self._all, self._gate, self._say = images, gate, say
+        self._run: str | None = None
+        self._waiting: set[str] = set()
+        self._seen: list[tuple[Record, str, Any]] = []
+
+    def select(self, request: Mapping[str, Any]) -> bool:
+        """Take the images of the request's run. Returns whether the run is another than before."""
+        terms = Terms.of(request)
+        named = request.get("run") or request.get("plan", {}).get("run")
+        run = terms.budget.run if terms.budget else str(named or self._run or "") * terms.secure
+        if run == self._run:
+            return False
+        ledger, records = self._gate.ledger, list(self._all)
+        listed = ledger.list_of(run) if run else None
+        if listed is not None:
+            records = _in_order_of(listed, records)
+        self._waiting = {r.path for r in self._all} - {r.path for r in records}
+        self.images = _narrowed(self._all, records) if listed is not None else self._all
+        self._missing = len(listed or records) - len(records)
+        statuses = [_status(record.path) for record in records]
+        ledger.use(self._gate.name, inventory := inventory_of(records, self._gate.name))
+        if run and listed is None:
+            ledger.begin(run)
+        self._seen = list(zip(records, inventory.entries, statuses, strict=True)) if run else []
+        self._run = run
+        for line in ledger.notes_on_unclaimed() if terms.budget else ():
+            self._say(line)
+        if self._waiting:
+            self._say(
+                "This run keeps the images that it began with. New or changed images, which wait "
+                f"for the next run: {len(self._waiting):,}."
+            )
+        return True
+
+    def without_waiting(self, images: ImageSet) -> ImageSet:
+        """Another reading of the site's folder, less the images that wait for the next run."""
+        if not self._waiting:
+            return images
+        return _narrowed(images, [record for record in images if record.path not in self._waiting])
+
+    def is_incomplete(self) -> bool:
+        """Whether an image was withdrawn. A test set that is drawn now is then not the run's."""
+        return self._num_withdrawn() > 0
+
+    def check(self) -> None:
+        """Refuse to go on if an image was withdrawn, also while this process was running."""
+        if gone := self._num_withdrawn():
+            raise RefusalError(
+                Kind.WITHDRAWN,
+                f"images that this run began with are gone, or have other contents or labels: "
+                f"{gone:,}. The run ends with the last model that it had, which may have learnt "
+                "from them. To go on instead, put them back and start server and site again",
+            )
+
+    def _num_withdrawn(self) -> int:
+        touched = ((r, entry) for r, entry, status in self._seen if _status(r.path) != status)
+        return self._missing + sum(entry_of(record) != entry for record, entry in touched)
+
+
+def _in_order_of(entries: Sequence[str], records: Sequence[Record]) -> list[Record]:
+    present: dict[str, deque[Record]] = defaultdict(deque)
+    for record in records:
+        present[entry_of(record)].append(record)
+    return [present[entry].popleft() for entry in entries if present[entry]]
+
+
+def _narrowed(images: ImageSet, records: Sequence[Record]) -> ImageSet:
+    """The set with these records, and without the classes that only its other records have."""
+
+    def names(some: Sequence[Record]) -> set[str | None]:
+        boxes = {box.label for r in some for box in r.boxes or ()}
+        return boxes | {name for r in some for name in (r.label, *(r.findings or ()))}
+
+    lost = names(images.records) - names(records)
+    boxes = lost - images.category_ids.keys()
+    return replace(
+        images,
+        records=tuple(records),
+        classes=tuple(name for name in images.classes if name not in lost),
+        box_classes=tuple(name for name in images.box_classes if name not in boxes),
+        finding_classes=tuple(
+            name for name in images.finding_classes if images.findings_by_column or name not in lost
+        ),
+    )
+
+
+def _status(path: str) -> tuple[int, int] | None:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns
