@@ -6,6 +6,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from promises import promise
 from scipy.stats import kstest
 
 from thinwire.errors import InputError
@@ -66,6 +67,11 @@ def budget(**changes):
     return Budget(**{"epsilon": 3, "delta": 1e-5, "releases": 25, "run": "one"} | changes)
 
 
+@promise(
+    "a server that follows the protocol",
+    "the masks cancel when the server adds up",
+    "Once all uploads have arrived",
+)
 def test_a_secure_sum_is_the_plain_one_and_each_upload_is_uniform():
     sites = Gates(drawn())
     error = sites.total().values["x"] - sum(sites.values.values())
@@ -79,6 +85,7 @@ def test_a_secure_sum_is_the_plain_one_and_each_upload_is_uniform():
     assert len(prints) == 1
 
 
+@promise("If the site's upload arrives late, nobody can unmask it")
 def test_an_upload_that_comes_late_completes_no_sum():
     sites = Gates(drawn(), lose=[("c", "add")])
     total = sites.total()
@@ -92,6 +99,7 @@ def test_an_upload_that_comes_late_completes_no_sum():
         assert kstest(x / 2**32, "uniform").pvalue > 1e-9
 
 
+@promise("One site dies during the unmasking")
 def test_the_others_unmask_for_one_site_that_dies_after_its_upload_but_not_for_two():
     sites = Gates(drawn("abcd"), lose=[("c", "unmask")])
     assert torch.allclose(sites.total().values["x"], sum(sites.values.values()), atol=1e-6)
@@ -123,12 +131,14 @@ def test_sites_that_were_restarted_refuse_to_sum_the_same_values_with_others(tmp
 
 
 @pytest.mark.parametrize("value", [86.0, -1e30, math.nan, math.inf])
+@promise("the sum could overflow")
 def test_a_value_that_could_wrap_the_sum_around_is_an_error(value):
     assert FORM.decode(3 * FORM.encode(np.array([85.0, -85.0]), 3)).tolist() == [255, -255]
     with pytest.raises(RefusalError, match="outside the range"):
         FORM.encode(np.array([0, value]), 3)
 
 
+@promise("has a line for each reply", "only the fields on a fixed list")
 def test_only_declared_fields_and_words_leave_and_all_is_printed_and_logged(tmp_path):
     said, steps = [], {"count": {"n": Field("how many", ("mole",))}}
     gate = Gate("a", log=tmp_path / "log", say=said.append)
@@ -158,6 +168,7 @@ def test_only_declared_fields_and_words_leave_and_all_is_printed_and_logged(tmp_
     ],
 )
 @pytest.mark.slow
+@promise("The site refuses a server without secure sums")
 def test_a_site_sends_nothing_under_terms_that_it_does_not_accept(limits, terms, kind):
     sites = Gates(drawn(size=5), limits=limits)
     with pytest.raises(TooFewSitesError) as caught:
@@ -177,6 +188,7 @@ def test_a_site_refuses_to_share_the_noise_among_fewer_than_it_was_sized_for():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [0.2, 1, 3, 8, 100])
+@promise("differential privacy for adding or removing one patient", "Opacus' Rényi accountant")
 def test_epsilon_is_that_of_opacus_stepped_through_the_run(epsilon):
     from opacus.accountants import RDPAccountant
 
@@ -191,6 +203,7 @@ def test_epsilon_is_that_of_opacus_stepped_through_the_run(epsilon):
 @pytest.mark.parametrize(
     ("secure", "shared_by", "times"), [(True, 3, 1), (True, 2, 1.5), (False, 1, 3)]
 )
+@promise("Each site then adds only a share of the noise", "**Noise** is Gaussian")
 def test_the_noise_in_a_sum_is_gaussian_with_the_stated_deviation(secure, shared_by, times):
     sites, own = Gates(drawn(size=200_000)), budget(shared_by=shared_by)
     noise = sites.total(Terms(secure=secure, budget=own)).values["sum"] - sum(sites.values.values())
@@ -216,6 +229,7 @@ def test_a_repeated_release_is_free_and_the_budget_survives_restarts_and_runs(tm
 
 
 @pytest.mark.parametrize("scale", [1e-6, 1, 1e6])
+@promise("whoever gets the model", "clipped to a norm of 1")
 def test_one_patient_moves_no_sum_by_more_than_1(scale):
     torch.manual_seed(0)
     x, labels = scale * torch.randn(60, 12), torch.arange(60) % 3
@@ -245,6 +259,7 @@ def test_the_head_learns_features_of_any_scale_and_centre_through_noise(scale):
     assert ((x @ weights + bias).argmax(1) == labels)[600:].float().mean() > 0.97
 
 
+@promise("chosen by a hash of their ids")
 def test_one_patient_changes_the_side_of_no_other(tmp_path):
     records = tuple(Record(f"{i}.png", "ab"[i % 2], group=f"P{i // 2}") for i in range(200))
     test = split_by_patient(ImageSet(tmp_path, "", records))[1].records
@@ -283,6 +298,7 @@ def test_summed_histograms_give_the_average_precision_of_all_detections():
         ({"delta": 1e-6}, "without epsilon"),
     ],
 )
+@promise("because they need each site's own update")
 def test_settings_that_would_not_keep_the_promise_are_refused(given, message):
     with pytest.raises(InputError, match=message):
         Settings(**given)

@@ -9,6 +9,7 @@ import pytest
 import torch
 from local_sites import Killed, LocalLink, once, use_fixed_noise, use_local_messages
 from PIL import Image
+from promises import promise
 from safetensors.torch import load_file
 
 from thinwire.api import fed
@@ -130,6 +131,7 @@ def test_a_site_that_restarts_changes_no_bit(deploy, step):
 
 
 @pytest.mark.parametrize("options", [{}, {"server": "adam", "down": "fp16", "share": "no-norm"}])
+@promise("as 4 bytes in steps")
 def test_secure_rounds_equal_plain_and_simulated_ones(deploy, data, options):
     plain, secure = (deploy(f"{x}", rounds=1, secure=x, **options) for x in (False, True))
     assert_same(secure.weights, plain.weights, 1e-5)
@@ -149,6 +151,7 @@ def test_secure_rounds_equal_plain_and_simulated_ones(deploy, data, options):
 
 @pytest.mark.parametrize("fate", ["restart", "kill the server"])
 @pytest.mark.parametrize(("step", "count"), [("key", 1), ("update", 2), ("unmask", 2)])
+@promise("No mask is used twice", "The round is repeated with new masks")
 def test_a_kill_in_any_phase_gives_the_same_model_and_no_mask_twice(deploy, step, count, fate):
     options, tapped = {"secure": True, "down": "topk:0.2"}, []
     try:
@@ -174,6 +177,7 @@ def test_a_site_that_dies_is_in_the_rounds_that_it_uploaded(deploy, step, count,
     assert_same(run.weights, plain.weights, 1e-4)
 
 
+@promise("Several sites or the server die")
 def test_a_resumed_round_whose_unmasking_began_keeps_its_sites(deploy):
     with pytest.raises(Killed):
         deploy("run", once("south", "unmask", "kill the server", 2), secure=True)
@@ -188,6 +192,7 @@ def test_a_site_that_insists_on_secure_sums_sends_nothing_to_a_plain_run(deploy)
 
 
 @pytest.mark.parametrize("secure", [False, True])
+@promise("it uses no further budget", "**No scores leave.**")
 def test_within_a_budget_only_noised_sums_leave_and_kills_cost_nothing(deploy, tmp_path, secure):
     options = {"model": HEAD, "epsilon": 3, "secure": secure, "limits": {"east": Limits(epsilon=3)}}
     tapped = []
@@ -209,6 +214,7 @@ def test_within_a_budget_only_noised_sums_leave_and_kills_cost_nothing(deploy, t
     assert "Left out to keep the budget" in (run.folder / "report.html").read_text()
 
 
+@promise("sites of the server together add all the noise")
 def test_shared_noise_is_sized_for_the_fewest_sites_that_a_sum_may_have(deploy, monkeypatch):
     """Of three sites one dies, and the sums of the other two still have all the noise."""
     learnt = []
@@ -252,6 +258,7 @@ def test_a_simulated_budget_learns_and_resumes(data, tmp_path, monkeypatch):
         ({"model": HEAD | {"augment": "flip"}}, "augment has no effect"),
     ],
 )
+@promise("Options of local training")
 def test_what_a_budget_cannot_cover_is_refused_before_any_work(tmp_path, options, message):
     with pytest.raises(InputError, match=message):
         fed.train(tmp_path / "absent", epsilon=3, **options)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from local_sites import Killed, LocalLink, once, use_fixed_noise, use_local_messages
+from promises import promise
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import Settings
@@ -70,6 +71,7 @@ def probabilities(folder, images):
     return np.array([list(answer["probabilities"].values()) for answer in answers])
 
 
+@promise("gets the same model as without")
 def test_secure_sums_give_the_plain_model_and_scores_despite_restarts(deploy, blurred):
     hooks = [once("a", "losses", "restart", 3), once("b", "unmask", "restart", 4)]
     hooks += [once("c", "key", "restart"), once("c", "variances", "restart")]
@@ -154,7 +156,7 @@ def test_a_clinic_is_told_of_a_small_class_and_can_use_its_copy_of_the_backbone(
     images = replace(images, classes=(*images.classes, "scarce"))
 
     def away(name, request):
-        if request["step"] != "census":  # the server has loaded its copy, and only clinic a theirs
+        if "census" not in request["step"]:  # the server has its copy, and only clinic a theirs
             shutil.rmtree(tmp_path / "theirs", ignore_errors=True)
 
     deploy("run", away, images, f"{tmp_path / 'theirs'}@64", str(tmp_path / "ours"))

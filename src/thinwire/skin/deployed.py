@@ -16,7 +16,7 @@ from torch import Tensor
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.attendance import attendance, sentences
-from thinwire.federated.privacy.classes import checked_classes
+from thinwire.federated.privacy.classes import check_named_classes, checked_classes
 from thinwire.federated.privacy.head import NUM_SCALING
 from thinwire.federated.privacy.refusals import WITHHELD_BY, Kind
 from thinwire.federated.privacy.sums import EndedEarlyError, TooFewSitesError
@@ -277,6 +277,10 @@ class _Run:
         """The clinics also load the backbones now, so that none fails at it after the first sum."""
         self._choose([], False)
         named = {name for own in self._ask("classes") for name in own.get("classes", ())}
+        if self.terms.budget and not self.terms.classes:
+            check_named_classes(named)
+            self.common["classes"] = sorted(named)
+            self._ask("classes")  # a clinic that has a further class refuses before anybody spends
         return list(self.terms.classes) or _checked(sorted(named))
 
     def _totals(

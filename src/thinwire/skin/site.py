@@ -10,6 +10,7 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.federated.privacy.classes import (
+    rare_classes,
     refuse_rare_classes,
     small_classes,
     with_given_classes,
@@ -109,9 +110,12 @@ class ClinicSite:
         check_question(request, clinic)
         if step == "classes":
             budget = terms.budget
-            if budget and not (terms.classes or self._gate.ledger.has_spent_on(budget.run)):
-                refuse_rare_classes(case.record for case in cases)
-            return names
+            if not budget or terms.classes or self._gate.ledger.has_spent_on(budget.run):
+                return names  # a run of 0.4.0 has named them all, and asks again when it resumes
+            records = [case.record for case in cases]
+            if request["classes"]:
+                refuse_rare_classes(records, request["classes"])
+            return {"classes": sorted({*names["classes"]} - rare_classes(records).keys())}
         if step == "sum":
             self._examples = self._examples or private.examples_of(clinic)
             return {"sum": self._examples.answer(arguments["question"])}

@@ -44,8 +44,8 @@ def preview(
         yield whom_the_budget_protects(images)
         if rare := rare_classes(images):
             yield (
-                f"Classes with fewer than {FEW} patients: {', '.join(rare)}. This site refuses a "
-                "server without --classes."
+                f"Classes with fewer than {FEW} patients: {', '.join(rare)}. This site doesn't name "
+                "them, and refuses a run unless another site or the server's --classes does."
             )
         spent = ledger.spent(limits.delta)
         yield f"Earlier runs on these images have spent ε = {spent:.3g} of {limits.epsilon:g}."

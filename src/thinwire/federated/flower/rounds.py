@@ -21,7 +21,7 @@ from thinwire.federated.flower.sites import Say, Sites
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.message import Message
 from thinwire.federated.personal import personalization_of
-from thinwire.federated.privacy.classes import checked_classes
+from thinwire.federated.privacy.classes import check_named_classes, checked_classes
 from thinwire.federated.privacy.gate import WITHHELD
 from thinwire.federated.privacy.refusals import Kind
 from thinwire.federated.privacy.sharing import refuse_other_weights
@@ -191,6 +191,8 @@ class Coordinator:
         for name, own in found.items():
             self._sites[name] = {"classes": own.classes.get(task, []), "samples": None}
         lists = [each.classes[task] for each in found.values() if each.classes.get(task)]
+        if self.terms.budget:
+            check_named_classes({name for each in lists for name in each})
         if not lists:
             raise InputError(f"no site has labels for {task}")
         classes = lists[0]

@@ -153,8 +153,6 @@ class Site:
         return self._evaluate(request, terms)
 
     def _labels(self, terms: Terms) -> dict[str, Any]:
-        if terms.budget:
-            refuse_rare_classes(self._images)
         # A budget is for classification, and the names of other labels would leave for nothing.
         tasks = [t for t in self._images.tasks if t == "classification" or not terms.budget]
         classes = {task: self._classes_of(task, terms) for task in tasks}
@@ -170,6 +168,8 @@ class Site:
     def _prepare(self, plan: dict[str, Any], terms: Terms) -> None:
         if private := bool(terms.budget):
             self._refuse_other_weights()
+            if not terms.classes:
+                refuse_rare_classes(self._images, plan["model"]["classes"])
         chosen, settings = ModelSettings(**plan["model"]), Settings(**plan["settings"])
         source, colon, _ = chosen.model.partition(":")
         if colon and source not in ("torchvision", "hf", "hf-hub") and not self._model:

@@ -40,9 +40,22 @@ def small_classes(training: Iterable[Record], fewest: int) -> list[str]:
     ]
 
 
-def refuse_rare_classes(records: Iterable[Record]) -> None:
-    """No noise covers a model's list of classes, so one patient must not be able to lengthen it."""
-    if rare := rare_classes(records):
+def check_named_classes(classes: Collection[str]) -> None:
+    """Under a budget, sites name only their classes of enough patients. A model needs two."""
+    if len(classes) < 2:
+        raise InputError(
+            f"with --epsilon, a site names only its classes of at least {FEW} patients, and the "
+            f"sites have named {', '.join(classes) or 'none'}. Give the model's classes with "
+            "--classes NAME,NAME"
+        )
+
+
+def refuse_rare_classes(records: Iterable[Record], named: Collection[str] = ()) -> None:
+    """No noise covers a model's list of classes, so one patient must not be able to lengthen it.
+
+    The classes that other sites have `named` are in the list anyway.
+    """
+    if rare := {name: count for name, count in rare_classes(records).items() if name not in named}:
         raise RefusalError(
             Kind.RARE,
             f"with --epsilon, a class needs at least {FEW} patients, because the model shows its "
