@@ -170,7 +170,7 @@ def test_a_budget_survives_a_restart_of_the_server_and_leaves_out_the_rest(
         deploy("run", once("b", "sum", "kill the server", 9), epsilon=3, secure=True)
     run = deploy("run", epsilon=3, secure=True)
     assert Ledger(tmp_path / "run.a").spent(1e-5) == pytest.approx(3, rel=0.002)
-    assert {key for *_, r in run.tapped for key in r["body"]} == {"classes", "key", "sum", "seeds"}
+    assert {key for *_, r in run.tapped for key in r["body"]} == {"key", "sum", "seeds"}
     assert not {"census", "auc"} & set(run.results)
     assert "Left out to keep the budget" in (run.folder / "report.html").read_text()
     (answer,) = load_model(run.folder).predict([blurred[0].path])

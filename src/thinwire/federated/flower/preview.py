@@ -44,7 +44,7 @@ def preview(
         yield whom_the_budget_protects(images)
         if rare := rare_classes(images):
             yield (
-                f"Classes with fewer than {FEW} patients: {', '.join(rare)}. This site doesn't name "
+                f"Classes of under {FEW} patients: {', '.join(rare)}. This site doesn't name "
                 "them, and refuses a run unless another site or the server's --classes does."
             )
         spent = ledger.spent(limits.delta)

@@ -21,6 +21,7 @@ import torch
 from thinwire.errors import InputError
 from thinwire.federated.privacy.inventory import inventory_of
 from thinwire.federated.privacy.ledger import DESCRIPTION, TEST_COUNTS, Ledger
+from thinwire.federated.privacy.ledger_files import keep_last, read_last
 from thinwire.federated.privacy.masks import FixedPoint, Masker, fingerprint
 from thinwire.federated.privacy.names import Names
 from thinwire.federated.privacy.noise import gaussian
@@ -285,15 +286,25 @@ class Gate:
     ) -> tuple[str, torch.Tensor]:
         """The name of the release, and its values."""
         assert terms.budget is not None
-        facts = [repr(terms), request["arguments"]["question"], exact]
+        facts = [repr(terms), request["arguments"]["question"]]
         deviation = terms.budget.noise if self._limits.own_noise else terms.budget.site_noise
-        if deviation != terms.budget.site_noise:
-            facts.append(deviation)  # one draw at two scales would give the exact values away
-        named = json.dumps(facts, default=_hashed, sort_keys=True)
-        release = hashlib.sha256(named.encode()).hexdigest()
+        # One draw of noise at two scales would give the exact values away.
+        scale = [deviation] * (deviation != terms.budget.site_noise)
+        question, release = _named([*facts, *scale]), _named([*facts, exact, *scale])
+        # After a restart the exact values may be rounded otherwise, and would be charged again.
+        file = self.ledger.file
+        if file and (last := read_last(file, question)) and len(last[1]) == 4 * len(exact):
+            return last[0], torch.frombuffer(bytearray(last[1]), dtype=torch.float32)
         seed = self.ledger.spend(terms.budget, self._limits, release)
         noisy = exact.double() + deviation * gaussian(seed, len(exact))
-        return release, ((noisy / NOISED.step).round() * NOISED.step).float()
+        noisy = ((noisy / NOISED.step).round() * NOISED.step).float()
+        if file:
+            keep_last(file, question, release, noisy.numpy().tobytes())
+        return release, noisy
+
+
+def _named(facts: list[Any]) -> str:
+    return hashlib.sha256(json.dumps(facts, default=_hashed, sort_keys=True).encode()).hexdigest()
 
 
 def _check(value: Any, words: Collection[str], name: str) -> None:

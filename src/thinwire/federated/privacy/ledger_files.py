@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias
 from urllib.parse import quote
 
-from thinwire._base.system.files import lock, open_descriptor
+from thinwire._base.system.files import lock, open_descriptor, replace
 from thinwire.errors import InputError, ThinwireError
 
 Line: TypeAlias = dict[str, Any]
@@ -59,6 +59,22 @@ def opened(own: Path, *, write: bool) -> Iterator[dict[Path, list[Line]]]:
             f"{path} can't be used ({error}). It records what a site has sent and its spent "
             "budget: restore it, or set XDG_STATE_HOME to a folder that can be written"
         ) from None
+
+
+def keep_last(own: Path, question: str, release: str, values: bytes) -> None:
+    """Store a site's latest noised sum beside its file. Without it, a repeat is computed again."""
+    with suppress(OSError):
+        with _open(unfinished := own.with_name(f"{own.name}.new")) as file:
+            file.truncate(file.write(f"{question} {release} ".encode() + values))
+        replace(unfinished, own.with_name(f"{own.name}.last"))
+
+
+def read_last(own: Path, question: str) -> tuple[str, bytes] | None:
+    """The release and the values of `keep_last`, if they answer this question."""
+    with suppress(OSError, ValueError):
+        asked, release, values = own.with_name(f"{own.name}.last").read_bytes().split(b" ", 2)
+        return (release.decode(), values) if asked.decode() == question else None
+    return None
 
 
 def _open(path: Path) -> BinaryIO:
