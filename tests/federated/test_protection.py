@@ -416,9 +416,9 @@ def test_every_argument_of_every_step_is_checked(run, options):
 @pytest.mark.parametrize(
     ("columns", "count", "text"),
     [
-        ({"patient_id": "P"}, 6, "each patient (column patient_id) for 6 images."),
-        ({"patient_id": "P"}, 1, "for 1 images. 5 of 6 images have no id"),
-        ({"lesion_id": "P"}, 6, "each lesion (column lesion_id) for 6 images. A patient with sev"),
+        ({"patient_id": "P"}, 6, "each patient (column patient_id) in 6 of the images."),
+        ({"patient_id": "P"}, 1, "in 1 of the images. 5 of 6 images have no id"),
+        ({"lesion_id": "P"}, 6, "lesion (column lesion_id) in 6 of the images. A patient with"),
         ({"visit": "P"}, 6, "each value of the column visit"),
         ({}, 0, "each image, not each patient: none of the 6 images"),
     ],

@@ -63,7 +63,7 @@ def whom_the_budget_protects(records: Iterable[Record]) -> str:
             f"The budget protects each image, not each patient: none of the {total:,} images has "
             "a patient's id. --group names the column with the ids."
         )
-    units = " and ".join(f"each {source} for {n:,} images" for source, n in sources.most_common())
+    units = " and ".join(f"each {unit} in {n:,} of the images" for unit, n in sources.most_common())
     text = f"The budget protects {units}."
     if any(str(source).startswith("lesion") for source in sources):
         text += " A patient with several lesions is protected less."
@@ -80,11 +80,8 @@ def _source_of_id(record: Record) -> str | None:
         return None
     header = list(record.columns)
     roles = {header[i]: role for role, i in roles_of(header, Chosen()).items()}
-    # An id that holds only at one site has that site's name in front of it.
-    cells = {name: cell.strip() for name, cell in record.columns.items() if cell.strip()}
-    columns = [name for name, cell in cells.items() if cell == group] or [
-        name for name, cell in cells.items() if group.endswith(cell) and name in roles
-    ]
+    ids = group, group.removesuffix(f" at {record.client}")  # see --patients-per-site
+    columns = [name for name, cell in record.columns.items() if cell.strip() in ids]
     for unit in ("patient", "lesion"):
         if column := next((name for name in columns if roles.get(name) == unit), None):
             return f"{unit} (column {column})"
@@ -92,7 +89,7 @@ def _source_of_id(record: Record) -> str | None:
         return f"value of the column {columns[0]}"
     if "patient" in roles.values():  # the id is that of another image of the lesion
         return f"patient (column {next(name for name in roles if roles[name] == 'patient')})"
-    return "group of images, such as a folder,"
+    return "group (by folder or by name)"
 
 
 def _is_held_out(record: Record, seed: int) -> bool:
