@@ -192,6 +192,7 @@ class Coordinator:
             self._sites[name] = {"classes": own.classes.get(task, []), "samples": None}
         lists = [each.classes[task] for each in found.values() if each.classes.get(task)]
         if self.terms.budget:
+            summed.check_typed(task, self._model, {})
             check_named_classes({name for each in lists for name in each})
         if not lists:
             raise InputError(f"no site has labels for {task}")

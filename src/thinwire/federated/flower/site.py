@@ -153,14 +153,14 @@ class Site:
         return self._evaluate(request, terms)
 
     def _labels(self, terms: Terms) -> dict[str, Any]:
-        # A budget is for classification, and the names of other labels would leave for nothing.
-        tasks = [t for t in self._images.tasks if t == "classification" or not terms.budget]
-        classes = {task: self._classes_of(task, terms) for task in tasks}
+        classes = {task: self._classes_of(task, terms) for task in self._images.tasks}
         named = {name for own in classes.values() for name in own}
         ids = {name: i for name, i in self._images.category_ids.items() if name in named}
         return {"classes": classes, "category_ids": ids}
 
     def _classes_of(self, task: str, terms: Terms) -> list[str]:
+        if terms.budget and task != "classification":  # the names would leave for nothing
+            return []
         hidden = rare_classes(self._images) if terms.budget else ()
         own = self._images.classes_of(task) if task in self._images.tasks else ()
         return [name for name in own if name not in hidden]
