@@ -124,6 +124,7 @@ class Stage:
         self._random = contextlib.ExitStack()
         outer = (name for name in layout.places if name not in layout.layers)
         self._remote = [name for name in outer if self.index not in layout.stages_of(name, cuts)]
+        self._stubs: list[nn.Module] = []
         self._register_hooks()
 
     @property
@@ -152,10 +153,12 @@ class Stage:
         trunk.register_forward_hook(self._after_layers, always_call=True)
         for index, name in enumerate(self.layout.layers):
             layer = self.model.get_submodule(name)
-            if index in self.layers:
-                layer.register_forward_pre_hook(lambda *_, i=index: self._seed(i))
-            else:
+            # Not before a layer: older transformers checkpoint a layer with its hooks, and the
+            # recomputation would then start from the random state before the seeding.
+            layer.register_forward_hook(lambda *_, i=index: self._seed(i + 1))
+            if index not in self.layers:
                 layer.forward = lambda *args, i=index, **kwargs: self._remote_layer(i, args, kwargs)
+                self._stubs.append(layer)
         last = self.model.get_submodule(self.layout.layers[self.layers[-1]])
         last.register_forward_hook(self._keep_outputs)
 
@@ -261,6 +264,8 @@ class Stage:
             if not (self._pending or self.is_last):
                 self._trained = [p for p in self.model.parameters() if p.requires_grad]
         self._stub_remote_modules()
+        for layer in self._stubs:  # a recomputed stub would wait for its hidden states again
+            vars(layer)["gradient_checkpointing"] = False
         mask = kwargs.get("attention_mask")
         padding = mask == 0 if isinstance(mask, torch.Tensor) and mask.dim() == 2 else None
         self._microbatch = _Microbatch(self.num_batches, self._digest(args, kwargs), padding)
@@ -270,7 +275,7 @@ class Stage:
         self._random.callback(self._restore_random)
         self._random.enter_context(torch.random.fork_rng(cards, device_type=self.device.type))
         self._base_seed = torch.initial_seed()
-        self._seed(-1)
+        self._seed(0)
         if self._cache_position < len(args):
             return (*args[: self._cache_position], False, *args[self._cache_position + 1 :]), kwargs
         return args, kwargs | {"use_cache": False}
