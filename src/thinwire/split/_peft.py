@@ -57,8 +57,24 @@ def _save_pretrained(
         with saving(split, Path(save_directory)):
             embeddings = kwargs.get("save_embedding_layers", "auto")
             state = whole_adapters(model, kwargs.get("state_dict"), embeddings)
+            if initial := kwargs.get("path_initial_model_for_weight_conversion"):
+                state |= _initial_adapter(Path(initial))
             kwargs |= {"state_dict": state, "is_main_process": True}
-            plain(model, save_directory, *args, **kwargs)
+            with torch.random.fork_rng([]):  # the conversion adds an adapter, on rank 0 alone
+                plain(model, save_directory, *args, **kwargs)
+
+
+def _initial_adapter(folder: Path) -> dict[str, torch.Tensor]:
+    """PEFT turns PiSSA or OLoRA into plain LoRA by the adapter as it was before the training. It
+    looks for that one in the state dict that it is given, under these names."""
+    from peft import load_peft_weights
+
+    weights = load_peft_weights(str(folder), "cpu").items()
+    return {
+        f"{key.partition('.')[2].removesuffix('.weight')}.{folder.name}.weight": value
+        for key, value in weights
+        if key.endswith(("lora_A.weight", "lora_B.weight"))
+    }
 
 
 def _inject_adapter(
