@@ -7,6 +7,7 @@ import math
 import socket
 import time
 from collections import Counter
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -21,6 +22,9 @@ _TIMED = 0.5
 _PROBES = (1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
 _PLENTY = 5e8
 """Bytes per second beyond which a link is not timed more exactly."""
+
+_next_links: WeakKeyDictionary[Channel, tuple[float, float] | None] = WeakKeyDictionary()
+"""A script's further models, such as a reference model, don't wait for the links' timing again."""
 
 
 def measure(
@@ -37,12 +41,9 @@ def measure(
     else:
         name, flops = f"{socket.gethostname()} {device}", _flops(device, dtype, width, tokens)
         memory, own_limit = _free_memory(device), _own_limit(device)
-    hop = None
-    for turn in (0, 1):  # each rank has one link timed at a time
-        if comm.rank % 2 == turn and comm.rank + 1 < comm.size:
-            hop = _time_link(channel, comm.rank + 1)
-        elif comm.rank % 2 != turn and comm.rank:
-            _echo(channel, comm.rank - 1)
+    if channel not in _next_links:
+        _next_links[channel] = _time_links(channel)
+    hop = _next_links[channel]
     told = [each.facts for each in channel.share("machine", [name, flops, memory, own_limit, hop])]
     sharing = Counter(name for name, *_ in told)
     machines = [
@@ -70,6 +71,17 @@ def _flops(device: torch.device, dtype: torch.dtype, width: int, tokens: int) ->
         multiply(times := 1 + count // 4)
         count += times
     return count * 2 * tokens * weight.numel() / elapsed
+
+
+def _time_links(channel: Channel) -> tuple[float, float] | None:
+    """The link from this rank to the next one, if there is one. All ranks call. Blocks."""
+    rank, hop = channel.rank, None
+    for turn in (0, 1):  # each rank has one link timed at a time
+        if rank % 2 == turn and rank + 1 < channel.size:
+            hop = _time_link(channel, rank + 1)
+        elif rank % 2 != turn and rank:
+            _echo(channel, rank - 1)
+    return hop
 
 
 def _time_link(channel: Channel, peer: int) -> tuple[float, float]:
