@@ -1,6 +1,6 @@
 """Try a split on the default config of every causal language model in transformers.
 
-    python benchmarks/split_survey.py            about 10 minutes on one core; it resumes
+    python benchmarks/split_survey.py            about 15 minutes on one core; it resumes
     python benchmarks/split_survey.py llama opt  only these, again
 
 No weights are needed. For each full-size config, the script builds the miniature, proves a cut in
@@ -38,7 +38,16 @@ from thinwire.split._miniature import batch_of, miniature_of
 from thinwire.split._model import split_class
 from thinwire.split._proof import prove, split_pass
 
-COMPLETED = {"deepseek_v2": {"num_experts_per_tok": 6}}
+COMPLETED = {
+    "deepseek_v2": {"num_experts_per_tok": 6},
+    "dbrx": {"attn_config": {"rope_theta": 1e4, "clip_qkv": 8.0}},
+    "dots1": {"n_routed_experts": 128, "n_shared_experts": 2, "num_experts_per_tok": 6},
+    "hunyuan_v1_dense": {"head_dim": 128},
+    "hunyuan_v1_moe": {"head_dim": 128},
+    "lfm2_moe": {"layer_types": ["conv", "conv", "full_attention", "conv"] * 8},
+    "cohere_compass_text": {"rope_parameters": {"full_attention": None}},
+    "reformer": {"is_decoder": True},
+}
 """Values that a default config leaves open, and without which its model doesn't run."""
 
 
@@ -80,9 +89,11 @@ def outcome_of(kind: str, memory: list[int]) -> tuple[str, str]:
             narrow = skeleton_of(cls, miniature.config)
             parts.append(load_stage(split_class(cls), folder, narrow, absent, options))
             parts[-1].__class__ = cls  # its forward pass must not ask for other ranks
-        whole = cls.from_pretrained(folder, config=miniature.config)
-        right = whole(**batch).loss.item()
         loss = split_pass(parts, layout, cuts, batch)[0].item()
+        with torch.no_grad():
+            right = miniature(**batch).loss.item()
+            if abs(loss - right) >= 1e-5:  # the files of some models don't restore them exactly
+                right = cls.from_pretrained(folder, config=miniature.config)(**batch).loss.item()
     return ("right", "") if abs(loss - right) < 1e-5 else ("wrong", f"loss {loss}, not {right}")
 
 

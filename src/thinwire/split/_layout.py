@@ -64,9 +64,9 @@ def layout_of(model: Any) -> Layout:
     Raises:
         InputError: it has no list of layers that run once each, in their order.
     """
-    path, layers = _layers_of(model)
+    path, layers = layers_of(model)
     names = [f"{path}.{index}" for index in range(len(layers))]
-    outer = dict(_outer_modules(model, "", path))
+    outer = dict(outer_modules(model, "", path))
     entered: list[int] = []
     returns: list[int] = []
     places: dict[str, set[int]] = defaultdict(set)
@@ -105,7 +105,8 @@ def layout_of(model: Any) -> Layout:
     )
 
 
-def _layers_of(model: Any) -> tuple[str, nn.ModuleList]:
+def layers_of(model: Any) -> tuple[str, nn.ModuleList]:
+    """The name of the list of layers, and the list. Raises an InputError if there is none."""
     count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     inside = set(model.get_decoder().modules())
     lists = [
@@ -123,13 +124,13 @@ def _layers_of(model: Any) -> tuple[str, nn.ModuleList]:
     raise InputError(f"{type(model).__name__} can't be split: it has no list of layers")
 
 
-def _outer_modules(module: nn.Module, prefix: str, layers: str) -> list[tuple[str, nn.Module]]:
+def outer_modules(module: nn.Module, prefix: str, layers: str) -> list[tuple[str, nn.Module]]:
     """The largest modules with parameters that neither hold the layers nor are one."""
     found: list[tuple[str, nn.Module]] = []
     for name, child in module.named_children():
         name = prefix + name
         if layers.startswith(f"{name}."):
-            found += _outer_modules(child, f"{name}.", layers)
+            found += outer_modules(child, f"{name}.", layers)
         elif name != layers and next(child.parameters(), None) is not None:
             found.append((name, child))
     return found

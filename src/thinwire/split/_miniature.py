@@ -69,7 +69,8 @@ def miniature_of(cls: Any, config: Any, card: torch.device | None = None) -> Any
                 reason, model = one_line(error), None
     raise InputError(
         f"{cls.__name__} can't be split: thinwire tries a split on a miniature of the model first, "
-        f"and can't build one from this config ({reason or 'it would be too large'})"
+        f"and no miniature of this config runs on text ({reason or 'it would be too large'}). "
+        "proof=False skips that trial"
     )
 
 
@@ -93,7 +94,8 @@ def batch_of(miniature: Any, length: int) -> dict[str, Any]:
     """Two random samples for a miniature, one of them padded."""
     vocabulary = min(miniature.config.get_text_config().vocab_size, _VOCABULARY // 2)
     first = min(4, vocabulary // 2)  # the first tokens are often special
-    ids = torch.randint(first, vocabulary, (2, length), device="cpu").to(miniature.device)
+    device = "cpu" if miniature.device.type == "meta" else miniature.device
+    ids = torch.randint(first, vocabulary, (2, length), device="cpu").to(device)
     mask = torch.ones_like(ids)
     mask[0, -2:] = 0
     labels = ids.masked_fill(mask == 0, -100)
@@ -112,6 +114,10 @@ def _narrower(config: Any) -> Iterator[Any]:
             narrow = copy.deepcopy(config)
             _shrink(narrow, heads, width, narrow.get_text_config())
             yield narrow
+            if vars(narrow.get_text_config()).get("output_router_logits"):
+                # Some models have this setting, and fail with it at any size.
+                vars(narrow.get_text_config())["output_router_logits"] = False
+                yield narrow
 
 
 def _shrink(config: Any, heads: int | None, width: int | None, text_config: Any) -> None:
@@ -119,6 +125,8 @@ def _shrink(config: Any, heads: int | None, width: int | None, text_config: Any)
 
     values = vars(config)
     values.pop("quantization_config", None)
+    if "architecture" in values and "model_args" in values:  # a tower of timm has only a name
+        values |= {"architecture": "mobilenetv3_small_050", "model_args": None}
     config._attn_implementation = "eager"  # other kernels may need a card
 
     def largest(pattern: re.Pattern[str]) -> int:

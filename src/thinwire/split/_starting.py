@@ -22,6 +22,7 @@ from thinwire.split._costs import Shapes
 from thinwire.split._cutting import Cutting, likely_usage
 from thinwire.split._files import patch_files
 from thinwire.split._gradients import catch_up, watch
+from thinwire.split._hollow import layout_without_weights
 from thinwire.split._layout import Layout, layout_of
 from thinwire.split._leading import asking_forward
 from thinwire.split._loading import class_and_config, load_stage
@@ -76,8 +77,7 @@ def start_split(
         torch.default_generator.manual_seed(0)
         with torch.device("meta"):
             skeleton = base._from_config(copy.deepcopy(config), dtype=dtype)
-        miniature = miniature_of(base, config, device)
-        layout = layout_of(miniature)
+        miniature, layout = _miniature_and_layout(base, config, skeleton, device, proof)
         _check_cuts(name, given["cuts"], len(layout.layers), channel.size)
         shapes = Shapes(skeleton, layout, weight_bits)
         cutting = _choose(name, shapes, channel, device, dtype, weight_bits, given)
@@ -98,6 +98,19 @@ def start_split(
     channel.share("the end of loading")
     current_launch().on_start(model)
     return model
+
+
+def _miniature_and_layout(
+    base: Any, config: Any, skeleton: Any, device: torch.device, proof: bool
+) -> tuple[Any, Layout]:
+    """Without the proof, a model may lack a miniature."""
+    try:
+        miniature = miniature_of(base, config, device)
+    except InputError:
+        if proof:
+            raise
+        return None, layout_without_weights(skeleton)
+    return miniature, layout_of(miniature)
 
 
 def _choose(
