@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
+import importlib
+import inspect
 import io
 import multiprocessing
 import os
 import pickle
+import runpy
 import sys
 import traceback
 from unittest import mock
 
 import torch
 
+from thinwire.errors import InputError, ThinwireError
 from thinwire.testing.processes import run_processes
 
 SMALL = {
@@ -108,25 +113,31 @@ def largest_difference(whole, parts):
 def each_case(cases, *args):
     """What each function returns, or its error, and what it has printed; by name.
 
-    The first argument is the cases' folder."""
+    The first argument is the cases' folder. An error that is no InputError ends all ranks' cases,
+    since the other ranks may be waiting for this one."""
     import transformers
+
+    from thinwire.split.unedited import end_splits
 
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     os.environ["XDG_CACHE_HOME"] = str(args[0] / "cache")
-    found = {}
+    found, crash = {}, None
     for name, case in cases.items():
         with contextlib.redirect_stderr(io.StringIO()) as printed:
             try:
-                outcome = case(*args)
+                outcome = f"not run, after {crash!r}" if crash else case(*args)
             except Exception as error:
                 traceback.print_exc(file=sys.__stderr__)
                 outcome = f"{type(error).__name__}: {error}"
+                crash = None if isinstance(error, InputError) else error
         found[name], found[f"{name} printed"] = outcome, printed.getvalue()
+    with contextlib.suppress(ThinwireError):  # a forked rank runs no handlers at its exit
+        end_splits(crash)
     return found
 
 
-def run_ranks(program, size, *args):
+def run_ranks(program, size, *args, deadline=600):
     """`run_processes` with the frameworks imported, also for the fixture of a whole module."""
     programs = sys.modules["warm"].programs
     before, programs.active = programs.active, True
@@ -136,10 +147,36 @@ def run_ranks(program, size, *args):
             mock.patch("thinwire.testing.processes.fork_context", return_value=spawning),
             programs.with_frameworks(),
         ):
-            found = run_processes(program, size, *args, deadline=600)
+            found = run_processes(program, size, *args, deadline=deadline)
     finally:
         programs.active = before
     return found
+
+
+def run_groups(groups, root, families=(), imports=()):
+    """For each size, what the ranks of its program return. The groups run in turn.
+
+    One process imports the libraries and saves the families' models in `root`, and all ranks are
+    forked from it. The imports would otherwise cost a rank more than its cases.
+    """
+    programs = {size: (inspect.getfile(f), f.__name__) for size, f in groups.items()}
+    arguments = programs, root, list(families), imports
+    [outcomes] = run_ranks(_fork_groups, 1, *arguments, deadline=600 * len(groups))
+    assert isinstance(outcomes, dict), outcomes
+    return outcomes
+
+
+def _fork_groups(rank, size, programs, root, families, imports):
+    torch.set_num_threads(1)  # OpenMP's threads don't survive a fork
+    for name in ("thinwire.split._starting", "thinwire.split._trainer", *imports):
+        importlib.import_module(name)
+    for family in families:
+        save_family(family, root / family)
+    found = {size: runpy.run_path(file)[name] for size, (file, name) in programs.items()}
+    gc.freeze()
+    forking = multiprocessing.get_context("fork")
+    with mock.patch("thinwire.testing.processes.fork_context", return_value=forking):
+        return {size: run_processes(f, size, root, deadline=600) for size, f in found.items()}
 
 
 def once(tmp_path_factory, name, make):

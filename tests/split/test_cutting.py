@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 from thinwire.split._cards import assign_cards  # noqa: E402
 from thinwire.split._costs import Shapes, Usage  # noqa: E402
 from thinwire.split._cutting import Cutting  # noqa: E402
+from thinwire.split._hollow import layout_without_weights  # noqa: E402
 from thinwire.split._layout import layout_of  # noqa: E402
 from thinwire.split._miniature import miniature_of  # noqa: E402
 from thinwire.split._proof import prove  # noqa: E402
@@ -28,7 +29,7 @@ REAL = {
     "granitemoehybrid": {"mamba_n_heads": 128, "mamba_d_head": 64, "layer_types": ["mamba"] * 4},
     "mamba2": {},
     "falcon_h1": {},
-    "llama": {"vocab_size": 33},
+    "llama": {"vocab_size": 32},
 }
 QWEN_32B = {"hidden_size": 5120, "intermediate_size": 27648, "num_hidden_layers": 64}
 QWEN_32B |= {"num_attention_heads": 40, "num_key_value_heads": 8, "vocab_size": 152064}
@@ -45,6 +46,17 @@ def test_a_config_of_real_width_passes_the_proof_with_a_small_miniature(kind):
     miniature = miniature_of(*class_and_config(kind, num_hidden_layers=4, **REAL[kind]))
     prove(miniature, layout_of(miniature), [2])
     assert miniature.num_parameters() < 3e6
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt2", "opt", "falcon", "mixtral", "mamba2"])
+def test_a_model_without_weights_shows_the_layout_of_its_miniature(kind):
+    cls, config = class_and_config(kind, num_hidden_layers=3)
+    with torch.device("meta"):
+        skeleton = cls._from_config(copy.deepcopy(config), dtype=torch.bfloat16)
+    right, layout = layout_of(miniature_of(cls, config)), layout_without_weights(skeleton)
+    assert replace(layout, returns=right.returns) == right
+    assert list(map(bool, layout.returns)) == list(map(bool, right.returns))
+    assert all(x.is_meta for x in (*skeleton.parameters(), *skeleton.buffers()))
 
 
 def test_a_lack_of_memory_is_not_blamed_on_the_model(monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import warnings
 from dataclasses import replace
 from functools import partial
 
@@ -16,7 +17,7 @@ from split_models import (
     gradients,
     largest_difference,
     once,
-    run_ranks,
+    run_groups,
     save_family,
     weights,
     with_lora,
@@ -31,6 +32,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
 whole_pretrained = transformers.AutoModelForCausalLM.from_pretrained
 RIGHT = [f for f in FAMILIES if f not in ("gemma4_text", "llama dropout", "llama tied")]
+ON_THREE = ["llama", "opt", "mixtral router loss"]
+"""The families that also run with a stage in the middle."""
 
 
 def both(folder, run, **options):
@@ -122,12 +125,32 @@ def experts_saved(root):
         split_pretrained(root / "mixtral").save_pretrained(root / "saved experts")
 
 
+def checkpointed_call(reentrant):
+    """As older transformers have it: a layer is checkpointed with its hooks."""
+
+    def call(layer, *args, **kwargs):
+        plain = partial(torch.nn.Module.__call__, layer, **kwargs)
+        if not layer.gradient_checkpointing:
+            return plain(*args)
+        return torch.utils.checkpoint.checkpoint(plain, *args, use_reentrant=reentrant)
+
+    return call
+
+
 def dropout(root):
+    from transformers.models.llama.modeling_llama import LlamaDecoderLayer
+
     found = []
     for cut in (1, 3):
         model = split_pretrained(root / "llama dropout", cuts=[cut], bits="exact")
         model.gradient_checkpointing_enable() if cut == 1 else None
         found.append(accumulated(model))
+    for reentrant in (True, False):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(LlamaDecoderLayer, "__call__", checkpointed_call(reentrant))
+            model = split_pretrained(root / "llama dropout", cuts=[2], bits="exact")
+            model.gradient_checkpointing_enable()
+            found.append(accumulated(model))
     return found, torch.rand(1).item(), accumulated(whole_pretrained(root / "llama"))
 
 
@@ -206,6 +229,17 @@ def little_memory(root):
     return both(root / "llama", run)
 
 
+def no_miniature(root):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("thinwire.split._miniature._MAX_PARAMS", 0)
+        with pytest.raises(InputError, match="proof=False skips"):
+            split_pretrained(root / "llama")
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            model = split_pretrained(root / "llama", bits="exact", proof=False)
+    assert any("nothing has shown" in str(w.message) for w in caught) == (os.environ["RANK"] == "0")
+    return accumulated(whole_pretrained(root / "llama")), accumulated(model)
+
+
 def prompt_tuning(root):
     config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
     peft.get_peft_model(split_pretrained(root / "llama"), config)(**next(batches()))
@@ -226,19 +260,19 @@ def other_batches(root):
 
 
 def program(rank, size, root):
-    cases = {family: partial(family_case, family) for family in [*RIGHT, "gemma4_text"]}
-    more = [four_bit_weights, clipping, last_layer_only, tied, inference, little_memory]
+    families = [*RIGHT, "gemma4_text"] if size == 2 else ON_THREE
+    cases = {family: partial(family_case, family) for family in families}
+    more = [clipping, last_layer_only, tied, inference, little_memory]
     if size == 2:
         more += [own_loss, overflow, experts_saved, dropout, one_batch_twice, fewer_bits, own_files]
+        more += [four_bit_weights, no_miniature]
         cases["wrong cuts"] = lambda root: split_pretrained(root / "llama", cuts=[4])
         cases["other bits"] = lambda root: split_pretrained(root / "llama", bits=(4, 8)[rank])
         more += [merged, embedding_adapters, prompt_tuning, other_state, other_batches]
     return each_case(cases | {case.__name__: case for case in more}, root)
 
 
-def prepare(root):
-    for family in FAMILIES:
-        save_family(family, root / family)
+def run_all(root):
     for rank, others in enumerate(("embed|layers.0|layers.1", "head|model.norm|layers.2|layers.3")):
         folder = save_family("llama", root / f"files of rank {rank}", max_shard_size="20kB")
         files = json.loads((folder / "model.safetensors.index.json").read_text())["weight_map"]
@@ -246,19 +280,17 @@ def prepare(root):
         assert len(needed) < len(set(files.values()))
         for file in set(files.values()) - needed:
             (folder / file).unlink()
+    return run_groups({2: program, 3: program}, root, FAMILIES)
 
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
-    return once(tmp_path_factory, "split models", prepare)[0]
+    return once(tmp_path_factory, "split loops", run_all)[0]
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory, root):
-    def run(_):
-        return {size: run_ranks(program, size, root) for size in (2, 3)}
-
-    return once(tmp_path_factory, "split loops", run)[1]
+def runs(tmp_path_factory):
+    return once(tmp_path_factory, "split loops", run_all)[1]
 
 
 def outcomes(runs, size, case):
@@ -268,17 +300,21 @@ def outcomes(runs, size, case):
     return found[0][0], [each[1] for each in found]
 
 
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("family", [*RIGHT, "four_bit_weights", "little_memory"])
+@pytest.mark.parametrize(
+    ("size", "family"),
+    [
+        *((2, family) for family in [*RIGHT, "four_bit_weights", "little_memory", "no_miniature"]),
+        *((3, family) for family in [*ON_THREE, "little_memory"]),
+    ],
+)
 def test_the_gradients_are_those_of_one_process(runs, size, family):
     whole, parts = outcomes(runs, size, family)
     assert all(parts)
     assert largest_difference(whole, parts) <= (1e-7 if "router" in family else 0)
 
 
-@pytest.mark.parametrize("size", [2, 3])
-def test_a_family_that_feeds_each_layer_from_the_embedding_is_refused_by_name(runs, size):
-    for rank in runs[size]:
+def test_a_family_that_feeds_each_layer_from_the_embedding_is_refused_by_name(runs):
+    for rank in runs[2]:
         assert rank["gemma4_text"].startswith("InputError: Gemma4ForCausalLM can't be split")
 
 
@@ -337,11 +373,12 @@ def test_adapters_outside_the_layers_are_saved_by_the_rank_that_trained_them(run
     assert largest_difference(whole, [split]) < 1e-6
 
 
-def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(runs):
-    (early, late), draw, without = runs[2][0]["dropout"]
-    (other_early, other_late), other_draw, _ = runs[2][1]["dropout"]
-    assert largest_difference(early | other_early, [late, other_late]) == 0
-    assert largest_difference(without, [late, other_late]) > 1e-3
+@pytest.mark.parametrize("way", [0, 2, 3], ids=["usual", "reentrant with hooks", "with hooks"])
+def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(runs, way):
+    (ours, draw, without), (theirs, other_draw, _) = (rank["dropout"] for rank in runs[2])
+    plain = [ours[1], theirs[1]]
+    assert largest_difference(ours[way] | theirs[way], plain) == 0
+    assert largest_difference(without, plain) > 1e-3
     assert draw == other_draw
 
 

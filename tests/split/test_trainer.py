@@ -12,8 +12,7 @@ from split_models import (
     each_case,
     largest_difference,
     once,
-    run_ranks,
-    save_family,
+    run_groups,
     weights,
     with_lora,
 )
@@ -262,10 +261,9 @@ def alone(rank, size, root):
 
 
 def run(root):
-    for family in ("llama", "llama dropout", "mixtral"):
-        save_family(family, root / family)
-    found = {size: run_ranks(program, size, root) for size in (2, 3)}
-    return found | {1: run_ranks(alone, 1, root)}
+    families = "llama", "llama dropout", "mixtral"
+    imports = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
+    return run_groups({2: program, 3: program, 1: alone}, root, families, imports)
 
 
 @pytest.fixture(scope="module")

@@ -15,8 +15,7 @@ from split_models import (
     each_case,
     largest_difference,
     once,
-    run_ranks,
-    save_family,
+    run_groups,
     weights,
     with_lora,
 )
@@ -112,6 +111,10 @@ SCRIPTS = {
         "llama tied",
         lambda model: step(with_lora(model, **EMBEDDINGS, ensure_weight_tying=True)),
     ),
+    "trained tokens": (
+        "llama tied",
+        lambda model: step(with_lora(with_tokens(model), trainable_token_indices=[5, 130])),
+    ),
     "pissa": ("llama", initialized("pissa")),
     "pissa, drawn": ("llama", initialized("pissa_niter_2")),
     "olora": ("llama", initialized("olora")),
@@ -178,6 +181,17 @@ def state_dicts(root):
     ]
     own = torch.load(root / f"copied {rank()}.bin")
     return differences, peft.set_peft_model_state_dict(model, own).unexpected_keys
+
+
+def pissa_as_lora(root):
+    def run(model, folder):
+        model = with_lora(model, init_lora_weights="pissa")
+        model.save_pretrained(initial := f"{folder}_initial")
+        step(model).save_pretrained(folder, path_initial_model_for_weight_conversion=initial)
+        return rank() or files_of(folder), torch.rand(1).item()
+
+    split = run(load(root / "llama"), root / "pissa_split")
+    return split, rank() or run(whole_pretrained(root / "llama"), root / "pissa_whole")[0]
 
 
 def own_state_saved(root):
@@ -296,6 +310,7 @@ def program(rank, size, root):
             copies_rounded,
             state_dicts,
             own_state_saved,
+            pissa_as_lora,
         ]
         more += [reads, ahead_of_a_shuffle, saved_before_a_merge, failure_after_training]
     return each_case(cases | {case.__name__: case for case in more}, root)
@@ -304,9 +319,8 @@ def program(rank, size, root):
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory):
     def run(root):
-        for family in {family for family, _ in SCRIPTS.values()}:
-            save_family(family, root / family)
-        return {size: run_ranks(program, size, root) for size in (2, 3)}
+        families = {family for family, _ in SCRIPTS.values()}
+        return run_groups({2: program, 3: program}, root, families)
 
     root, found = once(tmp_path_factory, "split weights", run)
 
@@ -362,6 +376,12 @@ def test_the_part_that_another_rank_wrote_does_not_load_as_a_model(runs):
 
 def test_save_pretrained_saves_the_state_dict_that_it_is_given(runs):
     assert runs("own_state_saved")[0] == 0
+
+
+def test_pissa_is_converted_to_the_plain_lora_of_one_process(runs):
+    ((split, draw), whole), ((_, other_draw), _) = runs("pissa_as_lora")
+    assert largest_difference(whole, [split]) == 0
+    assert draw == other_draw
 
 
 @pytest.mark.parametrize("read", READS)
