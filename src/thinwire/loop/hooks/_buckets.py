@@ -263,6 +263,8 @@ class DDPHook(AbstractHook):
     def _prepare(self, bucket: Any, buffer: torch.Tensor) -> Callable[[Comm], Callable[[], object]]:
         """Read a bucket now. Returns its exchange, which returns how to write the result."""
         method, size = self.method, self.comm.size
+        if buffer.is_complex():  # torch 2.9; later ones hand over real numbers themselves
+            buffer = torch.view_as_real(buffer).view(-1)
         if not isinstance(method, TopK | GTopK):
             mean, add_up = HostCopy(buffer / size), collectives.all_reduce
             if isinstance(method, SSGD) and method.compress != "none":
