@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import multiprocessing
 import time
 import warnings
 from pathlib import Path
@@ -349,6 +350,9 @@ def test_a_trainer_goes_by_speed(tmp_path):
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 
+FORKING = multiprocessing.get_context("fork")
+
+
 class NotingRows(torch.utils.data.Dataset):
     """Writes down each read, and whether a worker made it."""
 
@@ -374,8 +378,8 @@ def test_by_speed_each_batch_is_loaded_once_by_the_workers(
         "localsgd", tmp_path, {"pace": "speed"}, max_steps=2 * STEPS, eval_strategy="no",
         save_strategy="no", dataloader_num_workers=workers, include_num_input_tokens_seen="all",
         dataloader_persistent_workers=persistent,
-        dataloader_multiprocessing_context="fork" if workers else None,
     )  # fmt: skip
+    monkeypatch.setattr("multiprocessing.context._default_context._actual_context", FORKING)
     trainer.train_dataset, trainer.model.main_input_name = NotingRows(tmp_path / "reads"), "x"
     trainer.train()
     fast, slow = all_gathered(trainer.model.seen)
