@@ -20,6 +20,7 @@ import warnings
 import weakref
 from array import array
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress, filterfalse
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -254,7 +255,7 @@ def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_P
     seen, by_module = _searched.setdefault(tuple(wrappers), (set(), {}))
     meant = {_identity(x): own for own in wrappers for x in (own, vars(own)["__wrapped__"])}
     # A script may import anything at any time; a library has done so when it is loaded.
-    for name in (sys.modules.keys() - seen) | {"__main__", home.__name__}:
+    for name in [*filterfalse(seen.__contains__, list(sys.modules)), "__main__", home.__name__]:
         seen.add(name)
         module = sys.modules.get(name)
         if not issubclass(type(module), ModuleType) or (
@@ -263,8 +264,9 @@ def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_P
             continue
         names = ModuleType.__getattribute__(module, "__dict__")  # a lazy module stays unloaded
         if name == "__main__" or module is home or not meant.keys().isdisjoint(_callables(names)):
-            named = [(key, meant.get(_identity(x))) for key, x in list(names.items())]
-            by_module[name] = [(names, key, wrapper) for key, wrapper in named if wrapper]
+            now = names.copy()
+            keys = compress(now, map(meant.__contains__, map(_identity, now.values())))
+            by_module[name] = [(names, key, meant[_identity(now[key])]) for key in keys]
     return [place for places in by_module.values() for place in places]
 
 
