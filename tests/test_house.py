@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import os
 import re
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from pcs import Pc
 
 import thinwire
 
@@ -161,13 +163,67 @@ def test_torch_is_not_loaded_before_it_is_needed(code: str):
     assert subprocess.run([sys.executable, "-c", check], timeout=60).returncode == 0
 
 
+def optional_modules() -> list[str]:
+    module_of = {package: module for module, package in PACKAGE_OF.items()}
+    return [module_of.get(package, package) for package in OPTIONAL]
+
+
 @pytest.mark.slow
-def test_a_rank_loads_no_framework_that_its_script_does_not_import():
-    """`thinwire run` must work without the extras."""
-    loaded = "{'transformers', 'accelerate', 'peft', 'lightning'} & set(sys.modules)"
-    check = f"import sys, thinwire.run.unedited; sys.exit(', '.join({loaded}) or 0)"
+def test_the_two_commands_and_their_ranks_load_no_extra():
+    modules = "thinwire.cli, thinwire.hosts.first, thinwire.hosts.joiner, thinwire.run.unedited"
+    loaded = f"{set(optional_modules())} & (set(sys.modules) - before)"
+    check = f"import sys, torch; before = set(sys.modules); import {modules}; "
+    check += f"sys.exit(', '.join({loaded}) or 0)"
     done = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+WITHOUT_EXTRAS = """
+import sys
+from importlib.machinery import PathFinder
+
+class Finder(PathFinder):
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        return None if name in extras else super().find_spec(name, path, target)
+
+extras = {extras}
+sys.meta_path[sys.meta_path.index(PathFinder)] = Finder
+for name in [name for name in sys.modules if name.partition(".")[0] in extras]:
+    del sys.modules[name]
+"""
+PLAIN_DDP = """
+import importlib.util, torch
+assert not any(map(importlib.util.find_spec, ["transformers", "safetensors", "scipy"]))
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for x in torch.utils.data.DataLoader(torch.randn(160, 4), 4):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+torch.save(model.module.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_two_commands_train_a_plain_script_without_the_extras(tmp_path: Path):
+    """Covers what is imported late. The test above covers what a warm program has loaded."""
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(WITHOUT_EXTRAS.format(extras=optional_modules()))
+    env = {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}
+    first, joiner = Pc(tmp_path, "a", torch=True), Pc(tmp_path, "b", torch=True)
+    first.write({"train.py": PLAIN_DDP})
+    try:
+        joiner.join(first.host("--out", "out", "train.py", env=env), env=env)
+        first.ends_with(0, "report.html")
+        joiner.ends_with(0, "the run has ended well")
+    finally:
+        first.stop()
+        joiner.stop()
+    assert (first.folder / "model.pt").exists()
+    assert (first.folder / "out/report.html").exists()
 
 
 @pytest.mark.slow
