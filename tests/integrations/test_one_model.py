@@ -36,6 +36,7 @@ from torch import save as imported_save
 
 import thinwire as tw
 from thinwire.loop.hooks import _checkpoints, _group
+from thinwire.loop.hooks._wrappers import alive
 from thinwire.loop.shared import _mean
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
@@ -156,9 +157,10 @@ def test_a_file_that_comes_too_late_is_named():
             torch.save(script.model.state_dict(), f"own{script.steps}")
         store.set(f"{script.steps} {tw.rank()}", "")
 
-    with said() as told, pytest.MonkeyPatch.context() as patch:
+    with said() as told:
         script.train(10, save_late)
-        patch.setattr(_mean, "_PATIENCE", 0.0)
+        for service in alive(_mean.__name__, "AveragingService"):
+            service._patience = 0.0
         if tw.rank() == 0:
             torch.save(script.model.state_dict(), "own10")
             store.set("written", "")
