@@ -7,10 +7,11 @@ from a server that has done so. What it starts itself comes warm, too: torchrun'
 
 It is a child of the process that started it, as any other: with its pid, exit code, streams,
 descriptors, folder, environment, signals and group. What differs: all share the order of sets of
-words, and imports have no effects or costs that a test could see. A program starts afresh where it
-asks for something that is settled when an interpreter starts (options, variables like
-`OMP_NUM_THREADS`), in the hands of another program (a shell), and elsewhere than on Linux. Folders
-may be added to `PYTHONPATH`, also with a `sitecustomize`, unless they hide a loaded module.
+words, the system shows the server's command line for them, and imports have no effects or costs
+that a test could see. A program starts afresh where it asks for something that is settled when an
+interpreter starts (options, variables like `OMP_NUM_THREADS`), in the hands of another program (a
+shell), and elsewhere than on Linux. Folders may be added to `PYTHONPATH`, also with a
+`sitecustomize`, unless they hide a loaded module.
 
 Frameworks cost five seconds more. Within `programs.with_frameworks()`, programs come from a second
 server that has imported them, too.
@@ -35,6 +36,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -51,9 +53,11 @@ LIBRARIES = (
     *("thinwire.cli.main", "thinwire.report", "thinwire.run.experiment", "thinwire.tasks"),
     *("thinwire.wire.sockets", "thinwire.run.guest", "thinwire.run.real", "thinwire.run.script"),
     *("thinwire.compress._numba", "thinwire.loop", "thinwire.testing.processes", "pytest"),
-    "networkx",
+    *("thinwire.run.unedited", "thinwire.hosts.first", "thinwire.hosts.joiner"),
+    *("thinwire._backend.group", "thinwire.compress._numba_rounds", "torch.utils.flop_counter"),
+    *("networkx", "cryptography.x509", "safetensors.torch", "safetensors.numpy"),
 )
-FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics")
+FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics", "datasets")
 """What the trainers spend their import on. They themselves stay out: Lightning reads its rank on
 import, and thinwire patches and recognizes them by their import."""
 SETTLED = ("PYTHON", "OMP_", "MKL_", "GOMP_", "LD_", "MALLOC_", "GLIBC_", "TORCH_", "LC_",
@@ -137,7 +141,8 @@ class Server:
         ours, theirs = socket.socketpair()
         active, self.active = self.active, warm
         words = [sys.executable, __file__, str(theirs.fileno()), *libraries]
-        self._servers.append(subprocess.Popen(words, pass_fds=[theirs.fileno()]))
+        env = os.environ | {"PYTHONPATH": PYTHONPATH}
+        self._servers.append(subprocess.Popen(words, env=env, pass_fds=[theirs.fileno()]))
         self.active = active
         theirs.close()
         return ours
@@ -266,12 +271,29 @@ def main(orders: int, libraries: Sequence[str]) -> NoReturn:
     gc.set_threshold(YOUNG_OBJECTS)
     for name in libraries:
         importlib.import_module(name)
-    importlib.import_module("thinwire._base.forks").load_compiler()
+    _do_first_uses()
+    for finalizer in list(vars(weakref.finalize)["_registry"]):
+        finalizer.atexit = False  # or each program unregisters torch's operators at its end
     gc.collect()
     gc.freeze()
     line = socket.socket(fileno=orders)
     _detach(line)
     _serve(line)
+
+
+def _do_first_uses() -> None:
+    """What each program would otherwise do once, and keep."""
+    from thinwire._base.forks import load_compiler
+    from thinwire._base.patches import COLLECTIVES, WRITERS
+    from thinwire._base.patching import patch_everywhere
+    from thinwire.report.pages import _environment
+
+    load_compiler()
+    collectives = [("torch.distributed", COLLECTIVES + x) for x in ("", " destroy_process_group")]
+    for module, names in (*WRITERS.items(), *collectives):
+        patch_everywhere(module, names.split(), print)()
+    for template in _environment().list_templates(["html"]):
+        _environment().get_template(template)
 
 
 def _serve(line: socket.socket) -> NoReturn:

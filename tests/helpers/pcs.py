@@ -22,7 +22,8 @@ def echoing_store(method):
     store.start(lambda sock, _: [sock.sendall(x) for x in iter(lambda: sock.recv(99), b"")])
     return types.SimpleNamespace(port=store.address.port)
 
-_ranks.RANK, first._open_store, _watch.NOTICE = [sys.executable], echoing_store, {notice}
+_ranks.RANK = [sys.executable, "-s"]  # so not warm, which would be slower for these
+first._open_store, _watch.NOTICE = echoing_store, {notice}
 from thinwire.cli import main
 main()
 """

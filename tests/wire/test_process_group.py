@@ -133,8 +133,10 @@ def by_hand(master):
 
 @in_namespaces
 @pytest.mark.parametrize("form", ["static", "c10d"])
-def test_torchrun_needs_no_variable(form, tmp_path):
+def test_torchrun_needs_no_variable(form, tmp_path, monkeypatch):
     """The first host is named as itself knows it, or torchrun takes a name that no other knows."""
+    # With c10d a rank reads torchrun's command line, and a warm program has its server's.
+    monkeypatch.setattr(sys.modules["warm"].programs, "active", form != "c10d")
     script = tmp_path / "script.py"
     script.write_text(
         f"{SUM}print(total(), os.environ['NCCL_SOCKET_IFNAME'], end=' ')\n"
