@@ -10,7 +10,7 @@ from local_sites import LocalLink, use_fixed_noise, use_local_messages
 from PIL import Image
 from sklearn.metrics import roc_auc_score
 
-from thinwire.api import fed
+from thinwire.api import fed, skin
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.flower.rounds import Coordinator, Site
 from thinwire.federated.flower.sites import Sites
@@ -18,6 +18,9 @@ from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.study import train_images
 from thinwire.report import read_record, render
 from thinwire.serve.address import Address
+from thinwire.skin.folds import check_images
+from thinwire.skin.settings import members_of
+from thinwire.skin.training import rules_of_run
 from thinwire.vision import read_images
 
 pytestmark = pytest.mark.slow
@@ -198,3 +201,14 @@ def test_a_run_of_the_last_release_resumes_with_its_loss_and_without_balance(
     resumed = train_images(lossy, rounds=2, out=tmp_path / "run", **options)
     assert not resumed.settings.balance
     torch.testing.assert_close(*(run.federated.model.state_dict() for run in (resumed, whole)))
+
+
+def test_skin_refuses_a_large_loss_and_findings_unless_it_resumes(lossy, tmp_path):
+    members, out = members_of("small", []), tmp_path / "skin"
+    with pytest.raises(InputError, match="8 of the 32 images"):
+        skin.train(lossy, out, members, "cpu")
+    nih(tmp_path / "nih", np.random.default_rng(0), 0)
+    with pytest.raises(InputError, match=r"Data_Entry_2017\.csv gives several findings"):
+        skin.train(tmp_path / "nih", out, members, "cpu")
+    (out / "checkpoints").mkdir(parents=True)
+    check_images(read_images(lossy, rules=rules_of_run(out)))

@@ -58,6 +58,12 @@ def test_rows_that_are_wholly_blank_in_a_full_table_are_not_healthy(make):
     assert ([record.findings for record in found], found.num_unlabelled) == (TRUTH[::2][:2], 3)
 
 
+def test_a_stray_cell_loses_its_row_and_not_its_column(make):
+    found = make("", IMAGES | rows("Edema,Mass", "1.00e+00,1", "#REF!,1", "0,0", "1,0"))
+    assert [record.findings for record in found] == [("Edema", "Mass"), (), ("Edema",)]
+    assert "in the column 'Edema'" in found.losses["findings"].causes[0]
+
+
 def test_label_chooses_among_the_columns(make):
     found = make("", IMAGES | rows("Edema,AP,Mass", "1,1,1", "0,1,0"), {"label": "mass,edema"})
     assert [record.findings for record in found] == [("Mass", "Edema"), ()]

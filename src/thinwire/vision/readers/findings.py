@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 
-from thinwire._base.tables import Row
+from thinwire._base.tables import Row, is_number
 from thinwire.errors import InputError
 from thinwire.vision.readers.columns import BLANK, key_of
 from thinwire.vision.readers.folder import Entry, Folder
 
 READ_AS_FINDINGS = "If an image may have several classes, give --task findings"
 
-_PRESENT, _ABSENT = re.compile(r"\+?1([.,]0+)?|true", re.I), re.compile(r"0([.,]0+)?|false", re.I)
-_UNCERTAIN = re.compile(r"[-−]1([.,]0+)?|\?|u|uncertain", re.I)
+_WORDS = {"true": 1, "false": 0, "?": -1, "u": -1, "uncertain": -1} | dict.fromkeys(BLANK, 0)
 _NO_FINDING = ("nofinding", "nofindings", "none")
 _NO_CLASS = re.compile(r"(^|[\W_])(sex|gender|k?fold)($|[\W_])|_weight$", re.I)
 _MARKS = ("|", ";")
@@ -28,9 +29,17 @@ def is_no_finding(name: str) -> bool:
 
 
 def holds_flags(name: str, cells: Iterable[str]) -> bool:
-    """Whether a column says of one class if it is present."""
-    known = [_flag(cell) is not None for cell in cells if cell.lower() not in BLANK]
-    return not _NO_CLASS.search(name) and sum(known) > 0.9 * len(known)
+    """Whether a column says of one class if it is present.
+
+    Other numbers speak against that more than stray text does, which only spoils its own rows.
+    """
+    counts = Counter(cell for cell in cells if cell.lower() not in BLANK)
+    if not any(_flag(cell) in (0, 1) for cell in counts):
+        return False
+    others = [cell for cell in counts if _flag(cell) is None]
+    numbers = sum(counts[cell] for cell in others if is_number(cell))
+    known = counts.total() - sum(counts[cell] for cell in others)
+    return not _NO_CLASS.search(name) and known > 9 * numbers and 2 * known >= counts.total()
 
 
 class Flags:
@@ -64,12 +73,13 @@ class Flags:
         return tuple(name for name, flag in flags.items() if flag == 1), uncertain
 
 
+@lru_cache(maxsize=256)
 def _flag(cell: str) -> int | None:
-    if _PRESENT.fullmatch(cell):
-        return 1
-    if _ABSENT.fullmatch(cell) or cell.lower() in BLANK:
-        return 0
-    return -1 if _UNCERTAIN.fullmatch(cell) else None
+    try:
+        value = float(cell.replace(",", ".").replace("−", "-"))
+    except ValueError:
+        value = None
+    return int(value) if value is not None and value in (1, 0, -1) else _WORDS.get(cell.lower())
 
 
 def separator_of(cells: Collection[str]) -> str:
