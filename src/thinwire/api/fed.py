@@ -225,9 +225,10 @@ def join(
     folder = out or Path(f"runs/site-{name}")
 
     def read_by(rules: int) -> ImageSet:
-        # A caller's own `read` may take nothing but the path.
-        older = {"rules": rules} if rules < RULES and (columns is not None or not read) else {}
-        return on_own_scales((read or read_images)(path, **columns or {}, **older))
+        options = dict(columns or {})
+        if rules < RULES and (columns is not None or not read):  # an own `read` may take only PATH
+            options["rules"] = rules
+        return on_own_scales((read or read_images)(path, **options))
 
     try:
         check_some_task(images := read_by(RULES))
@@ -255,7 +256,7 @@ def join(
             from thinwire.skin.folds import check_images
             from thinwire.skin.site import ClinicSite
 
-            check_images(images)
+            check_images(images if images.rules == RULES else read_by(RULES))
             return ClinicSite(images, device, model, say, gate)
         return Site(
             images,
