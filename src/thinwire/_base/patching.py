@@ -257,7 +257,7 @@ def _places(home: ModuleType, wrappers: Sequence[Callable[..., Any]]) -> list[_P
     # A script may import anything at any time; a library has done so when it is loaded.
     for name in [*filterfalse(seen.__contains__, list(sys.modules)), "__main__", home.__name__]:
         seen.add(name)
-        module = sys.modules.get(name)
+        module: Any = sys.modules.get(name)
         if not issubclass(type(module), ModuleType) or (
             module is not home and name[:6] == "torch."
         ):
