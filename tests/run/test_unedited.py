@@ -370,13 +370,12 @@ def test_a_second_training_in_a_child_is_stopped_and_a_helper_is_left_alone(tmp_
     (tmp_path / "inner.py").write_text(COMMON + DDP.replace("saved.pt", "second.pt"))
     children = """
 import subprocess
-helper = "import sys; print('a helper has torch:', 'torch' in sys.modules)"
-subprocess.run([sys.executable, "-c", helper], check=True)
+helper = "import sys; assert 'torch' not in sys.modules"
+subprocess.run([sys.executable, "-B", "-c", helper], check=True)  # with an option it starts cold
 subprocess.run([sys.executable, "inner.py"], check=True)
 """
     codes, output = ranks(tmp_path, DDP + children, "--method", LOCAL, "t.py")
     assert codes == [1, 1], output
-    assert "a helper has torch: False" in output
     assert "has trained as this rank" in output
     assert not (tmp_path / "second.pt").exists()
 

@@ -217,7 +217,7 @@ class HookSettings:
         if ddp is None and size() > 1:
             raise InputError(
                 f"the model is a {type(wrapped).__name__} without DistributedDataParallel, but "
-                f"this is rank {rank()} of {size()}: {why_unwrapped()}"
+                f"this is rank {rank()} of {size()}: {why_unwrapped(wrapped)}"
             )
         if ddp is not None and hook_of(model) is not None:
             raise InputError("the DDP model has a hook already: close() that one first")

@@ -234,9 +234,11 @@ def how_to_begin_again(model: nn.Module, optimizer: Optimizer, inside_ddp: bool)
     )
 
 
-def why_unwrapped() -> str:
+def why_unwrapped(model: nn.Module) -> str:
     """What to do where a model should be in DistributedDataParallel by now and isn't."""
-    if "accelerate.accelerator" in sys.modules and not torch.accelerator.is_available():
+    in_lightning = vars(model).get("_trainer") is not None  # whose metrics may import Accelerate
+    in_accelerate = "accelerate.accelerator" in sys.modules and not in_lightning
+    if in_accelerate and not torch.accelerator.is_available():
         return (
             "on CPUs Accelerate trains each rank by itself unless told otherwise, by "
             "Accelerator(cpu=True), or in a Trainer by TrainingArguments(use_cpu=True)"
