@@ -131,8 +131,9 @@ class Sample(transformers.TrainerCallback):
 
     def on_step_end(self, args, state, control, model, **_):
         if state.is_world_process_zero:
-            prompt = torch.tensor([[5, 6]])
-            self.samples += model.generate(input_ids=prompt, max_new_tokens=3).tolist()
+            # Under checkpointing, older transformers drop the cache and forget the prompt.
+            options = {"input_ids": torch.tensor([[5, 6]]), "use_cache": False}
+            self.samples += model.generate(**options, max_new_tokens=3).tolist()
 
 
 def sampled(model, folder):
