@@ -120,7 +120,9 @@ def test_deployed_findings_have_scikit_learn_s_aucs(tmp_path, monkeypatch, layou
         truth |= layout(tmp_path / name, rng, 100 * i)
     scores = deploy(tmp_path, tmp_path / "run", monkeypatch, [], rounds=4, steps=4, secure=secure)
     assert scores.images == 48
-    assert scores.by_class == pytest.approx(areas(tmp_path / "run", truth), abs=1e-9)
+    # In a secure sum, two images in one bin are a tie: half of one of over 300 pairs.
+    error = 0.5 / 300 if secure else 1e-9
+    assert scores.by_class == pytest.approx(areas(tmp_path / "run", truth), abs=error)
     assert scores.value > 0.7
     assert "mean AUC" in json.loads((tmp_path / "run/results.json").read_text())["summary"][0]
 
