@@ -531,3 +531,12 @@ def test_a_folder_whose_clients_are_patients_is_said_to_name_them():
     warnings, options = [], {"model": HEAD, "rounds": 1, "baselines": (), "out": "out"}
     train_images("study", split="column:patient", warn=warnings.append, **options)
     assert any(line.startswith("Warning: leave out record.jsonl") for line in warnings)
+
+
+def test_an_unfinished_skin_run_of_the_last_version_keeps_its_id(run):
+    """That version wrote this file for these clinics and settings."""
+    Path("run").mkdir()
+    Path("run/unfinished-run").write_text(stored := "da41469665603ac8-0123")
+    with pytest.raises(Killed):
+        run("run", hook=once("north", "sum", "kill the server"), skin=True, epsilon=3.0)
+    assert Ledger(ledger_file("north")).has_spent_on(stored)

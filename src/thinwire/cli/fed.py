@@ -378,8 +378,9 @@ def train(
         raise
     render(folder, console=page())
     _print_model(folder)
-    if rounds.get("epsilon") is None:
-        print("Before you share the folder, remove report.html and the pictures in predictions")
+    if path:
+        pictures = " and the pictures in predictions" * (folder / "predictions").exists()
+        print(f"Before you share the folder, remove report.html{pictures}")
     if rounds.get("personalize"):
         print(f"Each client's own model is a folder in {folder / 'personalized'}")
 

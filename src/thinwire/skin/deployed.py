@@ -37,7 +37,7 @@ from thinwire.skin.site import ClinicSite
 from thinwire.skin.training import make_folder, write_figures
 from thinwire.vision.images import ImageSet
 
-_NO_PATIENTS = "images name no patient. Scores are too high if one is on both sides."
+_NO_PATIENTS = "training images name no patient. Scores are too high if one is on both sides."
 _UNSCORED = "The clinics' scores stay with them: each prints its own."
 
 

@@ -58,7 +58,7 @@ class NoisedSums:
     @staticmethod
     def check_folder(out: Path) -> None:
         """Refuse the weights of another run. One that has ended early has written its own."""
-        resumed = (out / _FOLDER / "server.pt").exists() or (out / _MARKER).exists()
+        resumed = (out / _FOLDER / "server.pt").exists()
         refuse_other_weights(out, [_FOLDER, "backbones", "heads.safetensors"] * resumed)
 
     def add(self, total: Total) -> None:

@@ -103,7 +103,7 @@ class ClinicSite:
         cases, subject = self._cases(terms), {"subject": subject_of(step)}
         names = {"classes": sorted({str(case.record.label) for case in cases})}
         if step in ("census", "test_census") and not terms.secure:
-            unnamed = sum(not case.record.group for case in cases)
+            unnamed = sum(not case.record.group for case in cases if case.fold != TEST)
             return names | census(cases) | {"no_patient": unnamed} | subject
         summands = self._summands_for(request, cases)
         clinic, arguments = summands.clinic, request.get("arguments", {})

@@ -20,7 +20,7 @@ from thinwire.skin import calibration, detector, heads, histograms
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.fields import declared, subject_of
 from thinwire.skin.fitting import FAMILIAR, Blend, Fit, check_validation, teams_of
-from thinwire.skin.folds import NUM_FOLDS
+from thinwire.skin.folds import NUM_FOLDS, TEST
 from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member
 
@@ -56,10 +56,10 @@ class Summands:
         return self._held
 
     def census(self) -> dict[str, Tensor]:
-        """Training images by class; then marked images, and those without a patient."""
+        """Training images by class; then those that are marked, and those without a patient."""
         own = census(self.clinic.cases)
         counts = [own["train"].get(name, 0) for name in self.clinic.classes]
-        unnamed = sum(not case.record.group for case in self.clinic.cases)
+        unnamed = sum(not case.record.group for case in self.clinic.cases if case.fold != TEST)
         return {"counts": torch.tensor([*counts, own["annotated"], unnamed])}
 
     def test_census(self) -> dict[str, Tensor]:
