@@ -46,7 +46,10 @@ COMPLETED = {
     "hunyuan_v1_moe": {"head_dim": 128},
     "lfm2_moe": {"layer_types": ["conv", "conv", "full_attention", "conv"] * 8},
     "cohere_compass_text": {"rope_parameters": {"full_attention": None}},
+    "ministral": {"head_dim": 128},
+    "nemotron": {"num_key_value_heads": 8},
     "reformer": {"is_decoder": True},
+    "xmod": {"default_language": "en_XX"},
 }
 """Values that a default config leaves open, and without which its model doesn't run."""
 

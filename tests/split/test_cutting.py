@@ -29,6 +29,7 @@ REAL = {
     "granitemoehybrid": {"mamba_n_heads": 128, "mamba_d_head": 64, "layer_types": ["mamba"] * 4},
     "mamba2": {},
     "falcon_h1": {},
+    "modernbert-decoder": {},
     "llama": {"vocab_size": 32},
 }
 QWEN_32B = {"hidden_size": 5120, "intermediate_size": 27648, "num_hidden_layers": 64}

@@ -112,11 +112,10 @@ def layers_of(model: Any) -> tuple[str, nn.ModuleList]:
     lists = [
         (name, module)
         for name, module in model.named_modules()
-        if isinstance(module, nn.ModuleList)
-        and (len(module) > 1 or count == 1)
-        and module in inside
-        and "." in name
+        if isinstance(module, nn.ModuleList) and (len(module) > 1 or count == 1) and "." in name
     ]
+    # Some models call their head the decoder.
+    lists = [named for named in lists if named[1] in inside] or lists
     # A config may count sublayers. The list with most weights is then tried, and the proof judges.
     largest = sorted(lists, key=lambda named: -sum(p.numel() for p in named[1].parameters()))
     if candidates := [named for named in lists if len(named[1]) == count] or largest:
