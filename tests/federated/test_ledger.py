@@ -404,7 +404,7 @@ def complete_sums(left):
 def test_no_history_lets_the_server_work_out_a_sites_values(monkeypatch):
     """Not from two releases, nor from any linear combination of more."""
     compared = 0
-    for seed in range(0, 60, 2):
+    for seed in range(0, 80, 2):
         for subject, sums in complete_sums(random_history(seed, monkeypatch)[0]).items():
             values = sorted({photos for own in sums for photos in own}, key=sorted)
             matrix = np.array([[photos in own for photos in values] for own in sums], float)
@@ -412,7 +412,7 @@ def test_no_history_lets_the_server_work_out_a_sites_values(monkeypatch):
             revealed = [x for x, known in zip(values, derivable, strict=True) if known]
             assert [x for x in revealed if [x] not in sums] == [], (seed, subject, sums)
             compared += len(sums) > 1 and any(own[1:] for own in sums)
-    assert compared > 10
+    assert compared > 20
 
 
 def test_no_history_spends_more_than_the_limit_on_any_photo(monkeypatch):

@@ -26,8 +26,9 @@ def preview(
 
     `skin` declares the fields of that app.
     """
-    budget = limits.epsilon and Budget(epsilon=limits.epsilon, delta=limits.delta, releases=1)
-    terms = Terms(secure=limits.needs_secure_sums, budget=budget or None)
+    epsilon = limits.epsilon
+    budget = None if epsilon is None else Budget(epsilon=epsilon, delta=limits.delta, releases=1)
+    terms = Terms(secure=limits.needs_secure_sums, budget=budget)
     classes = list(dict.fromkeys(c for task in images.tasks for c in images.classes_of(task)))
     apps = {"vision": declared(terms, classes)}
     if "classification" in images.tasks:
