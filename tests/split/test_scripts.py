@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from split_models import run_ranks, save_family
 
 from thinwire.errors import PeerDiedError
@@ -70,7 +71,6 @@ def test_a_simulated_loop_keeps_uneven_ranks_busy_and_rank_0_may_end_alone(tmp_p
 
 
 def on_a_card_until_killed(rank, size, folder):
-    import torch
     from simulated_accelerator import simulate_accelerator
 
     from thinwire.errors import InputError
@@ -97,6 +97,7 @@ def on_a_card_until_killed(rank, size, folder):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="this torch can't simulate an accelerator")
 def test_a_card_has_the_same_gradients_and_a_dead_or_straying_rank_is_named(tmp_path):
     found, killed = run_ranks(on_a_card_until_killed, 2, save_family("llama", tmp_path))
     assert killed == Ended(-signal.SIGKILL)
