@@ -287,7 +287,9 @@ def awake() -> Iterator[None]:
     loops = []
     try:
         for core in os.sched_getaffinity(0):
-            loops.append(subprocess.Popen([sys.executable, "-c", loop]))
+            loops.append(subprocess.Popen([sys.executable, "-c", loop], start_new_session=True))
+            with contextlib.suppress(OSError):  # Linux shares a core among sessions first
+                Path(f"/proc/{loops[-1].pid}/autogroup").write_text("19")
             os.sched_setscheduler(loops[-1].pid, os.SCHED_IDLE, os.sched_param(0))
             os.sched_setaffinity(loops[-1].pid, {core})
         yield

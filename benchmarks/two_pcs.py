@@ -1,10 +1,13 @@
 """The gain that `thinwire run --hosts` states, beside the gain over a separate run on one host.
 
-    python benchmarks/two_pcs.py [--repeats 3] [--steps 100]
+    python benchmarks/two_pcs.py [--repeats 3] [--steps 100] [--paced]
 
 Two hosts of one core each train an unedited Trainer script by the README's two commands. The fast
 host also trains on as many samples alone, without thinwire. The script's own clock times both runs.
-It needs root and two idle cores, and a repeat takes about two minutes.
+It needs root and two idle cores, and a repeat takes about four minutes.
+
+With `--paced`, the batch is small and the forward pass waits until 0.15 s have passed, as if for a
+GPU. Use that where the speed of the cores drifts from one run to the next, as on a shared machine.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ from pathlib import Path
 from statistics import median
 
 from _spread import spread
-from netns import Lab, why_not
+from netns import Lab, awake, why_not
 
 SCENARIOS = {
-    "equal hosts, 100 Mbit/s": ("100mbit", 1, []),
-    "one host half as fast, 100 Mbit/s": ("100mbit", 2, []),
-    "equal hosts, 100 Mbit/s, --method ddp": ("100mbit", 1, ["--method", "ddp"]),
+    "equal hosts, 100 Mbit/s": (0.0, 1, []),
+    "one host half as fast, 100 Mbit/s": (0.0, 2, []),
+    "equal hosts, 100 Mbit/s, 50 ms, --method ddp": (0.05, 1, ["--method", "ddp"]),
 }
-"""The link's rate, the slowdown of the second host, and the flags."""
+"""The link's delay in seconds, the slowdown of the second host, and the flags."""
 
 TOLERANCE = 0.1
 ENV = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -48,8 +51,8 @@ def alone(folder: Path, steps: int) -> float:
 
 def together(folder: Path, steps: int, scenario: str) -> tuple[float, float]:
     """Seconds of the script on both hosts, and the gain of the closing line."""
-    rate, slowdown, flags = SCENARIOS[scenario]
-    with Lab(2, rate) as lab, tempfile.TemporaryDirectory() as empty:
+    delay, slowdown, flags = SCENARIOS[scenario]
+    with Lab(2, "100mbit", delay=delay) as lab, tempfile.TemporaryDirectory() as empty:
         first = lab.start_on(
             0,
             [*_thinwire(0), "run", "--hosts", "2", *flags, "train.py", str(steps)],
@@ -78,11 +81,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--paced", action="store_true", help="hosts wait instead of computing")
     args = parser.parse_args()
+    ENV["PACE"] = "0.15" if args.paced else "0"
     if reason := why_not():
         sys.exit(reason)
     gains: dict[str, list[tuple[float, float]]] = {scenario: [] for scenario in SCENARIOS}
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory() as name, awake():
         shutil.copy(Path(__file__).with_name("_two_pcs_script.py"), Path(name, "train.py"))
         for _ in range(args.repeats):
             one_host = alone(Path(name), 2 * args.steps)
