@@ -20,10 +20,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
+from unittest import mock
 
 from _spread import spread
 from netns import Lab, bytes_per_second, why_not
@@ -76,7 +78,9 @@ def cluster_file(link: str, flops: Sequence[float], memory: float) -> Iterator[P
 
 
 def planned(model: str, cluster: Path, run: dict[str, Any], batch_time: float) -> Any:
+    """What `plan` answers; with the run's bits if it names any, although others may be advised."""
     from thinwire.api.plan import Planning, Question
+    from thinwire.planner import splitting
 
     question = Question(
         cluster=str(cluster),
@@ -86,7 +90,9 @@ def planned(model: str, cluster: Path, run: dict[str, Any], batch_time: float) -
         accumulate=run["accumulate"],
         step_time=f"{batch_time} s",
     )
-    return Planning(question).answer().split
+    bits = {"exact": None}.get(run.get("bits", "auto"), run.get("bits", "auto"))
+    with mock.patch.object(splitting, "best_pipeline", partial(splitting.best_pipeline, bits=bits)):
+        return Planning(question).answer().split
 
 
 def simulated(model: str, cluster: Path, *runs: Any) -> list[list[dict[str, Any]]]:
