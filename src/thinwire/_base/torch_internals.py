@@ -88,7 +88,7 @@ def _function(path: str, consequence: str, answer: Any = None) -> Callable[..., 
 graph_task_id: Callable[[], int] = _function(
     "_C._current_graph_task_id", "a wait inside a backward pass may hang instead of raising", -1
 )
-queue_callback: Callable[[Callable[[], None]], None] = _function(
+queue_callback: Callable[[Callable[[], object]], None] = _function(
     "autograd.Variable._execution_engine.queue_callback",
     "a failed exchange of DDP's buckets is raised one step late",
 )

@@ -5,16 +5,12 @@ The page is therefore also their store: a new page takes them over from the old 
 
 from __future__ import annotations
 
-import html
-import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire._base.files import write_whole
 from thinwire.report.pages import fill
-
-_LIST = re.compile(r'<div id="private-notes">(.*?)</div>', re.DOTALL)
-_ITEM = re.compile(r"<li>(.*?)</li>", re.DOTALL)
+from thinwire.report.svg import items_of
 
 
 def write_private_notes(folder: Path, notes: Sequence[str]) -> None:
@@ -26,7 +22,7 @@ def write_private_notes(folder: Path, notes: Sequence[str]) -> None:
 def read_private_notes(folder: Path) -> list[str]:
     """Those of the folder's page; none if it has been removed."""
     try:
-        listed = _LIST.search((folder / "report.html").read_text("utf-8", errors="replace"))
+        page = (folder / "report.html").read_text("utf-8", errors="replace")
     except OSError:
         return []
-    return [html.unescape(item) for item in _ITEM.findall(listed[1])] if listed else []
+    return items_of(page, "private-notes")
