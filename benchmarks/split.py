@@ -28,7 +28,7 @@ from typing import Any
 from unittest import mock
 
 from _spread import spread
-from netns import Lab, bytes_per_second, why_not
+from netns import Lab, awake, bytes_per_second, why_not
 
 HOST = Path(__file__).with_name("_split_host.py")
 EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
@@ -90,7 +90,7 @@ def planned(model: str, cluster: Path, run: dict[str, Any], batch_time: float) -
         accumulate=run["accumulate"],
         step_time=f"{batch_time} s",
     )
-    bits = {"exact": None}.get(run.get("bits", "auto"), run.get("bits", "auto"))
+    bits = None if run.get("bits") == "exact" else run.get("bits", "auto")
     with mock.patch.object(splitting, "best_pipeline", partial(splitting.best_pipeline, bits=bits)):
         return Planning(question).answer().split
 
@@ -142,7 +142,7 @@ def speed(model: str, length: int, steps: int, rows: Sequence[str]) -> None:
     found = {}
     for name in rows:
         link, runs = cases[name]
-        with halved(CORES[1]) if name == "unequal" else contextlib.nullcontext():
+        with awake(), halved(CORES[1]) if name == "unequal" else contextlib.nullcontext():
             found[name] = real(model, 2, link, *(each | {"beside": True} for each in runs))
     print("The timing is over. The predictions follow.", file=sys.stderr)
     for name, hosts in found.items():
