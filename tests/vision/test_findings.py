@@ -110,3 +110,11 @@ def test_aucs_equal_scikit_learn_s_however_the_tallies_travel():
         assert scores.overall == {"mean AUC": pytest.approx(np.mean(expected), abs=error)}
         assert scores.constant_scores == {"mean AUC": 0.5}
         assert scores.class_intervals["b"][0] < expected[1] - 0.1
+
+
+def test_a_budget_is_refused_for_findings_also_where_the_task_is_not_named(make):
+    from thinwire.federated.study import train_images
+
+    model = {"model": "small", "size": 8, "frozen": True}
+    with pytest.raises(InputError, match="needs the task classification"):
+        train_images(make("", IMAGES | FORMS["bars"]), model=model, epsilon=3.0)

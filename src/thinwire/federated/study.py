@@ -22,7 +22,7 @@ from PIL import Image
 
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
-from thinwire.federated import attendance, client_models
+from thinwire.federated import attendance, client_models, summed
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.machines import SITES
 from thinwire.federated.personal import personalization_of, personalized
@@ -188,6 +188,7 @@ def train_images(
         both = _joined(data)
         if private:
             task = task or next(iter(both.tasks), "classification")
+            summed.check_typed(task, {}, {})  # the images may have chosen the task
             data = _within_budget(data, task, classes, seed, resumed=resumed)
         task, train, test = _train_and_test(
             data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
