@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
+from thinwire._base.interrupts import raise_beside_locks
 from thinwire._base.system.signals import TERMINATE
 
 GRACE = 2.0
@@ -82,7 +83,7 @@ class StopHandler:
             return False
         return self._known() or time.monotonic() >= self.since + GRACE
 
-    def _handle(self, _signum: int, _frame: FrameType | None) -> None:
+    def _handle(self, _signum: int, frame: FrameType | None) -> None:
         if self._ended:
             return
         if self.deferred is not None:
@@ -95,7 +96,7 @@ class StopHandler:
         # The program computes: the communication thread goes on learning while this one sleeps.
         while first and not self.expired():
             time.sleep(0.02)
-        raise self._error()
+        raise_beside_locks(self._error(), frame)
 
     def _leave(self, _signum: int, _frame: FrameType | None) -> None:
         signal.signal(TERMINATE, signal.SIG_DFL)
