@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import math
 import statistics
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from thinwire.planner.options import ASSUMED_STEPS
 
 if TYPE_CHECKING:
     import torch
@@ -18,6 +21,46 @@ if TYPE_CHECKING:
 _LITTLE = 0.5
 """Of a weight's size. In benchmarks/advice.py, trainings from scratch can move a weight by several
 times its size, and the full fine-tune by a third."""
+
+
+class Kind(NamedTuple):
+    """What the rule reads from a model and its optimizers.
+
+    Args:
+        optimizer: its name in lower case.
+        peak: the highest learning rate; 0 if there is none.
+        size: of the weights, from `size_of_weights`.
+        adapters: whether most of the model is frozen.
+        embeddings: see `mostly_embeddings`.
+    """
+
+    optimizer: str
+    peak: float
+    size: float
+    adapters: bool
+    embeddings: bool
+
+    def fields(self, steps: int | None) -> dict[str, Any]:
+        """Those of a `Situation`, for so many steps of each machine; None if they are unknown."""
+        return {
+            "optimizer": self.optimizer,
+            "steps": steps,
+            "adapters": self.adapters,
+            "embeddings": self.embeddings,
+            "fine_tune": moves_little(self.optimizer, self.peak, steps or ASSUMED_STEPS, self.size),
+            "rate": relative_rate(self.optimizer, self.peak, self.size),
+        }
+
+
+def kind_of(model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], trained: int) -> Kind:
+    """Of a model with so many trained parameters."""
+    return Kind(
+        optimizer=type(optimizers[0]).__name__.lower(),
+        peak=max(map(peak_rate, optimizers)),
+        size=size_of_weights(model),
+        adapters=2 * trained < sum(param.numel() for param in model.parameters()),
+        embeddings=mostly_embeddings(model),
+    )
 
 
 def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:

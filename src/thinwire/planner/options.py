@@ -181,13 +181,14 @@ def state_of(method: str, settings: Mapping[str, Any]) -> str:
     return f"narrow {method}" if rounded and method in ("localsgd", "diloco") else method
 
 
-def options_for(at: Situation) -> Iterator[Option]:
-    """Every candidate on all machines, of which there are two or more."""
+def options_for(at: Situation, lengths: Sequence[int] = ()) -> Iterator[Option]:
+    """Every candidate on all machines, of which there are two or more; with `lengths`, only rounds
+    of so many steps."""
     yield _timed(at, "ssgd", {})
     if at.value_bytes > 2:
         yield _timed(at, "ssgd", {"compress": "bf16"})
     size, hosts = len(at.step_times), len(at.ranks_of_hosts)
-    for every in _LENGTHS:
+    for every in lengths or _LENGTHS:
         yield from _rounds(at, every, size, {})
         if hosts < size:
             yield from _rounds(at, every, hosts, {"site_every": 1})

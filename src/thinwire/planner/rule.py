@@ -15,12 +15,21 @@ from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, share_al
 from thinwire.planner.options import HOST_BYTES, TOLERANCE, Option, Situation, options_for
 from thinwire.units import format_time
 
-__all__ = ["ADVISED", "HOST_BYTES", "Advice", "Option", "Situation", "advise"]
+__all__ = [
+    "ADVISED",
+    "AS_FAST",
+    "HOST_BYTES",
+    "Advice",
+    "Option",
+    "Situation",
+    "advise",
+    "is_better",
+]
 
 ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.25}
 """The methods that may be advised, with their margins."""
 
-_AS_FAST = 1.1
+AS_FAST = 1.1
 """A step time up to this multiple of another counts as equal to it."""
 
 _LITTLE = 1.2
@@ -112,12 +121,21 @@ class Advice:
     @property
     def announcement(self) -> str:
         """What `auto` prints."""
+        return self.announce("auto chose")
+
+    def announce(self, opening: str, fastest: str = "") -> str:
+        """The advised way with its reason and its price.
+
+        Args:
+            opening: the words before the way.
+            fastest: what the fastest machine is called, if not by its rank.
+        """
         best = self.best
         loss = self.loss.replace(f" ({COMMAND})", "") if best.family or best.narrow else ""
-        told = f"auto chose {best.arguments}: {self.why}.", loss, self._fewer(), self.faster
+        told = f"{opening} {best.arguments}: {self.why}.", loss, self._fewer(fastest), self.faster
         return " ".join(filter(None, told))
 
-    def _fewer(self) -> str:
+    def _fewer(self, fastest: str) -> str:
         """A sentence if one machine, or one host with its ranks, is about as soon at the loss."""
         at, best = self.situation, self.best
         rank, alone = at.step_times.index(min(at.step_times)), self.alone
@@ -126,7 +144,7 @@ class Advice:
             rank, alone = min(ways.items(), key=lambda pair: pair[1].cost)
         if best.machines == 1 or alone.cost > _LITTLE * best.cost:
             return ""
-        advice = f"try that of rank {rank} alone."
+        advice = f"try {fastest or f'that of rank {rank}'} alone."
         if alone.cost <= best.cost:
             return f"One machine would be faster to the same loss: {advice}"
         if best.step_time > 1.5 * best.compute:
@@ -161,11 +179,25 @@ def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: T
     )
 
 
+def is_better(advised: Option, current: Option | None) -> bool:
+    """Whether a training under way should change to the advised way. Each reason has a margin, so
+    that noise in the measured times doesn't change it back and forth.
+
+    Args:
+        advised: by `advise`.
+        current: the way at work, in the same situation; None if it is no candidate there.
+    """
+    if current is None or current.risk > max(TOLERANCE, AS_FAST * advised.risk):
+        return True
+    gain = current.step_time / advised.step_time
+    return gain > 1.05 or (gain > 0.98 and advised.price + 0.3 < current.price)
+
+
 def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:
     """The best of all, then the best of each other method."""
     limit = min(each.risk for each in options)
     # Where exact steps aren't allowed, nothing may be near DDP's loss; then about the nearest.
-    limit = TOLERANCE if limit <= TOLERANCE else _AS_FAST * limit
+    limit = TOLERANCE if limit <= TOLERANCE else AS_FAST * limit
     best, others = _fastest([each for each in options if each.risk <= limit]), []
     for method in ADVISED:
         own = [each for each in options if each.method == method != best.method]
@@ -177,7 +209,7 @@ def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:
 
 def _fastest(options: Sequence[Option]) -> Option:
     fastest = min(each.step_time for each in options)
-    quick = [each for each in options if each.step_time <= _AS_FAST * fastest]
+    quick = [each for each in options if each.step_time <= AS_FAST * fastest]
     if any("site_every" in each.settings for each in quick):  # these spare the slow link
         quick = [each for each in quick if "site_every" in each.settings or not each.family]
     return min(quick, key=_with_margin)

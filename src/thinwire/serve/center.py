@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,7 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.methods import ASGD, SSP
+from thinwire.planner.kinds import Kind, kind_of
 from thinwire.serve.job import NO_BUFFERS, AbstractSetup
 from thinwire.wire.base import Work
 
@@ -23,6 +24,7 @@ class ShardCenter:
         buffers: the model's, flat; empty on all shards but 0.
         samples: that the commits in the model were computed from.
         logged: the rule's latest numbers for the record.
+        note: prints a line of the rule's, and puts it into the record.
         rates: of the commit that is being applied.
         fused: whether `apply` writes the new parameters over the gradient. `params` is then
             replaced and never written, so a reply needs no copy. It takes plain SGD and a rule that
@@ -41,6 +43,7 @@ class ShardCenter:
         self.buffers = NO_BUFFERS if shard else setup.buffers()
         self.samples = 0
         self.logged: dict[str, float] = {}
+        self.note: Callable[[str], None] = lambda text: None
         self.rates: Sequence[float] = ()
         self._optimizer = setup.optimizer(self.params)
         groups = self._optimizer.param_groups
@@ -62,6 +65,11 @@ class ShardCenter:
         self._optimizer.step()
         for leaf in self._leaves:
             leaf.grad = None
+
+    def kind(self) -> Kind:
+        """What `auto` needs to know of the model and the optimizer."""
+        kind = kind_of(self._setup.flat.model, [self._optimizer], self._setup.params.numel())
+        return kind._replace(optimizer=self._setup.plan.optimizer.name)
 
     def now(self) -> float:
         """See `Center`."""

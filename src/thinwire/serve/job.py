@@ -22,6 +22,7 @@ from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
 from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
+from thinwire.serve.auto import AutoRounds
 from thinwire.serve.facts import short_digest
 from thinwire.serve.frozen import Table, frozen_tensors, other_values, tabulate
 from thinwire.serve.protocol import Fingerprint, Job, printable
@@ -117,7 +118,8 @@ def trusted(job: Job, task: str | None, method: str | None) -> Job:
 def served(name: str, settings: Mapping[str, Any]) -> Served:
     """The method as a server runs it. Raises an InputError if it has no such form."""
     if name in ROUNDS:
-        return convert_settings(Rounds, name, {**ROUNDS[name], **settings})
+        rounds = convert_settings(Rounds, name, {**ROUNDS[name], **settings})
+        return AutoRounds(**vars(rounds), given=tuple(settings)) if name == "auto" else rounds
     if issubclass(kind := load_method(name), Served):
         return convert_settings(kind, name, settings)
     valid = [*ROUNDS, *(name for name, each in METHODS.items() if issubclass(each, Served))]

@@ -6,9 +6,9 @@ Shape suffixes: P all parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, TypeAlias
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal, Protocol, TypeAlias
 
 import torch
 
@@ -21,11 +21,11 @@ from thinwire.methods.rounds import Pace, check_outer, check_rounds
 from thinwire.methods.serving import Center, Commit, Message, Replies, Rule, Served
 from thinwire.worker import Worker
 
-_MEAN = {"outer_lr": 1.0, "outer_momentum": 0.0}
+MEAN = {"outer_lr": 1.0, "outer_momentum": 0.0}
 ROUNDS: dict[str, dict[str, Any]] = {
     "diloco": {},
-    "localsgd": {"every": 8, **_MEAN},
-    "auto": {"every": 20, "stretch": 10.0, **_MEAN},
+    "localsgd": {"every": 8, **MEAN},
+    "auto": {"every": 20, **MEAN},
 }
 """The methods that are served as `Rounds`, with their defaults."""
 
@@ -50,6 +50,7 @@ class Rounds(Served):
         up: compresses commits, with error feedback.
         down: likewise the replies.
         density: of "topk".
+        lr_scale: multiplies the learning rate while there are several workers, as in `LocalSGD`.
     """
 
     every: int = 30
@@ -61,11 +62,12 @@ class Rounds(Served):
     up: _Codec = "none"
     down: _Codec = "none"
     density: float = 0.1
+    lr_scale: float = 1.0
 
     local_steps: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace)
+        check_rounds(self.every, self.pace, self.lr_scale)
         check_choices(self)
         check_outer(self.outer_lr, self.outer_momentum)
         check_at_least(0, deadline=self.deadline, stretch=self.stretch)
@@ -87,14 +89,25 @@ class Rounds(Served):
         """See `Method`."""
         return self.every
 
+    @property
+    def chooses_bits(self) -> bool:
+        """Whether the server says for each round if it travels whole or in 8 bits."""
+        return False
+
     def codecs(self) -> list[UpdateCodec | None]:
-        """For commits and for replies."""
-        texts = (f"topk:{self.density}" if x == "topk" else x for x in (self.up, self.down))
+        """For compressed commits and for compressed replies."""
+        names = ("int8", "int8") if self.chooses_bits else (self.up, self.down)
+        texts = (f"topk:{self.density}" if x == "topk" else x for x in names)
         return [None if text == "none" else UpdateCodec(text) for text in texts]
+
+    def is_compressed(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """Whether a commit with these tensors is. One that is sent again may be of a round with
+        other settings than the present ones."""
+        return len(tensors) > 1 if self.chooses_bits else self.up != "none"
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
-        return _Rule(center, self)
+        return RoundsRule(center, self)
 
     def work(self, w: Worker, commit: Commit) -> None:
         """See `Served`."""
@@ -102,15 +115,17 @@ class Rounds(Served):
         start_P, unsent_P, trip = w.params.to("cpu", copy=True), None, 0.0
         while True:
             began = w.comm.now()
-            steps, short = self._local_steps(w, told["seconds"] - trip, told["stride"])
+            steps, short = self._local_steps(w, told["seconds"] - trip, told)
             if not steps:
                 return
             sent = w.comm.now()
             tensors = (w.params.cpu() - start_P,)
             if not is_finite(tensors[0]):
                 raise NonFiniteError("the parameters are NaN or infinite")
-            if up is not None:
+            if up is not None and told.get("up", True):
                 tensors, unsent_P = up.encode(tensors[0].float(), unsent_P, seed=0)
+            elif unsent_P is not None:
+                tensors, unsent_P = (tensors[0].add_(unsent_P),), None
             times = {"step": (sent - began) / steps, "trip": trip}
             numbers = {"round": told["round"], "short": short, "length": w.plan.steps, **times}
             reply = commit(Message(tensors, numbers))
@@ -124,39 +139,71 @@ class Rounds(Served):
             w.params.copy_(start_P)
             trip = max(0.0, w.comm.now() - sent - told["held"])
 
-    def _local_steps(self, w: Worker, seconds: float, stride: float) -> tuple[int, bool]:
+    def _local_steps(
+        self, w: Worker, seconds: float, told: Mapping[str, float]
+    ) -> tuple[int, bool]:
         """How many were taken, and whether the training's end has cut them short."""
         began, first, steps = w.comm.now(), w.replica.done, 0
+        stride, every = told["stride"], told.get("every", self.every)
         while True:
             before = steps
             for batch in w.batches(1):
-                w.apply(w.gradient(batch))
+                # Not `w.apply`, which scales no rate in a world of one.
+                w.replica.apply(w.gradient(batch), told.get("lr_scale", 1.0))
                 steps += 1
             if steps == before:
                 return steps, True
             w.progress((first + steps * stride) * w.plan.global_batch)
             due = (w.comm.now() - began) * (1 + 0.5 / steps) >= seconds
-            if due or (math.isinf(seconds) and steps >= self.every):
+            if due or (math.isinf(seconds) and steps >= every):
                 return steps, False
             if w.replica.done >= w.plan.steps:
                 return steps, True
 
 
-class _Rule(Rule):
+class RoundsChooser(Protocol):
+    """Changes the settings of `Rounds` between two rounds.
+
+    Attributes:
+        settings: those that replace the method's own.
+    """
+
+    settings: dict[str, Any]
+
+    def see(self, worker: int, step: float, trip: float, narrow: bool) -> None:
+        """A commit has come, compressed or not, with the seconds of a step and of an exchange."""
+
+    def forget(self, worker: int) -> None:
+        """A worker has left."""
+
+    def choose(self, workers: Sequence[int], length: float) -> None:
+        """A round has ended, in a run of `length` steps of all workers together."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """What a restart needs."""
+        ...
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Continue from a saved state; None if the folder has none."""
+
+
+class RoundsRule(Rule):
     """A worker's clock is the round whose model it has. The center holds what workers start from;
     its distance to `exact_P` is the error memory of the replies."""
 
     numbers = ("round", "short", "length", "step", "trip")
     saved = ("round", "exact_P", "sum_P", "samples", "short", "moments")
 
-    def __init__(self, center: Center, method: Rounds):
+    def __init__(self, center: Center, method: Rounds, chooser: RoundsChooser | None = None):
         super().__init__(center)
         self.round, self.samples, self.short = 1, 0, True
         dtype = torch.promote_types(center.params.dtype, torch.float32)
         self.exact_P = center.params.to(dtype, copy=True)
         self.sum_P = torch.zeros_like(self.exact_P)
         self.moments: dict[str, torch.Tensor] = {}
-        self._method = method
+        self._method = self._asked = method
+        self._chooser = chooser
+        self._follow_choice()
         self._up, self._down = method.codecs()
         for codec in filter(None, (self._up, self._down)):  # compile kernels before anybody waits
             codec.decode(codec.encode(self.exact_P.float(), None, seed=0)[0], len(self.exact_P))
@@ -164,6 +211,20 @@ class _Rule(Rule):
         self._times: dict[int, tuple[float, float]] = {}  # of a step and of an exchange
         self._opened: float | None = None
         self._planned = self._length = math.inf
+
+    def _follow_choice(self) -> None:
+        if self._chooser is not None:
+            self._method = replace(self._asked, **self._chooser.settings)
+
+    def state_dict(self) -> dict[str, Any]:
+        chosen = {} if self._chooser is None else {"chosen": self._chooser.state_dict()}
+        return super().state_dict() | chosen
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        if self._chooser is not None:
+            self._chooser.load_state_dict(state.get("chosen"))
+            self._follow_choice()
 
     def joined(self, worker: int) -> None:
         self.workers[worker] = 0
@@ -179,8 +240,10 @@ class _Rule(Rule):
         if self._planned < math.inf and worker in self._times:
             own = self._times[worker][0]
             stride = sum(own / self._times.get(each, (own,))[0] for each in self.workers)
-        left = self._opened + self._planned - now
-        return {"round": self.round, "seconds": left, "stride": stride}
+        left, method = self._opened + self._planned - now, self._method
+        settings = {"every": method.every, "up": method.up != "none"}
+        settings["lr_scale"] = method.lr_scale if len(self.workers) > 1 else 1.0
+        return {"round": self.round, "seconds": left, "stride": stride, **settings}
 
     def pending(self) -> int:
         return self.samples
@@ -188,13 +251,15 @@ class _Rule(Rule):
     def forget(self, worker: int) -> Replies:
         self._held.pop(worker, None)
         self._times.pop(worker, None)
+        if self._chooser is not None:
+            self._chooser.forget(worker)
         return {}
 
     def max_bytes(self) -> int:
         return 8 * len(self.sum_P) + 1024 if self._up else super().max_bytes()
 
     def check_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
-        if self._up is None:
+        if self._up is None or not self._asked.is_compressed(tensors):
             super().check_tensors(tensors)
         elif not is_finite(self._up.decode(tensors, len(self.sum_P))):
             raise InputError("a compressed commit holds NaN or infinity")
@@ -205,12 +270,15 @@ class _Rule(Rule):
             replies = self._close(int(numbers["round"]))
             self.workers[worker] = 0
         late = self.round - numbers["round"]
-        change_P = self._up.decode(tensors, len(self.sum_P)) if self._up else tensors[0]
+        narrow = self._asked.is_compressed(tensors)
+        change_P = self._up.decode(tensors, len(self.sum_P)) if self._up and narrow else tensors[0]
         self.sum_P.add_(change_P, alpha=message.samples / math.sqrt(1 + late))
         self.samples += message.samples
         self.short = self.short and bool(numbers["short"])
         self._times[worker] = max(1e-9, numbers["step"]), numbers["trip"]
         self._length = numbers["length"]
+        if self._chooser is not None:
+            self._chooser.see(worker, *self._times[worker], narrow)
         replies.pop(worker, None)
         if late and self.round in self.workers.values():
             return replies | {worker: self.model(**self.fetched(worker), held=0.0)}
@@ -260,6 +328,11 @@ class _Rule(Rule):
         current = [worker for worker in self._held if self.workers[worker] == self.round]
         self.center.log(round=self.round, waited=now - min(self._held.values(), default=now))
         self.round, self.samples, self.short = following, 0, True
+        if self._chooser is not None and self._held:
+            self._chooser.choose(list(self.workers), self._length)
+            self._follow_choice()
+            if not self._method.outer_momentum:
+                self.moments.clear()
         for worker, since in list(self._held.items()):
             numbers = self.fetched(worker) | {"held": now - since}
             if patch and worker in current:
@@ -271,7 +344,7 @@ class _Rule(Rule):
     def _publish(self) -> Tensors:
         """Move the center toward `exact_P`; returns the compressed change if that is smaller."""
         shared_P = self.center.params
-        if self._down is not None:
+        if self._down is not None and self._method.down != "none":
             patch, _ = self._down.encode((self.exact_P - shared_P).float(), None, seed=0)
             if sum(x.nbytes for x in patch) < shared_P.nbytes:
                 shared_P.add_(self._down.decode(patch, len(shared_P)))

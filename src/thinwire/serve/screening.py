@@ -44,9 +44,10 @@ class Screening:
     def measure(self, commit: Commit, tensors: Sequence[torch.Tensor]) -> Measured:
         """The sizes of a well-formed commit. Raises a ProtocolError if it holds NaN or infinity."""
         (buffers, *parts), center, plan = tensors, self._center, self._setup.plan
-        if self._codec is not None:
+        method = self._setup.method
+        if self._codec is not None and isinstance(method, Rounds) and method.is_compressed(parts):
             parts = [self._codec.decode(parts, len(center.params))]
-        elif isinstance(self._setup.method, EASGD):  # it sends its whole model
+        elif isinstance(method, EASGD):  # it sends its whole model
             parts = [parts[0] - center.params]
         size = math.hypot(*(norm(x) for x in parts if x.is_floating_point()))
         moved = norm(buffers - center.buffers) if len(buffers) else 0.0

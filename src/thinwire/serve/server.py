@@ -108,6 +108,7 @@ class ElasticServer:
         center = ShardCenter(setup, index, count)
         with contextlib.ExitStack() as stack:
             self.log = stack.enter_context(contextlib.closing(RunLog(folder, setup, say)))
+            center.note = self.log.note
             frozen = FrozenStore(folder / "frozen.pt", setup.frozen(), setup.table)
             setup.replace_frozen(restored := frozen.restorable())
             state = self._read_state()
