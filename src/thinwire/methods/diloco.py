@@ -115,6 +115,11 @@ class DiLoCo(Method):
         """Whether rounds travel in fewer bits."""
         return (self.up, self.down) != ("none", "none")
 
+    @property
+    def mean_form(self) -> Narrow:
+        """See `Method`."""
+        return self.down if self.up == "none" else self.up
+
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
     ) -> Sequence[int] | None:

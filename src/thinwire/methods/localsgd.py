@@ -92,6 +92,11 @@ class LocalSGD(Method):
         """Whether rounds travel in fewer bits."""
         return (self.up, self.down) != ("none", "none")
 
+    @property
+    def mean_form(self) -> Narrow:
+        """See `Method`."""
+        return self.down if self.up == "none" else self.up
+
     def __post_init__(self) -> None:
         check_rounds(self.every, self.pace, self.lr_scale)
         check_choices(self)

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from thinwire.compress.chunks import Chunks
 from thinwire.compress.differences import accumulate_difference
+from thinwire.compress.rounding import Narrow
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, repr_without_defaults
@@ -96,6 +97,11 @@ class SparseLoCo(Method):
     def equal_steps(self) -> bool:
         """See `Method`."""
         return self.pace == "equal"
+
+    @property
+    def mean_form(self) -> Narrow:
+        """See `Method`."""
+        return "int8"
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""

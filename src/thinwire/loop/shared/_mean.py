@@ -8,6 +8,9 @@ task beside the script answers with it:
                                            all have: compare digests, average what differs
 
 Rank 0 calls one meeting at a time. The tasks touch only the copies, never the model or a GPU.
+
+A method that rounds what it sends keeps a global model, which is equal on all ranks. The mean is
+then that model plus the mean of the ranks' rounded changes, and has the same bits on all ranks.
 """
 
 from __future__ import annotations
@@ -15,13 +18,15 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 
 from thinwire import collectives
+from thinwire.collectives.rounded import all_reduce_rounded
+from thinwire.compress.rounding import Narrow, Rounded
 from thinwire.loop.core._control import Control
 from thinwire.loop.shared._equalize import digests_of, equalize, summary_of
 from thinwire.runtime.control import packed, unpacked
@@ -29,6 +34,9 @@ from thinwire.wire.base import ANY, Comm
 
 _KEPT_BYTES = 256 << 20
 """Older copies are dropped beyond this size; the newest is always kept."""
+
+_ROUNDED_FROM = 1 << 14
+"""Values from which changes are rounded. Fewer travel in about the time that the digests take."""
 
 _PATIENCE = 30.0
 """Seconds, beside three steps' time, for which a rank's script may do nothing that thinwire sees
@@ -53,11 +61,15 @@ class Weights:
         params: the parameters to average, by name.
         buffers: the tensors to take from rank 0, by name.
         edited: the share of the trained weights that the script has changed since the last step.
+        bases: by name, the values of trained parameters in the method's global model.
+        form: in which a parameter's difference from its base travels.
     """
 
     params: dict[str, torch.Tensor]
     buffers: dict[str, torch.Tensor]
     edited: float = 0.0
+    bases: dict[str, torch.Tensor] = field(default_factory=dict)
+    form: Narrow = "none"
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -67,15 +79,16 @@ class Weights:
     @property
     def nbytes(self) -> int:
         """Size of all tensors."""
-        return sum(x.nbytes for x in (*self.params.values(), *self.buffers.values()))
+        groups = self.params, self.buffers, self.bases
+        return sum(x.nbytes for group in groups for x in group.values())
 
     def on_host(self) -> Weights:
         """A copy in main memory."""
-        params, buffers = (
+        params, buffers, bases = (
             {name: x.detach().to("cpu", copy=True) for name, x in group.items()}
-            for group in (self.params, self.buffers)
+            for group in (self.params, self.buffers, self.bases)
         )
-        return Weights(params, buffers, self.edited)
+        return Weights(params, buffers, self.edited, bases, self.form)
 
 
 @dataclass
@@ -87,12 +100,14 @@ class Mean:
         sources: a digest of each rank's weights.
         params: the means of the parameters that differ, in main memory.
         unlike: names of parameters that differ but can't be averaged.
+        nbytes: the size of the values that were summed, in the form in which they travelled.
     """
 
     own: Weights
     sources: list[str]
     params: dict[str, torch.Tensor] = field(default_factory=dict)
     unlike: list[str] = field(default_factory=list)
+    nbytes: int = 0
 
 
 def edited_unlike(edited: Sequence[float]) -> bool:
@@ -108,26 +123,53 @@ def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     equalize(control, own.buffers)
     if len(set(mean.sources)) == 1:
         return mean
-    reports = control.share(
-        [own.digests, last is not None and last.sources == mean.sources], "own tensors"
-    )
-    if last is not None and all(unchanged for _, unchanged in reports):
-        return Mean(own, mean.sources, last.params, last.unlike)
+    repeated = last is not None and last.sources == mean.sources
+    report = [own.digests, repeated, summary_of(digests_of(own.bases))]
+    tables, unchanged, bases = zip(*control.share(report, "own tensors"), strict=True)
+    if last is not None and all(unchanged):
+        return Mean(own, mean.sources, last.params, last.unlike, last.nbytes)
     differing = []
-    for name in dict.fromkeys(name for digests, _ in reports for name in digests):
-        versions = {digests.get(name) for digests, _ in reports}
+    for name in dict.fromkeys(name for digests in tables for name in digests):
+        versions = {digests.get(name) for digests in tables}
         if len(versions) > 1:
             averaged = None not in versions and own.params[name].is_floating_point()
             (differing if averaged else mean.unlike).append(name)
-    if differing:
-        tensors = [own.params[name] for name in differing]
-        dtype = functools.reduce(torch.promote_types, (x.dtype for x in tensors), torch.float32)
-        sizes = [x.numel() for x in tensors]
-        mean_P = torch.empty(sum(sizes), dtype=dtype, device="cpu")
-        for name, x, part in zip(differing, tensors, mean_P.split(sizes), strict=True):
-            mean.params[name] = part.view(x.shape).copy_(x.detach())
-        collectives.all_reduce(control.comm, mean_P.div_(control.comm.size), tag="shared model")
+    # Processors that round differently may have let the global models drift apart.
+    rounded = {name: own.params[name] for name in differing if name in own.bases}
+    if len(set(bases)) > 1 or sum(x.numel() for x in rounded.values()) < _ROUNDED_FROM:
+        rounded = {}
+    if rounded:
+        _average_changes(control.comm, rounded, mean)
+    if whole := {name: own.params[name] for name in differing if name not in rounded}:
+        mean_P = _copy_into_one(whole, mean.params).div_(control.comm.size)
+        collectives.all_reduce(control.comm, mean_P, tag="shared model")
+        mean.nbytes += mean_P.nbytes
     return mean
+
+
+def _average_changes(comm: Comm, params: Mapping[str, torch.Tensor], mean: Mean) -> None:
+    """Add to `mean` each parameter's base plus the mean of its rounded changes. Blocks."""
+    bases, form = mean.own.bases, Rounded(mean.own.form)
+    change_P = _copy_into_one(params, mean.params)
+    for name in params:
+        mean.params[name].sub_(bases[name])
+    make, use = change_P.div_(comm.size).__getitem__, change_P.__setitem__
+    all_reduce_rounded(comm, change_P, make, use, form, form, tag="shared changes")
+    for name in params:
+        mean.params[name].add_(bases[name])
+    mean.nbytes += form.nbytes(len(change_P))
+
+
+def _copy_into_one(
+    tensors: Mapping[str, torch.Tensor], views: dict[str, torch.Tensor]
+) -> torch.Tensor:
+    """A vector in main memory with these tensors' values; `views` gets its parts by their names."""
+    dtypes, sizes = (x.dtype for x in tensors.values()), [x.numel() for x in tensors.values()]
+    dtype = functools.reduce(torch.promote_types, dtypes, torch.float32)
+    vector = torch.empty(sum(sizes), dtype=dtype, device="cpu")
+    for (name, x), part in zip(tensors.items(), vector.split(sizes), strict=True):
+        views[name] = part.view(x.shape).copy_(x.detach())
+    return vector
 
 
 class AveragingService:

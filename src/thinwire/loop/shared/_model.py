@@ -109,15 +109,28 @@ class SharedModel:
         sums = zip(untrained, checksums(untrained.values()), strict=True)
         changed = {name for name, now in sums if self._initial.get(name) != now}
         params, buffers = self.module.named_parameters(), self.module.named_buffers()
-        return Weights(
-            {n: p.data for n, p in params if id(p) in trained or n in changed},
+        return self.weights_of(
+            {n: p for n, p in params if id(p) in trained or n in changed},
             {
                 n: x.data
                 for n, x in buffers
                 if n in changed or (n in untrained and x.nbytes <= _SMALL)
             },
-            self.edited(),
         )
+
+    def weights_of(
+        self, params: Mapping[str, nn.Parameter], buffers: dict[str, torch.Tensor]
+    ) -> Weights:
+        """These tensors, with their values in the global model if the method rounds its changes.
+        Weights that the script has edited may be far from that model, and get none."""
+        edited, form = self.edited(), self._loops[-1].method.mean_form
+        by_id: dict[int, torch.Tensor] = {}
+        for loop in () if edited or form == "none" else self._loops:
+            if (theta_P := loop.runner.global_params) is not None:
+                for param, layer in zip(loop.flat.params, loop.flat.layers, strict=True):
+                    by_id[id(param)] = theta_P[layer.start : layer.stop].view(param.shape)
+        bases = {name: by_id[id(p)] for name, p in params.items() if id(p) in by_id}
+        return Weights({name: p.data for name, p in params.items()}, buffers, edited, bases, form)
 
     def _sample(self) -> torch.Tensor:
         params_P = self._loops[-1].flat.params_P.data

@@ -109,8 +109,9 @@ def shared_model(model: nn.Module) -> Iterator[None]:
                 for tensor in tensors_in(missing).values():
                     undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
                 send_missing(channel_of(control, timed=False), missing)
-                mean = find_mean(control, Weights(dict(trained), {}))
-                undo.callback(Swap(trained, mean.params).undo)
+                owner = next((x.model for x in sharings if x.model.module is model), None)
+                own = owner.weights_of(trained, {}) if owner else Weights(dict(trained), {})
+                undo.callback(Swap(trained, find_mean(control, own).params).undo)
             for sharing in sharings:
                 sharing.model.note_shared(trained.values())
                 if exchanged <= set(map(id, trained.values())):

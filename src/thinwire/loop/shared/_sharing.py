@@ -370,7 +370,7 @@ class Sharing:
             return
         if mean.params and "mean" not in self._said and self.state is not View.ENDED:
             self._said.add("mean")
-            size = format_size(sum(x.nbytes for x in mean.params.values()))
+            size = format_size(mean.nbytes)
             free = method.agrees_after_rounds and steps % method.period
             tell(
                 f"the ranks' models differ at step {steps}, so their mean is evaluated and saved. "
