@@ -110,7 +110,7 @@ def trainer_for(method, folder, settings=(), **more):
     return Trainer(
         model, args, train_dataset=ROWS, eval_dataset=ROWS[:16],
         optimizers=(sgd(model, method), None),
-        callbacks=[ThinwireCallback(**line(method), **dict(settings))],
+        callbacks=[ThinwireCallback(**line(method) | dict(settings))],
     )  # fmt: skip
 
 
@@ -245,6 +245,19 @@ def test_a_method_equals_the_plain_loop_shows_one_model_and_resumes(framework, m
         assert weights(train(method, folder, True)[0]) == weights(model)
 
 
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "ddp"])
+def test_a_rounded_mean_is_evaluated_and_saved_and_the_resume_stays_exact(
+    framework, tmp_path, monkeypatch
+):
+    train = FRAMEWORKS[framework]
+    exact = loaded(train("streaming", f"{tmp_path}/exact", False)[1])
+    monkeypatch.setattr("thinwire.loop.shared._mean._ROUNDED_FROM", 1)
+    model, saved = train("streaming", f"{tmp_path}/run", False)
+    assert all_gathered(model.evaluated[0]) == [loaded(saved)] * 2
+    assert exact != loaded(saved) == pytest.approx(exact, abs=1e-3)
+    assert weights(train("streaming", f"{tmp_path}/run", True)[0]) == plain_loop("streaming")
+
+
 def with_adam(folder, shown_every, resume):
     """The choice of `auto` and the weights, where the Trainer evaluates and saves so often."""
     from transformers import TrainerCallback
@@ -332,12 +345,16 @@ def test_a_state_dict_inside_a_round_is_the_shared_model(tmp_path):
 
 
 @pytest.mark.support("Frameworks", "the Trainer: steps by speed", "works")
-def test_a_trainer_goes_by_speed(tmp_path):
+@pytest.mark.parametrize("method", ["diloco", "streaming"])
+def test_a_trainer_goes_by_speed(method, tmp_path, monkeypatch):
     """Each sample is trained on once, also after resuming inside a round."""
+    clock = itertools.count(step=100 + 200 * tw.rank())
+    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
+    monkeypatch.setitem(globals(), "SAVED_AT", 3)  # a fragment is under way
     more = {"train_sampling_strategy": "random", "logging_steps": 1, "lr_scheduler_type": "linear"}
+    longer = {"delay": 2, "merge": "keep"} if method == "streaming" else {}
     for resume in (False, True):
-        trainer = trainer_for("diloco", tmp_path, {"pace": "speed"}, **more)
-        trainer.model.delay = 0.1 * tw.rank()
+        trainer = trainer_for(method, tmp_path, {"pace": "speed", **longer}, **more)
         with warnings.catch_warnings(record=True, action="always") as told:
             trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
         assert not any("has been overridden" in str(each.message) for each in told)

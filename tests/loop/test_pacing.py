@@ -11,6 +11,7 @@ import torch
 import thinwire as tw
 from thinwire.errors import InputError
 from thinwire.loop import pacing
+from thinwire.loop.core._running import running_loop
 from thinwire.testing.processes import run_processes
 
 
@@ -61,6 +62,34 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
     assert fast == [([0, 1, 2, 3], 6.0), ([4, 5, 5, 6, 7, 7], 11.5), ([8, 9, 10, 11], 17.5)]
     assert slow == [([0, 1, 2, 3], 6.0), ([5, 7], 11.5), ([8, 9, 10, 11], 17.5)]
     assert "after step 8 the ranks' learning rates differ" in error
+
+
+def streamed(rank, size):
+    """By pace: the steps of each round, the final weight, and the fragments sent."""
+    clock = itertools.count(step=1 + 2 * rank)
+    pacing.Pacer._busy = lambda pacer: next(clock)
+    found, plain = {}, {"outer_lr": 1.0, "outer_momentum": 0.0, "merge": "keep", "bits": 32}
+    for pace in ("speed", "equal"):
+        model, optimizer = pair()
+        model.ballast = torch.nn.Parameter(torch.zeros(19_999))
+        optimizer.add_param_group({"params": [model.ballast]})
+        settings = {"every": 8, "fragments": 2, "delay": 2, "pace": pace, **plain}
+        with tw.distribute(model, optimizer, method="streaming", **settings):
+            meter = running_loop("the test").comm.meter
+            counts = [len([step(model, optimizer) for _ in steps]) for steps in tw.rounds(24)]
+        found[pace] = counts, model.weight.item(), round(meter.sent / 40_000)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_streaming_goes_by_speed_and_sends_each_fragment_once():
+    fast, slow = run_processes(streamed, 2)
+    # The speeds of the first two steps are known after four.
+    assert (fast["speed"][0], slow["speed"][0]) == ([10, 12, 12], [6, 4, 4])
+    # The weight leaves after step 4, when the ranks count equally, and from then on they count 3:1.
+    assert fast["speed"][1] == slow["speed"][1] == 4 + 3 / 4 * 30 + 1 / 4 * 10
+    assert fast["speed"][2] == fast["equal"][2] == 6 + 2
 
 
 def loading_in_bursts(rank, size):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 
 from thinwire.checkpoints import merged
+from thinwire.cluster import Site
+from thinwire.errors import InputError
 from thinwire.methods import StreamingDiLoCo
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Worker
@@ -31,7 +35,7 @@ def train(fed):
         def apply(self, direction, lr_scale=1.0):
             self.params.sub_(direction)
 
-    def run(method, moves, params=None, states=None):
+    def run(method, moves, params=None, states=None, hosts=""):
         size = len(moves)
         plan = Plan(shares=(1,) * size, steps=LAST, speeds=(1.0,) * size, evaluate_at="call")
 
@@ -50,7 +54,12 @@ def train(fed):
             method.worker(w)
             return history
 
-        return World(cluster(size)).run(program)
+        machines = cluster(size)
+        if hosts:
+            nodes = tuple(replace(n, site=at) for n, at in zip(machines.nodes, hosts, strict=True))
+            sites = tuple(Site(name=name, uplink=1e6, host=True) for name in dict.fromkeys(hosts))
+            machines = replace(machines, nodes=nodes, sites=sites)
+        return World(machines).run(program)
 
     return run
 
@@ -59,13 +68,15 @@ def mean_weights(ranks, steps):
     return torch.stack([history[steps][0] for history in ranks]).mean(0)
 
 
-def test_what_four_bits_round_away_stays_in_each_ranks_weights(train):
-    ranks = train(streaming(bits=4), MOVES[:2])
+@pytest.mark.parametrize("hosts", ["ab", "aab", "abab"])
+def test_what_four_bits_round_away_stays_in_each_ranks_weights(train, hosts):
+    moves = MOVES[: len(hosts)]
+    ranks = train(streaming(bits=4), moves, hosts=hosts)
     for steps in range(1, LAST):
         theta = ranks[0][steps][1]["theta"]
-        unsent = -MOVES[:2, :steps].sum(1).mean(0) - theta
+        unsent = -moves[:, :steps].sum(1).mean(0) - theta
         torch.testing.assert_close(mean_weights(ranks, steps) - theta, unsent)
-    exact = train(streaming(bits=32), MOVES[:2])[0][LAST - 1][1]["theta"]
+    exact = train(streaming(bits=32), moves)[0][LAST - 1][1]["theta"]
     assert (theta - exact).abs().max() > 0.01  # something was rounded
 
 
@@ -95,3 +106,34 @@ def test_a_resume_on_other_ranks_follows_the_mean_of_the_unbroken_run(train, mer
 def test_a_checkpoint_without_the_ranks_own_states_loses_no_progress(train, merge, size):
     before, after = resumed(train, streaming(bits=32, merge=merge), size, whole=False)
     torch.testing.assert_close(mean_weights(after, LAST - 1), mean_weights(before, SAVED))
+
+
+@pytest.mark.parametrize("speeds", [(2.0, 1.0), (1.0, 3.0, 2.0), (1.0, 1.0)])
+@pytest.mark.parametrize(("every", "delay"), [(12, 3), (24, 3), (30, 2), (24, 0)])
+def test_a_round_is_divided_by_speed_although_its_stretches_are_short(every, delay, speeds):
+    method, done, totals = StreamingDiLoCo(every=every, delay=delay, pace="speed"), every, 0
+    while done < 2 * every:
+        counts = method.steps_by_speed(done, speeds)
+        done, totals = done + sum(counts) // len(speeds), totals + torch.tensor(counts)
+    wanted = [every * len(speeds) * speed / sum(speeds) for speed in speeds]
+    assert (done, totals.tolist()) == (2 * every, pytest.approx(wanted))
+
+
+def test_by_speed_on_equal_machines_is_the_same_training(run_method):
+    equal, paced = (run_method(streaming(pace=x), 2, steps=LAST) for x in ("equal", "speed"))
+    assert torch.equal(equal.params[0], paced.params[1])
+
+
+def test_by_speed_two_machines_of_2_to_1_reach_the_sum_of_their_speeds(run_method):
+    def seconds(method, speeds):
+        return run_method(method, len(speeds), steps=96, speeds=speeds).world.elapsed
+
+    limit = 2 * seconds(StreamingDiLoCo(every=24), (1.0,)) / 1.5
+    paced, equal = (StreamingDiLoCo(every=24, delay=3, pace=x) for x in ("speed", "equal"))
+    assert limit / seconds(paced, (1.0, 0.5)) > 0.97
+    assert limit / seconds(equal, (1.0, 0.5)) < 0.7
+
+
+def test_by_speed_needs_steps_to_divide():
+    with pytest.raises(InputError, match="has no effect with every = 8"):
+        StreamingDiLoCo(every=8, delay=1, pace="speed")

@@ -25,6 +25,7 @@ METHODS = ["ssgd", "ssgd:accumulate=3", "gtopk:density=0.1", "powersgd:rank=1", 
            "wfbp:groups=buckets:bucket_bytes=100", "bytescheduler", "lags:density=0.1",
            "streaming:every=4:fragments=2:delay=2:merge=keep",
            "streaming:every=4:fragments=2:delay=2", "sparseloco:every=3",
+           "streaming:every=6:fragments=2:delay=3:merge=keep:pace=speed",
            "diloco:every=2:pace=speed"]  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
+from thinwire.loop.core._control import AbstractGather
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
 from thinwire.loop.core._settings import settings_of
@@ -20,6 +21,7 @@ from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.hooks._wrappers import alive, unwrapped
 from thinwire.loop.launch import current_launch
 from thinwire.methods.meetings import Place
+from thinwire.methods.rounds import DealsSteps
 from thinwire.worker.batches import split_batch
 
 _TRIES = 100
@@ -83,6 +85,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
 class Pacer:
     """Divides each round's steps by the speeds measured in the rounds before, or by `auto`.
 
+    For a method that `DealsSteps`, each of its stretches counts as a round here.
+
     Args:
         loops: of one model, one for each optimizer.
         steps: of the whole training, if known.
@@ -101,6 +105,7 @@ class Pacer:
         self._speeds: Sequence[float] = ()
         self._planned: Sequence[float] = ()  # speeds that were fixed early for the next round
         self._seconds: list[float] = []
+        self._posted: AbstractGather | None = None  # step times that are on their way
         self._loaded_for = 0.0  # seconds of this round's steps in which a loader was awaited
         self._loading = LoadingClock(self._first.comm.now)
         self._in_round = contextlib.ExitStack()
@@ -111,7 +116,7 @@ class Pacer:
         """The next round's length in steps of the plan, and each rank's number of steps in it."""
         for loop in self.loops:
             loop.follow_changes()
-        first, size = self._first, len(self._equal)
+        first = self._first
         self._speeds = self._speeds or (first.chooser.speeds if first.chooser else ())
         speeds, self._planned = self._planned or self._speeds or self._equal, ()
         if first.method.paced:
@@ -119,7 +124,7 @@ class Pacer:
             length = first.worker.ahead[0]
         else:
             length = self._free_length(first.steps)
-        counts = split_batch(length * size, speeds, size)
+        counts = self._divide(first.steps, length, speeds)
         for loop in self.loops:
             stride = length / counts[first.comm.rank]
             loop.body.place = Place(loop.steps, stride, until=loop.steps + length)
@@ -136,9 +141,21 @@ class Pacer:
         Returns:
             Each rank's expected number of steps in the next round.
         """
-        first, size, self._planned = self._first, len(self._equal), self._speeds
-        length = length if first.method.paced else self._free_length(first.steps + length)
-        return split_batch(length * size, self._planned, size)
+        first, self._planned = self._first, self._speeds or self._equal
+        done = first.steps + length
+        length = length if first.method.paced else self._free_length(done)
+        return self._divide(done, length, self._planned)
+
+    def _divide(self, done: int, length: int, speeds: Sequence[float]) -> Sequence[int]:
+        if isinstance(method := self._first.method, DealsSteps):
+            return method.steps_by_speed(done, speeds)
+        return split_batch(length * len(speeds), speeds, len(speeds))
+
+    @property
+    def between_stretches(self) -> bool:
+        """Whether only a stretch of the method's round has ended."""
+        method = self._first.method
+        return isinstance(method, DealsSteps) and bool(self._first.steps % method.period)
 
     def _free_length(self, done: int) -> int:
         """The length of a round, for a method that has no rounds of its own."""
@@ -181,9 +198,23 @@ class Pacer:
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
         self.leave_round()
+        first, posted, self._posted = self._first, self._posted, None
+        if posted is not None:
+            self._learn(posted.wait())
+        if self.between_stretches and self._speeds:
+            return
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
-        told = self._first.control.share([self._step_time(), rates], "pace")
-        if any(theirs != rates for _, theirs in told):
+        own, self._seconds, self._loaded_for = [self._step_time(), rates], [], 0.0
+        if isinstance(first.method, DealsSteps):
+            # A fragment has just left, and these messages wait behind it: read them later.
+            self._posted = first.control.gather(f"pace after {first.steps}")
+            self._posted.post(own)
+        else:
+            self._learn(first.control.share(own, "pace"))
+
+    def _learn(self, told: Sequence[Any]) -> None:
+        """Take in every rank's step time and learning rates."""
+        if any(rates != told[0][1] for _, rates in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
                 "different numbers of steps: step a torch scheduler after every optimizer.step(), "
@@ -192,7 +223,7 @@ class Pacer:
         speeds = [1 / max(each, 1e-9) for each, _ in told]
         if self._speeds and self._first.method.paced:
             speeds = list(map(_steadied, self._speeds, speeds))
-        self._speeds, self._seconds, self._loaded_for = speeds, [], 0.0
+        self._speeds = speeds
 
     def _step_time(self) -> float:
         """Seconds of one of this rank's steps in the round that has just ended."""
@@ -228,6 +259,12 @@ def _steadied(before: float, measured: float) -> float:
 
 def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:
     """This rank's steps of one round."""
+    yield from _own_stretch(pacer, schedulers)
+    while pacer.between_stretches:
+        yield from _own_stretch(pacer, schedulers)
+
+
+def _own_stretch(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:
     first, (length, counts) = pacer.loops[0].steps, pacer.begin_round()
     count = counts[pacer.loops[0].comm.rank]
     with contextlib.ExitStack() as undo:

@@ -46,14 +46,16 @@ def start_sum_with_feedback(
 ) -> tuple[Callable[[], Reader], Reader]:
     """As `start_sum_in_pieces`, but `x` must stay as it is until both results have been read.
 
-    Two workers swap their vectors. That takes as many bytes, and their sum isn't rounded again.
+    Two workers or hosts swap their vectors. That takes as many bytes, and their sum isn't rounded
+    again.
 
     Returns:
-        What waits for the sum, and what reads `x` as this worker has sent it. The caller can send
-        the difference later. A host that adds several vectors before it rounds can't tell that
-        difference by worker, so there `x` is read as it is.
+        What waits for the sum, and what then reads `x` as this worker has sent it. The caller can
+        send the difference later. The workers of a host divide the error of its rounding equally.
     """
-    if bits == 32 or w.size != 2 or ranks_by_host(w.comm.hosts):
+    if bits == 4 and ranks_by_host(w.comm.hosts):
+        return _start_sum_of_hosts(w, x, key, feedback=True)
+    if bits == 32 or w.size != 2:
         return _start_sum(w, x, bits, key)
     with w.phase("encode"):
         coded = to_host(*to_e3m0(x))
@@ -80,18 +82,15 @@ def _start_sum(
         (own,) = Packet.of(x).buffers
         dense = w.comm.start(lambda comm: all_reduce(comm, own), key)
         return lambda: dense.wait().to(x.device).__getitem__, sent
-    num_hosts = len(ranks_by_host(w.comm.hosts))
-    parts = x.tensor_split(num_hosts or w.size)
+    if ranks_by_host(w.comm.hosts):
+        return _start_sum_of_hosts(w, x, key, feedback=False)
+    parts = x.tensor_split(w.size)
     counts = [len(part) for part in parts]
-    if num_hosts:
-        (own,) = to_host(*Packet.of(x).buffers)
-        task = w.comm.start(lambda comm: _sum_by_hosts(comm, own, num_hosts), key)
-    else:
-        with w.phase("encode"):
-            coded = [to_host(*to_e3m0(part)) for part in parts]
-            w.comm.spend(quantise_work(len(x)))
-        mine, sent = pieces(parts[w.rank]) or [slice(0, 0)], _reader(coded, counts, x)
-        task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
+    with w.phase("encode"):
+        coded = [to_host(*to_e3m0(part)) for part in parts]
+        w.comm.spend(quantise_work(len(x)))
+    mine, sent = pieces(parts[w.rank]) or [slice(0, 0)], _reader(coded, counts, x)
+    task = w.comm.start(lambda comm: _sum_of_parts(comm, coded, mine), key)
 
     def wait() -> Reader:
         sums = task.wait()
@@ -100,6 +99,26 @@ def _start_sum(
         return _reader(sums, counts, x)
 
     return wait, sent
+
+
+def _start_sum_of_hosts(
+    w: Worker, x: torch.Tensor, key: str, feedback: bool
+) -> tuple[Callable[[], Reader], Reader]:
+    num_hosts = len(ranks_by_host(w.comm.hosts))
+    swaps = feedback and num_hosts == 2
+    (own,) = to_host(*Packet.of(x).buffers)
+    task = w.comm.start(lambda comm: _sum_by_hosts(comm, own, swaps, feedback), key)
+    error: list[torch.Tensor] = []
+
+    def wait() -> Reader:
+        sums, error[:] = task.wait()
+        with w.phase("merge"):
+            w.comm.spend(dequantise_work((1 + swaps) * len(x)))
+        if swaps:
+            return lambda piece: _decode(sums[0], piece).add_(_decode(sums[1], piece)).to(x)
+        return _reader(sums, [len(part) for part in x.tensor_split(num_hosts)], x)
+
+    return wait, lambda piece: x[piece] - error[0][piece].to(x)
 
 
 def _reader(
@@ -124,23 +143,40 @@ def _decode(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:
     return from_e3m0(codes, scales, stop - start)[piece.start - start :]
 
 
-def _sum_by_hosts(comm: Comm, own: torch.Tensor, num_hosts: int) -> list[tuple[torch.Tensor, ...]]:
-    """As `_sum_of_parts`, with a part for each host; `own` is overwritten."""
-    levels = levels_of(comm)
+def _sum_by_hosts(
+    comm: Comm, own: torch.Tensor, swaps: bool, feedback: bool
+) -> tuple[list[tuple[torch.Tensor, ...]], tuple[torch.Tensor, ...]]:
+    """Sum in 4 bits between the hosts; `own` is overwritten.
+
+    Returns:
+        Codes and scales, as `_sum_of_parts` with a part for each host or, with `swaps`, of each
+        host's whole vector. Then, with `feedback`, this worker's share of what rounding its host's
+        vector has left out.
+    """
+    levels, num_hosts = levels_of(comm), len(ranks_by_host(comm.hosts))
     assert levels is not None
     inside, between = levels
     reduce(inside, own)
     if between is None:
-        came = [inside.wait(0, "sums").packet for _ in range(num_hosts)]
-        return [packet.buffers for packet in came if packet is not None]
-    parts = own.tensor_split(num_hosts)
+        came = [inside.wait(0, "sums").packet for _ in range(num_hosts + feedback)]
+        buffers = [packet.buffers for packet in came if packet is not None]
+        return buffers[:num_hosts], buffers[-1] if feedback else ()
+    parts = own.tensor_split(1 if swaps else num_hosts)
     comm.spend(quantise_work(len(own)))
-    mine = pieces(parts[between.rank]) or [slice(0, 0)]
-    sums = _sum_of_parts(between, [to_e3m0(part) for part in parts], mine)
+    coded = [to_e3m0(part) for part in parts]
+    if swaps:
+        sums = all_gather_buffers(between, coded[0], tag="swap")
+    else:
+        sums = _sum_of_parts(between, coded, pieces(parts[between.rank]) or [slice(0, 0)])
+    if feedback:
+        sent = _reader(coded, [len(part) for part in parts], own)
+        for piece in pieces(own):
+            own[piece].sub_(sent(piece)).div_(inside.size)
+        comm.spend(dequantise_work(len(own)))
     for rank in range(1, inside.size):
-        for buffers in sums:
+        for buffers in [*sums, (own,)] if feedback else sums:
             inside.post(rank, Packet(buffers, "gradient"), "sums")
-    return sums
+    return sums, (own,) if feedback else ()
 
 
 def _sum_of_parts(

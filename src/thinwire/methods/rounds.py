@@ -6,9 +6,9 @@ Shape suffixes: P all parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias
+from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
 from thinwire._base.flat import for_mean
 from thinwire.errors import InputError
@@ -39,6 +39,16 @@ class Round:
     shares: tuple[float, ...]
 
 
+@runtime_checkable
+class DealsSteps(Protocol):
+    """A method by speed whose rounds have several stretches, at whose ends no worker waits."""
+
+    def steps_by_speed(self, done: int, speeds: Sequence[float]) -> Sequence[int]:
+        """Each worker's steps from `done` steps of the plan to the end of that stretch. Their mean
+        is a whole number."""
+        ...
+
+
 def local_rounds(
     w: Worker,
     every: int,
@@ -64,7 +74,8 @@ def local_rounds(
         steps = split_batch(length * w.size, speeds, w.size)
         if speeds is not None:
             own = done * split_batch(every * w.size, speeds, w.size)[w.rank] // every
-            w.keep_pace(done, own, (length, steps[w.rank]))
+            # After no steps at all, a worker would take its own weights for the global model.
+            w.keep_pace(done, max(own, done > 0), (length, steps[w.rank]))
         samples = [h * b for h, b in zip(steps, w.plan.shares, strict=True)]
         for batch in w.batches(steps[w.rank]):
             w.apply(w.gradient(batch), lr_scale)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
@@ -11,6 +12,7 @@ import torch
 
 from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
+from thinwire.compress.rounding import Narrow
 from thinwire.errors import InputError, check_choices
 from thinwire.methods.background import Reader, start_sum_in_pieces, start_sum_with_feedback
 from thinwire.methods.base import (
@@ -24,8 +26,12 @@ from thinwire.methods.base import (
     repr_without_defaults,
 )
 from thinwire.methods.outer import outside, within
-from thinwire.methods.rounds import LOCAL, check_outer, check_rounds
+from thinwire.methods.rounds import LOCAL, Pace, check_outer, check_rounds
 from thinwire.worker import Worker, step_work
+from thinwire.worker.batches import split_batch
+
+_KEY = "fragment"
+"""Of the sum that is under way, in `Worker.under_way`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +49,10 @@ class StreamingDiLoCo(Method):
     in the paper, and keeps both for the next round: x_r gets the change of θ in place of the change
     that it has sent. It then learns nearly as `diloco` does with the same settings.
 
+    With `pace="speed"` faster workers take more of the steps, and s_r is a worker's share of the
+    samples of H steps. Every worker takes at least one step between a fragment's start and its
+    merge, and from there to the next start. So a longer `delay` allows more unequal speeds.
+
     Departures from the paper: fragments are equal parts of the flat parameters, not sets of
     blocks; with 4 bits the sum is rounded, too, so that traffic doesn't grow with the workers.
     The default η is DiLoCo's 0.7; the paper's experiments use 0.4.
@@ -57,6 +67,7 @@ class StreamingDiLoCo(Method):
         outer_momentum: μ, at least 0 and below 1.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         merge: how a worker takes in the new θ: "mix" by `mixing`, or "keep".
+        pace: "equal": all workers take every step; "speed": in proportion to their speeds.
 
     Example:
         >>> StreamingDiLoCo(every=100, delay=5).fragments
@@ -72,6 +83,7 @@ class StreamingDiLoCo(Method):
     outer_momentum: float = 0.9
     lr_scale: float = 1.0
     merge: Literal["mix", "keep"] = "mix"
+    pace: Pace = "equal"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard and others",
@@ -89,7 +101,7 @@ class StreamingDiLoCo(Method):
     tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.55}}}
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, lr_scale=self.lr_scale)
+        check_rounds(self.every, self.pace, self.lr_scale)
         check_outer(self.outer_lr, self.outer_momentum)
         if not 1 <= self.fragments <= self.every:
             raise InputError(f"fragments = {self.fragments}; allowed: 1 to every = {self.every}")
@@ -102,12 +114,18 @@ class StreamingDiLoCo(Method):
             raise InputError(f"mixing = {self.mixing}: at least 0 and below 1 is needed")
         if self.bits not in (4, 32):
             raise InputError(f"bits = {self.bits}; valid: 4, 32")
+        if self.pace == "speed" and len(self._stretch_ends) == self.every:
+            raise InputError(
+                f'pace="speed" has no effect with every = {self.every}, fragments = '
+                f"{self.fragments} and delay = {self.delay}, because a fragment leaves or is "
+                "merged after each step. Take a larger every, or delay = every / fragments"
+            )
         check_choices(self)
         if self.merge == "keep" and self.mixing != StreamingDiLoCo.mixing:
             raise InputError('mixing has no effect with merge="keep": leave one of them out')
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale", "merge")
+        return repr_without_defaults(self, "lr_scale", "merge", "pace")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -125,23 +143,97 @@ class StreamingDiLoCo(Method):
         """See `Method`."""
         return self.every
 
+    @property
+    def mean_form(self) -> Narrow:
+        """See `Method`."""
+        return "none" if self.bits == 32 else "int8"
+
+    @property
+    def equal_steps(self) -> bool:
+        """See `Method`."""
+        return self.pace == "equal"
+
+    @property
+    def _turns(self) -> dict[int, int]:
+        """The fragment that leaves after a step, by the step's remainder of `every`."""
+        count = self.fragments
+        return {(f + 1) * self.every // count % self.every: f for f in range(count)}
+
+    @property
+    def _stretch_ends(self) -> tuple[int, ...]:
+        """The steps from 1 to `every` after which a fragment leaves or is merged."""
+        steps = (turn + later for turn in self._turns for later in (0, self.delay))
+        return tuple(sorted({step % self.every or self.every for step in steps}))
+
+    def steps_by_speed(self, done: int, speeds: Sequence[float]) -> Sequence[int]:
+        """See `DealsSteps`.
+
+        >>> method = StreamingDiLoCo(every=16, delay=2, pace="speed")
+        >>> [method.steps_by_speed(done, (2.0, 1.0)) for done in (0, 2, 4, 6)]
+        [(3, 1), (3, 1), (3, 1), (2, 2)]
+        """
+        size, dealt = len(speeds), _deal(self._stretch_ends, tuple(speeds))
+        end = next(end for end in dealt if end > done % self.every)
+        left = (end - done % self.every) * size
+        return dealt[end] if left == sum(dealt[end]) else split_batch(left, speeds, size)
+
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        count = self.fragments
-        turns = {(f + 1) * self.every // count % self.every: f for f in range(count)}
-        stream = _Stream(self, w)
-        w.evaluate(w.steps, of="mean")
-        for step, batch in enumerate(w.batches(), start=w.steps + 1):
-            w.apply(w.gradient(batch), self.lr_scale)
-            stream.wait_if_due(passed=1)
-            if step % self.every in turns:
-                stream.start(turns[step % self.every])
+        done, turns, stream = w.steps, self._turns, _Stream(self, w)
+        w.evaluate(done, of="mean")
+        for length, samples in self._equally(w) if self.equal_steps else self._by_speed(w):
+            done += length
+            stream.wait_if_due(passed=length)
+            if done % self.every in turns:
+                stream.start(turns[done % self.every], samples[w.rank] / sum(samples))
                 stream.wait_if_due(passed=0)
-            if step < w.plan.steps:
-                w.evaluate(step, of="mean")
-        stream.wait_if_due(passed=self.delay)
+            if done < w.plan.steps:
+                w.evaluate(done, of="mean")
+        stream.wait_if_due(passed=self.every)
         stream.exchange_rest()
-        w.evaluate(w.steps)
+        w.evaluate(done)
+
+    def _equally(self, w: Worker) -> Iterator[tuple[int, Sequence[int]]]:
+        """Take steps. After each, yield 1 and how the samples are divided among the workers."""
+        for batch in w.batches():
+            w.apply(w.gradient(batch), self.lr_scale)
+            yield 1, w.plan.shares
+
+    def _by_speed(self, w: Worker) -> Iterator[tuple[int, Sequence[int]]]:
+        """The same after each stretch, with its length in steps of the plan."""
+        done, speeds = w.steps, w.plan.speeds
+        dealt = _deal(self._stretch_ends, tuple(speeds))
+        totals = [sum(counts) for counts in zip(*dealt.values(), strict=True)]
+        samples = [steps * batch for steps, batch in zip(totals, w.plan.shares, strict=True)]
+        # Where this worker's next batch lies in a task's data: counted back from the stretch's end.
+        rounds, rest = divmod(done, self.every)
+        last = next(end for end in dealt if end > rest)
+        own = rounds * totals[w.rank] + sum(n[w.rank] for end, n in dealt.items() if end <= last)
+        own = max(own - self.steps_by_speed(done, speeds)[w.rank], done > 0)
+        while done < w.plan.steps:
+            counts = self.steps_by_speed(done, speeds)
+            if done + (length := sum(counts) // w.size) > w.plan.steps:
+                length = w.plan.steps - done
+                counts = split_batch(length * w.size, speeds, w.size)
+            w.keep_pace(done, own, (length, counts[w.rank]))
+            for batch in w.batches(counts[w.rank]):
+                w.apply(w.gradient(batch), self.lr_scale)
+            if w.plan.steps == done:  # a user's loop has ended before this stretch
+                return
+            done, own = done + length, own + counts[w.rank]
+            yield length, samples
+
+
+@functools.lru_cache(maxsize=16)
+def _deal(ends: tuple[int, ...], speeds: tuple[float, ...]) -> dict[int, tuple[int, ...]]:
+    """By the end of each stretch of a round, the workers' steps in it. What rounding to whole steps
+    takes from a worker in one stretch, it gets in a later one."""
+    size, dealt = len(speeds), {}
+    left = split_batch(ends[-1] * size, speeds, size)
+    for start, end in itertools.pairwise((0, *ends)):
+        dealt[end] = split_batch((end - start) * size, [max(n, 1e-9) for n in left], size)
+        left = [n - taken for n, taken in zip(left, dealt[end], strict=True)]
+    return dealt
 
 
 class _Stream:
@@ -161,15 +253,22 @@ class _Stream:
         self._senders = w.remember("senders", torch.tensor(0, device="cpu"), ranks="alike")
         ends = [len(theta) * f // method.fragments for f in range(method.fragments + 1)]
         self._parts = [slice(a, b) for a, b in itertools.pairwise(ends)]
-        self._under_way: tuple[Callable[[], Reader], Reader | None] | None = None
+        share = w.plan.shares[w.rank] / w.plan.global_batch
+        self._share = torch.tensor(share, dtype=torch.float64, device="cpu")
+        if not method.equal_steps or "share" in vars(w.state):
+            w.remember("share", self._share, ranks="own")
         self._remember_sent()
 
     def _remember_sent(self) -> None:
         """Keep room for one fragment's outer gradient, and restore the one that was under way."""
         w, theta, fragment = self._w, self._theta, int(self._fragment)
-        before = vars(w.state).pop("sent", None)
+        before, length = vars(w.state).pop("sent", None), -(-len(theta) // len(self._parts))
         numel = w.remember("numel", torch.tensor(len(theta), device="cpu"), ranks="alike")
-        self._sent = w.remember("sent", theta.new_zeros(-(-len(theta) // len(self._parts))), "sum")
+        if _KEY in w.under_way and before is not None and len(before) == length:
+            self._sent = w.remember("sent", before, "sum")  # the sum under way still reads it
+            return
+        w.under_way.pop(_KEY, None)
+        self._sent = w.remember("sent", theta.new_zeros(length), "sum")
         if before is not None and fragment >= 0:
             part = self._parts[fragment]
             if len(before) == len(theta):  # a checkpoint that has it at its place in the model
@@ -184,14 +283,16 @@ class _Stream:
             difference(theta, w.params, 1 / senders, part, self._sent_of(part))
         numel.fill_(len(theta))
 
-    def start(self, fragment: int) -> None:
-        """Send a fragment's outer gradient."""
+    def start(self, fragment: int, share: float) -> None:
+        """Send a fragment's outer gradient, given this worker's share of the samples."""
+        self.wait_if_due(passed=int(self._steps_left))  # a method with a longer delay has left it
         part = self._parts[fragment]
+        self._share.fill_(share)
         self._write_delta(part)
         self._fragment.fill_(fragment)
         self._senders.fill_(self._w.size)
         self._steps_left.fill_(self._method.delay)
-        self._under_way = self._start_sum(part)
+        self._w.under_way[_KEY] = self._start_sum(part)
 
     def wait_if_due(self, passed: int) -> None:
         """Count steps that have passed; after the delay, take the outer step and merge."""
@@ -199,7 +300,7 @@ class _Stream:
         if fragment < 0 or int(self._steps_left.sub_(passed)) > 0:
             return
         w, part = self._w, self._parts[fragment]
-        wait, sent = self._under_way or self._start_sum(part)
+        wait, sent = w.under_way.pop(_KEY, None) or self._start_sum(part)
         read = wait()
         with w.phase("apply"):
             for piece in pieces(self._theta[part]):
@@ -207,11 +308,10 @@ class _Stream:
                 if sent is None:
                     self._mix(place, read(piece))
                 elif int(self._senders) == w.size:
-                    self._keep(place, read(piece), sent(piece), self._share)
+                    self._keep(place, read(piece), sent(piece), float(self._share))
                 else:  # resumed on another number: each has the senders' mean, which sent the sum
                     self._keep(place, read(piece), read(piece).clone(), 1.0)
             w.comm.spend(step_work(self._theta[part]))
-        self._under_way = None
         self._fragment.fill_(-1)
 
     def _mix(self, place: slice, delta: torch.Tensor) -> None:
@@ -243,13 +343,8 @@ class _Stream:
     def _sent_of(self, part: slice) -> torch.Tensor:
         return self._sent[: part.stop - part.start]
 
-    @property
-    def _share(self) -> float:
-        w = self._w
-        return w.plan.shares[w.rank] / w.plan.global_batch
-
     def _write_delta(self, part: slice) -> None:
-        difference(self._theta, self._w.params, self._share, part, self._sent_of(part))
+        difference(self._theta, self._w.params, float(self._share), part, self._sent_of(part))
 
     def _start_sum(self, part: slice) -> tuple[Callable[[], Reader], Reader | None]:
         """What waits for the sum and, with `merge="keep"`, what reads this worker's part of it."""

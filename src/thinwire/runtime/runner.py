@@ -183,7 +183,9 @@ class Runner:
         self.kill()
         self.steps = saved.steps
         in_place = saved.state is vars(self.worker.state)
+        under_way = self.worker.under_way if in_place else {}
         self.worker = worker = Worker(self.body.comm, self.body, self.stream, self._group)
+        worker.under_way = under_way
         worker.resume(saved.steps, saved.state, in_place=in_place)
         worker.over_ranks = dict(saved.ranks)
         worker.rng.set_state(saved.rng)

@@ -111,6 +111,8 @@ class Worker(Training):
         models: the names of the tensors that `remember_model` has put into `state`.
         begun: how many batches this worker has been given.
         ahead: the argument `ahead` of the last call of `keep_pace`.
+        under_way: whatever the method needs to finish the exchanges that it has started. It isn't
+            saved, but outlives the restarts by which a loop gives the method new speeds.
         before_step: a function that is called on all workers wherever a checkpoint is possible,
             with the number of finished steps. It may block.
     """
@@ -136,6 +138,7 @@ class Worker(Training):
         self.over_ranks: dict[str, OverRanks | None] = {}
         self.models: list[str] = []
         self.by_layer: dict[str, Mapping[str, int]] = {}
+        self.under_way: dict[str, Any] = {}
         self._stream = stream
         self._reusable: Mapping[str, torch.Tensor] = {}
         self.begun = self._steps = 0
