@@ -21,8 +21,10 @@ from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import Settings
 from thinwire.federated.flower.rounds import Coordinator, Site
 from thinwire.federated.flower.sites import Sites
-from thinwire.federated.privacy import head
+from thinwire.federated.images import ImageWorkload
+from thinwire.federated.privacy import gate, head
 from thinwire.federated.privacy.gate import Gate
+from thinwire.federated.privacy.inventory import entry_of
 from thinwire.federated.privacy.ledger import Ledger, ledger_file
 from thinwire.federated.privacy.patients import on_own_scales, whom_the_budget_protects
 from thinwire.federated.privacy.refusals import DeclinedError, Kind, RefusalError
@@ -492,6 +494,97 @@ def test_a_budget_refuses_a_folder_with_other_weights_and_deletes_nothing(run, o
     assert run("new", epsilon=3).results["sites"]["north"]["missing"] == Kind.FOLDER
 
 
+@promise("That includes another run's `model/`")
+def test_a_budget_replaces_no_model_but_its_own(run):
+    run("plain")
+    before = files_of("site-north/model")
+    shutil.rmtree("site-south")
+    assert run("new", epsilon=3).results["sites"]["north"]["missing"] == Kind.FOLDER
+    assert files_of("site-north/model") == before
+    for folder in ("site-north", "site-south"):
+        shutil.rmtree(folder)
+    with pytest.raises(Killed):
+        run("run", hook=once("north", "evaluate", "kill the server"), epsilon=3)
+    assert run("run", epsilon=3).results["sites"]["north"]["missing"] == ""
+    for folder in ("run", "site-north"):  # earlier versions left no note
+        Path(folder, "checkpoints/model.txt").unlink()
+    run("run", epsilon=3)
+    assert "another run" not in run.text("north")
+    shutil.copytree("plain/model", "site-north/model", dirs_exist_ok=True)
+    run("run", epsilon=3)
+    assert "north is left out: has weights of another run" in "\n".join(run.said)
+    shutil.copytree("plain/model", "run/model", dirs_exist_ok=True)
+    with pytest.raises(InputError, match="weights of another run, such as model/"):
+        run("run", epsilon=3)
+    for folder in ("run", "site-north"):
+        assert list(files_of(f"{folder}/model").values()) == list(files_of("plain/model").values())
+
+
+def stop_after_a_round(stage, done, *_):
+    if done == 1 and stage in ("FedAvg", "DP-GD"):
+        raise KeyboardInterrupt
+
+
+@promise("The simulation `fed train` does the same")
+@pytest.mark.parametrize("protection", [{"secure": True}, {"epsilon": 3}])
+def test_a_protected_simulation_keeps_its_images(protection, monkeypatch):
+    def train(out, **more):
+        said.clear()
+        options = {"model": HEAD, "clients": 2, "rounds": 3, "baselines": (), "warn": said.append}
+        return train_images("north", out=out, **options | protection | more)
+
+    said = []
+    monkeypatch.setattr(gate, "gaussian", lambda _, count: torch.zeros(count))
+    shutil.rmtree("north/test")  # the run draws its test set, which other images would change
+    draw("north/train", first=20, red=4, green=4)
+    calm = train("calm")
+    for out in ("grown", "shrunk"):
+        with pytest.raises(KeyboardInterrupt):
+            train(out, progress=stop_after_a_round)
+    entries = [entry_of(record).encode() for record in read_images("north")]
+    assert not any(entry in data for entry in entries for data in files_of("grown").values())
+    add_and_rename()
+    grown = train("grown").federated
+    assert grown.resumed
+    torch.testing.assert_close(grown.model.state_dict(), calm.federated.model.state_dict())
+    assert "wait for the next run: 5." in "\n".join(said)
+    with pytest.raises(InputError, match="holds a run with"):
+        train("grown", clients=3)
+
+    Path("north/train/red/JaneDoe1.png").rename("withdrawn.png")
+    ended = train("shrunk", baselines=["central"])
+    assert (len(ended.federated.rounds), ended.central) == (1, None)
+    tested = [each.federated.scores["images"] for each in (calm, ended)]
+    sizes = [sum(map(len, each.parts.values())) for each in (calm, ended)]
+    assert sorted([tested[0] - tested[1], sizes[0] - sizes[1]]) == [0, 1]
+    for text in ("\n".join(said), render("shrunk").files[0].read_text()):
+        assert "labels: 1. The run ends with the last model that it had" in text
+    saved = load_file("shrunk/model/model.safetensors")["head.weight"]
+    assert saved.equal(ended.federated.model.state_dict()["head.weight"])
+    Path("withdrawn.png").rename("north/train/red/JaneDoe1.png")
+    finished = train("shrunk").federated.model.state_dict()
+    torch.testing.assert_close(finished, calm.federated.model.state_dict())
+
+
+@promise("carry no metadata")
+def test_neither_a_photos_metadata_nor_an_error_brings_a_name_into_the_folder(monkeypatch):
+    def loss(self, model, index, real=ImageWorkload.loss):
+        if 0 in index.tolist() and len(index) > 2:
+            raise OSError(f"cannot read {self._train[0].path}")
+        return real(self, model, index)
+
+    for path in list(Path("north/test").rglob("*.png")):
+        (exif := Image.Exif())[0x010E] = "JaneDoe"
+        Image.open(path).save(path.with_suffix(".jpg"), comment="JaneDoe", exif=exif)
+        path.unlink()
+    monkeypatch.setattr(ImageWorkload, "loss", loss)
+    study = train_images("north", model=HEAD, clients=2, rounds=1, baselines=(), out="out")
+    assert "JaneDoe" in repr(study.federated.rounds[0].left_out)
+    files = files_of("out")
+    assert Path("out/predictions/00.jpg") in files
+    assert [x.name for x, data in files.items() if b"JaneDoe" in data] in ([], ["report.html"])
+
+
 def test_a_simulated_budget_leaves_no_pictures_and_no_weights_without_noise(monkeypatch):
     use_fixed_noise(monkeypatch)
     assert simulate("fed", "out").central is not None
@@ -530,7 +623,8 @@ def test_a_folder_whose_clients_are_patients_is_said_to_name_them():
     Path("study/labels.csv").write_text("\n".join(["image,label,patient", *rows]))
     warnings, options = [], {"model": HEAD, "rounds": 1, "baselines": (), "out": "out"}
     train_images("study", split="column:patient", warn=warnings.append, **options)
-    assert any(line.startswith("Warning: leave out record.jsonl") for line in warnings)
+    for name in ("record.jsonl", "checkpoints/federated/server.pt"):
+        assert any(line.startswith(f"Warning: leave out {name}") for line in warnings)
 
 
 def test_an_unfinished_skin_run_of_the_last_version_keeps_its_id(run):

@@ -63,6 +63,11 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
     },
     "Rounds": {
         "rounds": (int, "Train for this many rounds. The default is 20."),
+        "averages": (
+            int,
+            "Average the clients' models this many times in a round, for the same work. The "
+            "default is 1, but for a detector's small head it depends on the clients' sizes.",
+        ),
         "per_round": (int, "This many clients train at a time. By default all do."),
         "min_sites": (
             int,
@@ -135,6 +140,11 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
         "steps": (int, "A client takes this many steps in a round, instead of whole epochs."),
         "batch": (int, "Each step takes this many images."),
         "optimizer": (str, "Choose the clients' optimizer: sgd, adam or adamw."),
+        "keep_optimizer": (
+            bool,
+            "Each client keeps its optimizer's state from round to round. This is the default "
+            "for detection.",
+        ),
         "lr": (float, "Set the clients' learning rate."),
         "decay": (
             str,

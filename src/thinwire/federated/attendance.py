@@ -41,12 +41,12 @@ def attendance(
     taken: dict[str, list[int]] = {name: [] for name in (*classes, *(left or {}))}
     missing = dict.fromkeys(taken, "was in no round")
     for each in rounds:
-        missing |= each.left_out
         for name in each.left_out:
             taken.setdefault(name, [])
         for name in each.clients:
             taken.setdefault(name, []).append(each.number)
             missing.pop(name, None)
+        missing |= each.left_out
     last = rounds[-1].clients if rounds else ()
     missing |= {name: why for name, why in (left or {}).items() if name not in last}
     kept = {label for name, own in classes.items() if name not in missing for label in own}

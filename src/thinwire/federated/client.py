@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeAlias
 
 import torch
@@ -24,10 +24,26 @@ from thinwire.methods.averaging import pack, unpack
 from thinwire.seeds import seed_for
 
 State: TypeAlias = dict[str, torch.Tensor]
-"""What a client keeps between rounds: error memory, last download and local layers."""
+"""What a client keeps between rounds: error memory, last download, local layers and optimizer."""
 
 Local: TypeAlias = Callable[[Any, torch.Tensor], float]
 """Trains a model in place on the samples with these numbers, and returns the loss."""
+
+_OPTIMIZER = "optimizer."
+
+
+def without_optimizer(state: State) -> State:
+    """What may stay on disk after a run. The moments are averages of one client's gradients."""
+    return {name: x for name, x in state.items() if not name.startswith(_OPTIMIZER)}
+
+
+def _moments_of(optimizer: torch.optim.Optimizer) -> State:
+    return {
+        f"{_OPTIMIZER}{place}.{key}": x.cpu()
+        for place, own in optimizer.state_dict()["state"].items()
+        for key, x in own.items()
+        if x is not None
+    }
 
 
 def batches(index_N: torch.Tensor, settings: Settings, seed: int) -> Iterator[torch.Tensor]:
@@ -45,6 +61,16 @@ def batches(index_N: torch.Tensor, settings: Settings, seed: int) -> Iterator[to
     return itertools.islice(itertools.chain.from_iterable(epochs), settings.steps or None)
 
 
+def _part_of(steps: Iterator[torch.Tensor], part: int, count: int) -> list[torch.Tensor]:
+    """The batches before one of a round's `count` averages.
+
+    There is at least one, or a secure sum could consist of a single other site's update.
+    """
+    found = list(steps)
+    start, stop = (len(found) * i // count for i in (part, part + 1))
+    return found[start : max(stop, start + 1)]
+
+
 class Client:
     """Trains for any number of clients in turn; nothing carries over from one to the next.
 
@@ -60,6 +86,8 @@ class Client:
     ):
         if settings.balance and (local or not isinstance(workload, Balancing)):
             raise InputError("balance needs the loss of a workload that has the method balance_for")
+        if local and (settings.keep_optimizer or settings.averages > 1):
+            raise InputError("keep_optimizer and averages have no effect on the steps of `local`")
         self.weights = Weights(model, settings.share)
         self.layers = Layers(self.weights, settings)
         self._workload, self._settings, self._local = workload, settings, local
@@ -97,9 +125,17 @@ class Client:
         weights.write(base_P, group("buffers", job.tensors))
         self.personalize(state)
         weights.train()
+        moments: State = {}
+        averages = job.info.get("averages", 1)
+        before, average = divmod(job.info["round"] - 1, averages)
+        steps = batches(index_N, self._settings, seed)
+        if averages > 1:
+            steps, seed = _part_of(steps, average, averages), seed_for(seed, "average", average)
         with seeded(seed, weights.device):
             if self._local is None:
-                loss, seen = self._fit(index_N, job.info["round"], seed)
+                optimizer = self._optimizer(before + 1, state)
+                loss, seen = self._fit(optimizer, index_N, steps)
+                moments = _moments_of(optimizer) if self._settings.keep_optimizer else {}
             else:
                 loss, seen = float(self._local(weights.model, index_N)), len(index_N)
         params_P, buffers = weights.read()
@@ -107,7 +143,7 @@ class Client:
         if not math.isfinite(loss) or diverged(params_P, *buffers, *own):
             why = "reached NaN or infinite values; check its data, lower lr or set clip"
             return Message({}, {"error": why, "seen": seen}), state
-        kept = numbered("local", own) | ({"base": base_P} if self._down else {})
+        kept = numbered("local", own) | moments | ({"base": base_P} if self._down else {})
         part = self.layers.uploaded(job.info["round"])
         if self._up:
             memory_P = state["memory"].clone() if "memory" in state else torch.zeros_like(base_P)
@@ -132,22 +168,36 @@ class Client:
             base_P = base_P + self._down.decode(group(f"patch{i}", job.tensors), len(base_P))
         return base_P if checksum(base_P) == job.info["checksum"] else None
 
-    @torch.enable_grad()
-    def _fit(self, index_N: torch.Tensor, number: int, seed: int) -> tuple[float, int]:
-        """The mean loss of the local steps, and the samples that they saw."""
-        s, model = self._settings, self.weights.model
-        params = [p for p in model.parameters() if p.requires_grad]
+    def _optimizer(self, number: int, state: State) -> torch.optim.Optimizer:
+        """The optimizer for this round, with copies of the moments that the client has kept."""
+        s = self._settings
+        params = [p for p in self.weights.model.parameters() if p.requires_grad]
         options: dict[str, Any] = {"lr": s.rate(number), "weight_decay": s.weight_decay}
         if s.optimizer == "sgd":
             optimizer = torch.optim.SGD(params, momentum=s.momentum, **options)
         else:
             kind = torch.optim.Adam if s.optimizer == "adam" else torch.optim.AdamW
             optimizer = kind(params, **options)
+        kept: dict[int, State] = {}
+        for name, x in state.items():
+            if name.startswith(_OPTIMIZER):
+                _, place, key = name.split(".")
+                kept.setdefault(int(place), {})[key] = x.clone()
+        if kept:
+            optimizer.load_state_dict(optimizer.state_dict() | {"state": kept})
+        return optimizer
+
+    @torch.enable_grad()
+    def _fit(
+        self, optimizer: torch.optim.Optimizer, index_N: torch.Tensor, steps: Iterable[torch.Tensor]
+    ) -> tuple[float, int]:
+        """The mean loss of the local steps, and the samples that they saw."""
+        s, model, params = self._settings, self.weights.model, optimizer.param_groups[0]["params"]
         anchors = [(p, p.detach().clone()) for p in self.weights.params] if s.proximal else []
         if isinstance(self._workload, Balancing):
             self._workload.balance_for(index_N if s.balance else None)
         total, seen = 0.0, 0
-        for batch in announced(self._workload, batches(index_N, s, seed)):
+        for batch in announced(self._workload, iter(steps)):
             optimizer.zero_grad()
             loss = self._workload.loss(model, batch)
             loss.backward()

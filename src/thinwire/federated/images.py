@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -16,6 +16,10 @@ from thinwire.federated.settings import Settings
 from thinwire.report.scores import uneven
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
+
+_STEPS_BETWEEN_AVERAGES = 4
+_MAX_AVERAGES = 16
+"""Large clients take more steps between averages, so that a round's traffic has a limit."""
 
 
 class ImageWorkload:
@@ -92,3 +96,39 @@ def settings_for(task: VisionTask, **given: Any) -> Settings:
     if given.get("steps"):
         del recipe["epochs"]
     return Settings(**recipe | given)
+
+
+def settings_of_run(
+    task: VisionTask, given: Mapping[str, Any], stored: Mapping[str, Any] | None
+) -> Settings:
+    """`settings_for`, with a federation's defaults. A new run then asks `averages_for`.
+
+    `stored` are the settings of the run that is resumed, which keeps the defaults that it had.
+    """
+    defaults: dict[str, Any] = {"keep_optimizer": task.settings.task == "detection"}
+    if stored is not None:
+        defaults = {k: stored.get(k, getattr(Settings, k)) for k in ("keep_optimizer", "averages")}
+    return settings_for(task, **defaults | {k: x for k, x in given.items() if x is not None})
+
+
+def averages_for(
+    task: VisionTask,
+    given: Mapping[str, Any],
+    settings: Settings,
+    sizes: Callable[[], Sequence[int]],
+) -> int:
+    """The averages in a round of a new run. `sizes` gives the clients' numbers of images.
+
+    A detector's head starts from random weights, and copies that train apart for long learn
+    features that don't average. Only thinwire's own head is small enough to be sent so often.
+    """
+    spec = task.network.spec
+    small = task.settings.frozen and spec["library"] != "torchvision" and "head" not in spec
+    if task.settings.task != "detection" or not small:
+        return settings.averages
+    if any(given.get(key) for key in ("averages", "steps", "buffer", "astw")):
+        return settings.averages
+    counts = [size for size in sizes() if size]
+    steps = settings.epochs * sum(-(-size // (settings.batch or size)) for size in counts)
+    mean = steps / len(counts) if counts[1:] else 0  # one client has nothing to average with
+    return max(1, min(_MAX_AVERAGES, round(mean / _STEPS_BETWEEN_AVERAGES)))

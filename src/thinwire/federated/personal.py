@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.federated.client import Client
+from thinwire.federated.client import Client, State
 from thinwire.federated.message import Message, numbered
 from thinwire.federated.settings import Settings
 from thinwire.federated.workload import Workload, build_model
@@ -21,7 +21,7 @@ from thinwire.seeds import seed_for
 if TYPE_CHECKING:
     from thinwire.federated.simulation import Result
 
-_KEPT = ("batch", "optimizer", "momentum", "weight_decay", "decay", "clip", "balance")
+_KEPT = "batch optimizer keep_optimizer momentum weight_decay decay clip balance"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,20 +64,20 @@ class FineTuner:
     def __init__(
         self, workload: Workload, model: nn.Module, settings: Settings, how: Personalization
     ):
-        kept = {key: getattr(settings, key) for key in _KEPT}
+        kept = {key: getattr(settings, key) for key in _KEPT.split()}
         local = Settings(rounds=how.epochs, lr=how.lr or settings.lr, **kept)
         self._client, self._epochs = Client(workload, model, local), how.epochs
         self._seed = settings.seed
 
     def tune(self, name: str, index: Any) -> str:
         """Train on a client's samples. Returns "", or why it failed and left the model as it is."""
-        weights, problem = self._client.weights, ""
+        weights, problem, state = self._client.weights, "", State()
         params_P, buffers = weights.read()
         tensors = {"params": params_P} | numbered("buffers", buffers)
         for epoch in range(1, self._epochs + 1):
             seed = seed_for(self._seed, "personalize", epoch, name)
             job = Message(tensors, {"round": epoch, "seed": seed, "model": weights.digest})
-            reply, _ = self._client.train(job, index, {})
+            reply, state = self._client.train(job, index, state)
             tensors = reply.tensors
             if problem := reply.info.get("error", ""):
                 weights.write(params_P, buffers)

@@ -6,7 +6,7 @@ Shape suffixes: P the parameters that travel.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -17,7 +17,7 @@ from thinwire.errors import InputError
 from thinwire.federated.astw import LastUploads, Layers
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.privacy.sums import TooFewSitesError
-from thinwire.federated.settings import Settings, codec_of
+from thinwire.federated.settings import Settings, codec_of, name_of_average
 from thinwire.federated.weights import Weights, checksum, diverged
 from thinwire.methods.averaging import Mean, ServerOptimizer, Tensors, choose
 from thinwire.seeds import seed_for
@@ -31,7 +31,7 @@ _MAX_PATCHES = 64
 
 @dataclass(kw_only=True)
 class Round:
-    """What happened in a round.
+    """What happened in a round, or in one of its several averages.
 
     Attributes:
         number: from 1.
@@ -56,6 +56,24 @@ class Round:
     up: int = 0
     down: int = 0
     scores: dict[str, Any] = field(default_factory=dict)
+
+
+def _merged(number: int, averages: Sequence[Round]) -> Round:
+    """A round from its averages. A client that was in only some is in `clients` and `left_out`."""
+    if len(averages) == 1:
+        return averages[0]
+    trained = [each for each in averages if each.seen]
+    seen = sum(each.seen for each in trained)
+    return Round(
+        number=number,
+        time=averages[-1].time,
+        clients=sorted({name for each in averages for name in each.clients}),
+        left_out={name: why for each in averages for name, why in each.left_out.items()},
+        loss=sum(each.loss * each.seen for each in trained) / seen if seen else math.nan,
+        seen=seen,
+        up=sum(each.up for each in averages),
+        down=sum(each.down for each in averages),
+    )
 
 
 @dataclass
@@ -84,8 +102,12 @@ class Server:
     each and when `due` has come. Updates are added in the order of the clients' names, so the order
     of arrival changes no bit of a synchronous round.
 
+    Each of a round's `Settings.averages` is an exchange of its own. What jobs and replies call
+    their round is the number of that exchange in the run.
+
     Attributes:
         rounds: those that are closed.
+        num_averages: the exchanges that are closed.
         first_traceback: of the first client that raised an exception, with its name.
     """
 
@@ -94,6 +116,8 @@ class Server:
             raise InputError("secure and epsilon need the server of `federated.summed.server_for`")
         self.settings = s = settings
         self.rounds: list[Round] = []
+        self.num_averages = 0
+        self._averages: list[Round] = []  # of the round that had the last one
         self.first_traceback = ""
         self._weights = Weights(model, s.share)
         self._params_P, self._buffers = self._weights.read()
@@ -121,6 +145,12 @@ class Server:
     def done(self) -> bool:
         """Whether all rounds are closed."""
         return len(self.rounds) >= self.settings.rounds
+
+    @property
+    def last_clients(self) -> list[str]:
+        """Those whose updates are in the last average."""
+        last = self._averages or self.rounds
+        return last[-1].clients if last else []
 
     @property
     def working(self) -> list[str]:
@@ -193,8 +223,16 @@ class Server:
             return {} if self.done else self._start(now)
         return jobs
 
+    def attribute(self, clients: list[str], left_out: dict[str, str]) -> None:
+        """Say who is in the last average, if one reply has stood for several clients."""
+        last = self._averages[-1]
+        assert last.clients, last.left_out
+        last.clients, last.left_out = clients, left_out
+        if len(self._averages) == self.settings.averages:
+            self.rounds[-1] = _merged(len(self.rounds), self._averages)
+
     def _open(self) -> None:
-        self._round, self._begun = Round(number=len(self.rounds) + 1), False
+        self._round, self._begun = Round(number=self.num_averages + 1), False
         self._updates: dict[str, tuple[_Reply, Message]] = {}
         if self._down:
             self._checksum = checksum(self._shared_P)
@@ -224,8 +262,10 @@ class Server:
 
     def _job(self, name: str, now: float) -> Message:
         number, tensors = self._round.number, numbered("buffers", self._buffers)
-        seed = seed_for(self.settings.seed, number, name)
+        seed = seed_for(self.settings.seed, len(self.rounds) + 1, name)
         info = {"round": number, "seed": seed, "model": self._weights.digest}
+        if self.settings.averages > 1:
+            info["averages"] = self.settings.averages
         behind = number - self._bases.get(name, -_MAX_PATCHES)
         patched = behind <= len(self._patches)
         if patched:
@@ -268,7 +308,8 @@ class Server:
         closed, mean, loss = self._round, Mean(), 0.0
         fewest = self.settings.min_sites
         if (count := len(self._present if self.settings.buffer else self._updates)) < fewest:
-            text = f"round {closed.number} needs {fewest} sites (--min-sites), and has {count}"
+            name = name_of_average(closed.number, self.settings.averages)
+            text = f"{name} needs {fewest} sites (--min-sites), and has {count}"
             raise TooFewSitesError(text, closed.left_out)
         closed.time, closed.clients = now, sorted(self._updates)
         for name in closed.clients:
@@ -287,8 +328,15 @@ class Server:
             self._params_P = self._optimizer.step(self._params_P, mean_P)
             self._buffers, closed.loss = tuple(buffers), loss / mean.weight
         self._publish()
-        self.rounds.append(closed)
+        self._averages = [*self._unfinished(), closed]
+        self.num_averages += 1
+        if len(self._averages) == self.settings.averages:
+            self.rounds.append(_merged(len(self.rounds) + 1, self._averages))
         self._open()
+
+    def _unfinished(self) -> list[Round]:
+        """The closed averages of the open round."""
+        return self._averages if len(self._averages) < self.settings.averages else []
 
     def _publish(self) -> None:
         """Move what clients start from toward the new parameters."""
@@ -303,7 +351,7 @@ class Server:
         self._patches = [*self._patches, patch][-useful:] if useful else []
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors and JSON values as of the last closed round; a restart repeats the open one."""
+        """Tensors and JSON values as of the last average; a restart repeats the open one."""
         return {
             "layout": self._weights.layout,
             "params": self._params_P,
@@ -314,6 +362,7 @@ class Server:
             "bases": dict(self._bases),
             "uploads": [dict(kept) for kept in self._last.state] if self._last else [],
             "rounds": [dict(vars(each)) for each in self.rounds],
+            "averages": [dict(vars(each)) for each in self._unfinished()],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -328,4 +377,6 @@ class Server:
         if self._last:
             self._last.state = [dict(kept) for kept in state["uploads"]]
         self.rounds = [Round(**each) for each in state["rounds"]]
+        self._averages = [Round(**each) for each in state.get("averages", ())]
+        self.num_averages = len(self.rounds) * self.settings.averages + len(self._averages)
         self._open()

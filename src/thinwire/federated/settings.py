@@ -31,12 +31,16 @@ class Settings:
     """FedAvg, and the options that turn it into its variants.
 
     Args:
-        rounds: steps of the server.
+        rounds: how often the clients do the work of `epochs` or `steps`.
         per_round: clients that train at a time; 0 is all.
         epochs: passes of a client over its data in a round.
         steps: local steps in a round, instead of epochs.
+        averages: steps of the server in a round. A client's local steps are spread evenly over
+            them, so there is more traffic but no more work. It takes at least one step for each.
         batch: samples of a local step; 0 is all of a client's.
-        optimizer: the clients': "sgd", "adam" or "adamw". Its state is reset each round.
+        optimizer: the clients': "sgd", "adam" or "adamw".
+        keep_optimizer: each client keeps its optimizer's state from round to round, and sends none
+            of it. Otherwise the optimizer starts afresh in each round.
         lr: its learning rate.
         momentum: of sgd.
         weight_decay: at least 0.
@@ -99,9 +103,11 @@ class Settings:
     astw_shallow: float = ASTW.shallow
     astw_fade: float = ASTW.fade
     balance: bool = field(default=False, repr=False)  # stored runs are named by a hash of the repr
+    keep_optimizer: bool = field(default=False, repr=False)
+    averages: int = field(default=1, repr=False)
 
     def __post_init__(self) -> None:
-        check_at_least(1, rounds=self.rounds, epochs=self.epochs)
+        check_at_least(1, rounds=self.rounds, epochs=self.epochs, averages=self.averages)
         for key, value in vars(self).items():
             if key in _CHOICES and value not in _CHOICES[key]:
                 raise InputError(f"{key} = {value!r}; valid: {', '.join(_CHOICES[key])}")
@@ -116,6 +122,11 @@ class Settings:
             raise InputError(f"momentum = {self.momentum} has no effect with {self.optimizer}")
         if self.server == "mean" and self.server_momentum not in (0, Settings.server_momentum):
             raise InputError("server_momentum needs server = momentum, nesterov or adam")
+        if self.averages > 1 and (self.buffer or self.astw):
+            raise InputError(
+                f"{'astw' if self.astw else 'buffer'} goes by rounds of one upload each, but "
+                f"averages = {self.averages}: leave one of them out"
+            )
         codec_of(self.up)
         codec_of(self.down)
         changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
@@ -191,6 +202,16 @@ class Settings:
         """The clients' learning rate in a round, counted from 1."""
         schedule = Optimizer(lr=self.lr, decay=self.decay)  # pyright: ignore[reportArgumentType]
         return schedule.rate(0, (number - 1) / self.rounds)
+
+
+def name_of_average(number: int, averages: int) -> str:
+    """The place of a run's `number`th average, if a round has so many `averages`.
+
+    >>> name_of_average(3, 1), name_of_average(9, 7)
+    ('round 3', 'round 2, average 2 of 7')
+    """
+    before, part = divmod(number - 1, averages)
+    return f"round {before + 1}" + f", average {part + 1} of {averages}" * (averages > 1)
 
 
 def check_with_epsilon(names: Iterable[str]) -> None:

@@ -24,7 +24,7 @@ from thinwire._base.system.memory import installed_memory
 from thinwire.cluster import Cluster
 from thinwire.errors import DeadlineError, InputError, ThinwireError, WorkerFailedError
 from thinwire.federated import summed
-from thinwire.federated.client import Client, Local, State, batches
+from thinwire.federated.client import Client, Local, State, batches, without_optimizer
 from thinwire.federated.machines import SITES, machines_for
 from thinwire.federated.message import Message, group, numbered
 from thinwire.federated.privacy.gate import Gate
@@ -106,6 +106,7 @@ def simulate(
     local: Local | None = None,
     one_machine: bool = False,
     trace: bool = False,
+    ended: bool = False,
 ) -> Result:
     """Train a federation.
 
@@ -122,6 +123,7 @@ def simulate(
         local: see `Client`; it takes no virtual time.
         one_machine: run the server on the first client's machine, for baselines.
         trace: keep the world's spans.
+        ended: only score the model of the checkpoint in `folder`. The parts may have shrunk.
 
     Raises:
         InputError: more clients asked for than there are, or a folder of another run.
@@ -144,6 +146,9 @@ def simulate(
         f"{key} checksum": zlib.crc32(repr(value).encode())
         for key, value in (("split", split), ("cluster", cluster or SITES))
     }
+    if ended and folder:
+        stored = Store(Path(folder), {}).saved_identity() or identity
+        identity["split checksum"] = stored["split checksum"]
     model = build_model(workload, settings)
     _check_memory(model, settings, len(parts))
     terms = summed.terms_of(settings, len(parts), "simulated")
@@ -165,7 +170,7 @@ def simulate(
             sent=dict.fromkeys(parts, 0),
             computed=dict.fromkeys(parts, 0.0),
         )
-        simulation.run()
+        simulation.run(ended=ended)
         return simulation.result(tests or {})
 
 
@@ -216,7 +221,7 @@ def _check_memory(model: nn.Module, settings: Settings, num_clients: int) -> Non
 
 def _without_server(settings: Settings) -> Settings:
     kept = "rounds epochs steps batch optimizer lr momentum weight_decay decay clip seed balance"
-    own = {key: getattr(settings, key) for key in kept.split()}
+    own = {key: getattr(settings, key) for key in (*kept.split(), "keep_optimizer")}
     return Settings(share="head" if settings.share == "head" else "all", **own)
 
 
@@ -251,7 +256,7 @@ class _Simulation:
     pending: dict[str, State] = field(default_factory=dict)
     examples: dict[str, Examples] = field(default_factory=dict)
 
-    def run(self) -> None:
+    def run(self, *, ended: bool) -> None:
         server = self.server
         if saved := self.store.load():
             server.load_state_dict(saved["server"])
@@ -262,10 +267,15 @@ class _Simulation:
                     f"rounds = {server.settings.rounds}, but the checkpoint is from round "
                     f"{len(server.rounds)}: ask for at least as many, or use another folder"
                 )
-            if server.done and not server.rounds[-1].scores:
+            if ended:
+                self._forget_optimizers()
+                self._save()
+            if ended or (server.done and not server.rounds[-1].scores):
                 server.rounds[-1].scores = self._evaluate(self._global_model())
         for each in server.rounds:
             self.on_round(each)
+        if ended and saved:
+            return
         names = list(self.parts)
         plain = isinstance(server, Server)
         train, serve = (self._train, self._serve) if plain else (self._attend, self._sum)
@@ -339,7 +349,7 @@ class _Simulation:
                 closed.time, closed.up, closed.down = comm.now(), sites.up, sites.down
                 sites.up = sites.down = 0
                 self._closed(closed)
-                self._spend_coding(comm, server.settings.down)
+            self._spend_coding(comm, server.settings.down)
         raise _Finished
 
     def _count_flops(self, index: torch.Tensor) -> None:
@@ -370,8 +380,8 @@ class _Simulation:
             jobs = server.assign(comm.now())
             if len(server.rounds) > before:
                 self._closed(server.rounds[-1])
-            if jobs and encoded < len(server.rounds):
-                encoded = len(server.rounds)
+            if jobs and encoded < server.num_averages:
+                encoded = server.num_averages
                 self._spend_coding(comm, server.settings.down)
             for name, job in jobs.items():
                 comm.post(ranks[name], job.to_packet())
@@ -394,11 +404,26 @@ class _Simulation:
         done = self.server.done
         if done or (self.eval_every and closed.number % self.eval_every == 0):
             closed.scores = self._evaluate(self._global_model())
+        if done:
+            self._forget_optimizers()
         learnt = any(each.clients for each in self.server.rounds)
         if self.checkpoints and learnt and (done or self.store.save_is_cheap):
-            totals = {"sent": self.sent, "computed": self.computed, "flops": self.flops}
-            self.store.save({"server": self.server.state_dict(), **totals})
+            self._save()
         self.on_round(closed)
+
+    def _forget_optimizers(self) -> None:
+        for name in self.parts if self.server.settings.keep_optimizer else ():
+            self.store.keep(name, without_optimizer(self.store.state_of(name)))
+
+    def _save(self) -> None:
+        server = self.server.state_dict()
+        for each in server["rounds"]:  # the text of a client's error may name one of its files
+            each["left_out"] = {
+                name: why.partition(":")[0] if why.startswith("raised ") else why
+                for name, why in each["left_out"].items()
+            }
+        totals = {"sent": self.sent, "computed": self.computed, "flops": self.flops}
+        self.store.save({"server": server, **totals})
 
     def _global_model(self) -> nn.Module:
         if self.client.weights.local:

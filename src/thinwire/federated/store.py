@@ -44,10 +44,10 @@ class Store:
 
     def keep(self, client: str, state: State) -> None:
         """Replace a client's state."""
-        if not state:
-            return
-        old, self._files[client] = self._files.get(client), f"{uuid.uuid4().hex}.client"
-        self._write(self._files[client], state)
+        old = self._files.pop(client, None)
+        if state:
+            self._files[client] = f"{uuid.uuid4().hex}.client"
+            self._write(self._files[client], state)
         if old is not None and old != self._saved.get(client):
             (self._folder / old).unlink()
 
@@ -65,6 +65,12 @@ class Store:
             if path.name not in needed:
                 path.unlink()
         self._next_save = began + 20 * (time.monotonic() - began)
+
+    def saved_identity(self) -> dict[str, Any] | None:
+        """That of the run which the folder holds, if any."""
+        return (
+            self._read("server.pt")["identity"] if (self._folder / "server.pt").exists() else None
+        )
 
     def load(self) -> dict[str, Any] | None:
         """What was saved, if anything. Raises `InputError` if it belongs to another run."""

@@ -23,7 +23,8 @@ from PIL import Image
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import attendance, client_models, summed
-from thinwire.federated.images import ImageWorkload, settings_for
+from thinwire.federated.fixed_images import FixedImages
+from thinwire.federated.images import ImageWorkload, averages_for, settings_of_run
 from thinwire.federated.machines import SITES
 from thinwire.federated.personal import personalization_of, personalized
 from thinwire.federated.privacy import sharing
@@ -32,6 +33,7 @@ from thinwire.federated.privacy.classes import (
     refuse_rare_classes,
     with_given_classes,
 )
+from thinwire.federated.privacy.image_list import sentence_on_waiting, sentence_on_withdrawn
 from thinwire.federated.privacy.names import Names, all_names
 from thinwire.federated.privacy.patients import (
     on_own_scales,
@@ -74,6 +76,8 @@ MAX_ALONE = 10
 
 _RULES = "rules of reading"
 """Stored with a run, so that it resumes on the same images when these rules change again."""
+
+_CHECKSUM = "data checksum"
 
 _BALANCED = (
     "The model is trained to answer as if all classes were equally common, and so are its "
@@ -155,7 +159,9 @@ def train_images(
     given = Settings(**{key: value for key, value in rounds.items() if value is not None})
     seed, how = given.seed, personalization_of(personalize, personal_lr, given)
     private, classes = given.epsilon is not None, checked_classes(classes, given.epsilon)
-    resumed = out is not None and Path(out, "checkpoints", "federated", "server.pt").exists()
+    folder = None if out is None else Path(out)
+    stored = _stored_run(folder)
+    resumed, protected = stored is not None, private or given.secure
     if private and out is not None:  # 0.4.0 has kept its baselines in `checkpoints`
         sharing.refuse_other_weights(Path(out), ["model", "checkpoints"] * resumed)
     if data is None and columns:
@@ -166,9 +172,7 @@ def train_images(
         return lambda done, total: progress(stage, done, total, "")
 
     with contextlib.ExitStack() as stack:
-        folder = None if out is None else Path(out)
-        stored = _stored_rules(folder)
-        rules = stored or RULES
+        rules = _stored_rules(folder) or RULES
         legacy = rules < 2
         if shipped := data is None:
             data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
@@ -182,10 +186,13 @@ def train_images(
         assert data is not None
         if isinstance(data, ImageSet) and rules < data.rules:
             data = replace(data, rules=rules)
-        whole = data if isinstance(data, ImageSet) else None
+        both, fixed, waiting, gone = _joined(data), None, 0, 0
+        if folder and stored and protected:
+            fixed = FixedImages.load(folder, stored.get(_CHECKSUM, 0))
+            data, waiting = fixed.narrow(data) if fixed else (data, 0)
+        read, whole = data, data if isinstance(data, ImageSet) else None
         if whole is not None and not stored:
             usage.check_loss(whole, task or next(iter(whole.tasks), "classification"))
-        both = _joined(data)
         if private:
             task = task or next(iter(both.tasks), "classification")
             summed.check_typed(task, {}, {})  # the images may have chosen the task
@@ -193,13 +200,24 @@ def train_images(
         task, train, test = _train_and_test(
             data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
         )
-        parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
+        if fixed:
+            train, test, gone = fixed.divide(train, test)
+        if fixed and stored and gone:
+            train, test = (each.with_classes(task, stored["classes"]) for each in (train, test))
+            parts, baselines, how = fixed.remaining_parts(train), (), None
+            if rounds.get("balance") is None:
+                rounds["balance"] = stored["balance"]
+        else:
+            parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
         skew = skews(train, task, parts.values())
         if rules > 2 and task == "classification" and rounds.get("balance") is None:
             rounds["balance"] = given.epsilon is not None or _balances(train, parts, split)
         notes = [*train.notes, skew_note(split, *skew), *usage.causes(train, task)]
         account = usage.account(whole, task, [*train, *test]) if whole else usage.ALL_USED
         beside_score = [] if account.startswith(usage.ALL_USED) else [account]
+        beside_score += [sentence_on_waiting(waiting)] * bool(waiting)
+        if gone:
+            beside_score.append(f"Some {sentence_on_withdrawn(gone)} and repeat the command.")
         if rounds.get("balance") and uneven(class_counts(train, task).sum(0)):
             notes.append(_BALANCED)
         notes = [*train.warnings(notes=notes), *beside_score]
@@ -208,12 +226,15 @@ def train_images(
         counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
         chosen = ModelSettings(task=task, classes=train.classes_of(task), **model or {})
         vision = VisionTask(chosen, seed, device, legacy=legacy)
-        settings = settings_for(vision, **rounds)
+        settings = settings_of_run(vision, rounds, stored)
+        if not stored:
+            averages = averages_for(vision, rounds, settings, lambda: [*map(len, parts.values())])
+            settings = replace(settings, averages=averages)
         settings.check_clients(len(parts))
         about = asdict(vision.settings) | {"split": split}
-        about |= {"data checksum": _checksum(task, train, test)} | (
-            {} if legacy else {_RULES: rules}
-        )
+        # A list knows its images by their contents, so their files may have new names.
+        checksum = stored[_CHECKSUM] if stored and fixed else _checksum(task, train, test)
+        about |= {_CHECKSUM: checksum} | ({} if legacy else {_RULES: rules})
         metric = leading_metric(task, class_counts(test, task).sum(0))
         log = _Log(vision, settings, metric, (train, test), progress, warn)
         if folder:
@@ -222,6 +243,8 @@ def train_images(
             log.header = header(shown, cluster_to_toml(cluster or SITES))
             if how:
                 client_models.check_room(folder, vision, len(parts))
+            if protected and not stored:
+                FixedImages.of(read, train, test, parts).save(folder, checksum)
         _prepare(vision, train, test, progress)
         if private:  # as deep images are scaled, whether or not there are any
             vision.levels = OWN_EXTREMES
@@ -256,7 +279,9 @@ def train_images(
             skews={"split": skew[0], "iid": skew[1]},
         )
         log.begin("federated", settings.name, list(parts), log.without_names(table))
-        result = simulate(workload, parts, settings, trace=True, **stage("federated"))
+        result = simulate(
+            workload, parts, settings, trace=True, ended=gone > 0, **stage("federated")
+        )
         held = {
             name: [chosen.classes[i] for i in np.flatnonzero(n).tolist()]
             for name, n in counts.items()
@@ -354,14 +379,14 @@ def _write_digits(folder: Path) -> Path:
     return folder
 
 
+def _stored_run(folder: Path | None) -> dict[str, Any] | None:
+    """The settings of the run that the folder holds, if any."""
+    return folder and Store(folder / "checkpoints" / "federated", {}).saved_identity()
+
+
 def _stored_rules(folder: Path | None) -> int | None:
-    """The rules of reading of the run that the folder holds, if any. The first stored none."""
-    for rules in range(RULES, 0, -1) if folder else ():
-        with contextlib.suppress(InputError):
-            identity = {_RULES: rules if rules > 1 else None}
-            saved = Store(Path(folder or "", "checkpoints", "federated"), identity).load()
-            return rules if saved else None
-    return None
+    """Its rules of reading. The first version stored none."""
+    return stored.get(_RULES, 1) if (stored := _stored_run(folder)) else None
 
 
 def _balances(train: ImageSet, parts: Mapping[str, np.ndarray], split: str) -> bool:

@@ -26,7 +26,7 @@ from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.sums import Sums, Total
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.server import Round, Server
-from thinwire.federated.settings import Settings, check_with_epsilon
+from thinwire.federated.settings import Settings, check_with_epsilon, name_of_average
 from thinwire.federated.weights import Weights, checksum
 from thinwire.methods.averaging import choose
 from thinwire.report.scores import uneven
@@ -146,14 +146,14 @@ class SecureAveraging:
         return self._server.done
 
     def advance(self, sums: Sums, sizes: Mapping[str, int]) -> Total:
-        """Do a round with these sites, which have so many training samples each."""
+        """Take one average with these sites, which have so many training samples each."""
         s, number = self.settings, len(self.rounds) + 1
         job = self._job = self._job or self._server.assign()[_ALL]
         buffers = group("buffers", job.tensors)
         whole = numbered("buffers", buffers) | {"params": self._server.state_dict()["shared"]}
 
         def request(name: str, sites: Sequence[str], attempt: int) -> dict[str, Any]:
-            current = not attempt and self.rounds and name in self.rounds[-1].clients
+            current = not attempt and name in self._server.last_clients
             return {
                 "step": "update",
                 "tensors": job.tensors if current else whole,
@@ -163,17 +163,16 @@ class SecureAveraging:
             }
 
         names = choose(sorted(sizes), s.per_round or len(sizes), s.seed, number - 1)
-        total = sums.total(f"round {number}", request, names, s.deadline or math.inf)
+        what = name_of_average(job.info["round"], s.averages)
+        total = sums.total(what, request, names, s.deadline or math.inf)
         (seen, loss), rest = total.values["statistics"][:2].tolist(), total.values["statistics"][2:]
         parts = zip(rest.split([len(x) for x in buffers]), buffers, strict=True)
         means = [(x if old.is_floating_point() else x.round()).to(old.dtype) for x, old in parts]
         tensors = numbered("change", [total.values["change"].to(whole["params"].dtype)])
-        info = {"round": number, "samples": 1, "seen": round(seen), "loss": loss}
+        info = {"round": job.info["round"], "samples": 1, "seen": round(seen), "loss": loss}
         self._server.receive(_ALL, Message(tensors | numbered("buffers", means), info))
         self._job = self._server.assign().get(_ALL)
-        closed = self.rounds[-1]
-        assert closed.clients, closed.left_out
-        closed.clients, closed.left_out = total.sites, total.left_out
+        self._server.attribute(total.sites, total.left_out)
         return total
 
     def state_dict(self) -> dict[str, Any]:

@@ -6,7 +6,8 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from contextlib import nullcontext
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,13 @@ from thinwire.federated.attendance import attendance
 from thinwire.federated.flower.results import ALL, Results
 from thinwire.federated.flower.site import Site, declared
 from thinwire.federated.flower.sites import Say, Sites
-from thinwire.federated.images import ImageWorkload, settings_for
+from thinwire.federated.images import ImageWorkload, averages_for, settings_of_run
 from thinwire.federated.message import Message
 from thinwire.federated.personal import personalization_of
 from thinwire.federated.privacy.classes import check_named_classes, checked_classes
 from thinwire.federated.privacy.gate import WITHHELD
 from thinwire.federated.privacy.refusals import Kind
-from thinwire.federated.privacy.sharing import refuse_other_weights
+from thinwire.federated.privacy.sharing import ModelOfRun, refuse_other_weights
 from thinwire.federated.privacy.sums import EndedEarlyError, Event, Sums, TooFewSitesError
 from thinwire.federated.server import Server
 from thinwire.federated.settings import Settings
@@ -115,9 +116,11 @@ class Coordinator:
         self._saved = saved = self._store.load() or {}
         if not saved and (out / "model").exists():
             raise InputError(f"{out / 'model'} belongs to another run; give another --out")
-        if given.epsilon is not None:
-            refuse_other_weights(out, ["model", "checkpoints/server"])
         self._run = saved["plan"]["run"] if saved else uuid.uuid4().hex
+        self._own_model = None if given.epsilon is None else ModelOfRun(out, self._run)
+        if self._own_model:
+            own = self._own_model.exempt(has_begun=bool(saved and saved["server"]["rounds"]))
+            refuse_other_weights(out, [*own, "checkpoints/server"])
         self._sites: dict[str, dict[str, Any]] = saved.get("sites", {})
         self._fewest = given.fewest(clients)
         self.terms = summed.terms_of(given, clients, self._run, classes)
@@ -131,16 +134,23 @@ class Coordinator:
             ModelSettings(**plan["model"]), self._given.seed, legacy="rules" not in plan
         )
         balance = plan.get("rules", 1) > 2 and task.settings.task == "classification"
-        settings = settings_for(task, **{"balance": balance} | self._rounds)
+        given = {"balance": balance} | self._rounds
+        settings = settings_of_run(task, given, plan.get("settings"))
         plan |= {"model": asdict(task.settings), "settings": asdict(settings)}
         plan["personalize"] = self._personal and asdict(self._personal)
+        if self._saved:
+            sites.say(f"Resuming after round {len(self._saved['server']['rounds'])}")
+        chosen = task.settings
+        sites.say(f"Preparing {chosen.model} for {chosen.task} of {len(chosen.classes)} classes")
+        if not self._saved:
+            averages = averages_for(task, given, settings, lambda: self._sizes(sites, plan))
+            plan["settings"] = asdict(settings := replace(settings, averages=averages))
         model = build_model(ImageWorkload(task, ()), settings)
         server = summed.server_for(model, settings, self.terms)
         if self._saved:
             server.load_state_dict(self._saved["server"])
-            sites.say(f"Resuming after round {len(server.rounds)}")
-        chosen = task.settings
-        sites.say(f"Preparing {chosen.model} for {chosen.task} of {len(chosen.classes)} classes")
+        if self._own_model:
+            self._own_model.claim()
         fixed = self._out / "checkpoints" / "unmasking.json"
         sums = Sums(_WithPlan(sites, plan), self.terms, declared(self.terms), self._fewest, fixed)
         if isinstance(server, Server):
@@ -156,7 +166,8 @@ class Coordinator:
                 sites.say(self._ended[0])
         weights = Weights(server.model, settings.share)
         task.levels = OWN_EXTREMES  # as the sites have scaled images of more than 8 bits
-        task.save(self._out / "model", plan["category_ids"])
+        with self._own_model.writing() if self._own_model else nullcontext():
+            task.save(self._out / "model", plan["category_ids"])
         request = {"step": "evaluate", "weights": weights.read(), "model": weights.digest}
         found, scored = self._tallies(sites, sums, request | {"plan": plan}, task)
         classes = {name: own["classes"] for name, own in self._sites.items()}
@@ -219,6 +230,10 @@ class Coordinator:
         events = sites.gather(dict.fromkeys(names, request), sites.patience)
         return sorted(event.name for event in events if self._admit(sites, event))
 
+    def _sizes(self, sites: Sites, plan: dict[str, Any]) -> list[int]:
+        names = self._prepare(sites, plan, sites.names)
+        return [self._sites[name]["samples"] or 0 for name in names]
+
     def _admit(self, sites: Sites, prepared: Event) -> bool:
         name, reply, problem = prepared
         try:
@@ -239,11 +254,13 @@ class Coordinator:
             server.join(name)
         began = time.monotonic() - (server.rounds[-1].time if shown else 0)
         while True:
-            jobs = server.assign(time.monotonic() - began)
+            before, jobs = server.num_averages, server.assign(time.monotonic() - began)
+            # Saved before the jobs leave, so no site is ever more than one average ahead.
             if len(server.rounds) > shown:
                 shown = len(server.rounds)
-                # Saved before the jobs leave, so no site is ever more than one round ahead.
                 self._closed(server, plan, sites.say)
+            elif server.num_averages > before and server.last_clients:
+                self._save(server, plan)
             if server.done:
                 return
             for name, job in jobs.items():

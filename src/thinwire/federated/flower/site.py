@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.federated import client_models, summed, tallies
-from thinwire.federated.client import Client, State
+from thinwire.federated.client import Client, State, without_optimizer
 from thinwire.federated.flower.sites import Say
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.message import Message, group, numbered
@@ -32,9 +33,9 @@ from thinwire.federated.privacy.ledger import TEST_COUNTS
 from thinwire.federated.privacy.patients import split_by_patient, whom_the_budget_protects
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.shapes import check_shapes
-from thinwire.federated.privacy.sharing import weights_in
+from thinwire.federated.privacy.sharing import ModelOfRun, weights_in
 from thinwire.federated.privacy.terms import Terms
-from thinwire.federated.settings import Settings
+from thinwire.federated.settings import Settings, name_of_average
 from thinwire.federated.store import Store
 from thinwire.federated.weights import checksum
 from thinwire.federated.workload import build_model
@@ -76,12 +77,16 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
     return steps | {"evaluate": {"header": counts, "counts": counts, "detections": detections}}
 
 
+def _name_of(job: Message) -> str:
+    return name_of_average(job.info["round"], job.info.get("averages", 1))
+
+
 class Site:
     """A site's side.
 
     Args:
         images: all that it has; it divides them into a training and a test set.
-        folder: keeps error memory and local layers over a restart, and gets the final models.
+        folder: keeps what `State` holds over a restart, and gets the final models.
         device: where it computes.
         model: its own name for the server's model, such as a local folder.
         say: prints a line.
@@ -109,6 +114,7 @@ class Site:
         self._classes = {task: list(images.classes_of(task)) for task in images.tasks}
         self._list = ImageList(images, self._gate, say)
         self._prepared: tuple[dict[str, Any], Terms] | None = None
+        self._own_model: ModelOfRun | None = None
         self._words = {kind.value for kind in Kind}
 
     def declare(self, terms: Terms) -> Steps:
@@ -135,7 +141,9 @@ class Site:
         if step in ("update", "sum"):
             self._list.check()
         # Every request has the plan, so a site that was restarted can answer at once.
-        if (wanted := (request["plan"], terms)) != self._prepared:
+        # The number of averages is chosen once the sites are prepared, and each job names it.
+        plan = request["plan"] | {"settings": request["plan"]["settings"] | {"averages": 1}}
+        if (wanted := (plan, terms)) != self._prepared:
             self._prepared = None
             self._prepare(*wanted)
             self._prepared = wanted
@@ -166,8 +174,9 @@ class Site:
         return [name for name in own if name not in hidden]
 
     def _prepare(self, plan: dict[str, Any], terms: Terms) -> None:
-        if private := bool(terms.budget):
-            self._refuse_other_weights()
+        private, self._own_model = bool(terms.budget), None
+        if terms.budget:
+            self._claim_folder(terms.budget.run)
             if not terms.classes:
                 refuse_rare_classes(self._images, plan["model"]["classes"])
         chosen, settings = ModelSettings(**plan["model"]), Settings(**plan["settings"])
@@ -227,19 +236,28 @@ class Site:
         fresh = {"run": plan["run"], "round": 0, "before": {}, "after": {}}
         self._kept = kept if kept and kept["run"] == plan["run"] else fresh
 
-    def _refuse_other_weights(self) -> None:
-        """The run replaces the folder `model`. All other weights would stay beside it."""
-        if weights := weights_in(self._folder, ["model"]):
+    def _claim_folder(self, run: str) -> None:
+        """Another run's weights would be replaced, or would stay beside this run's."""
+        model = ModelOfRun(self._folder, run)
+        own = model.exempt(has_begun=self._gate.ledger.has_spent_on(run))
+        if weights := weights_in(self._folder, own):
             raise RefusalError(
                 Kind.FOLDER,
                 f"--out {self._folder} holds weights of another run, such as {weights[0]}, which "
                 "the budget would not cover. Give another --out; nothing was deleted",
             )
+        model.claim()
+        self._own_model = model
+
+    def _save(self, folder: Path) -> None:
+        with self._own_model.writing() if self._own_model else nullcontext():
+            self._task.save(folder, self._images.category_ids)
 
     def _check_job(self, job: Message) -> None:
         """A job for another model is answered with this one's layout."""
         info = {key: job.info.get(key) for key in ("round", "seed")}
-        check_shapes(info, {"round": int, "seed": int})
+        info["averages"] = job.info.get("averages", 1)
+        check_shapes(info, dict.fromkeys(info, int))
         if job.info.get("model") == self._client.weights.digest:
             self._check_weights(job.tensors.get("params"), group("buffers", job.tensors))
 
@@ -263,6 +281,11 @@ class Site:
         if after:
             self._store.save(self._kept)
 
+    def _forget_optimizer(self) -> None:
+        self._kept |= {key: without_optimizer(self._kept[key]) for key in ("before", "after")}
+        if self._store.load():
+            self._store.save(self._kept)
+
     def _train(self, job: Message) -> dict[str, Any]:
         self._check_job(job)
         number = job.info["round"]
@@ -274,7 +297,7 @@ class Site:
         outcome = info.get("traceback") or info.get("error", "its model differs from the server's")
         if "loss" in info:
             outcome = f"loss {info['loss']:.4f}, sending {format_size(reply.nbytes)}"
-        self._say(f"round {number}: {outcome}")
+        self._say(f"{_name_of(job)}: {outcome}")
         if "traceback" in info:
             self._gate.record("train", {}, not_sent=info["traceback"])
             info["error"] = Kind.TRAINING.value
@@ -290,15 +313,16 @@ class Site:
         before = self._state_before(number)
         values, after = summed.weighted_update(self._client, request, index, before)
         self._keep(number, after)
-        self._say(f"round {number}: loss {values['loss']:.4f}")
+        self._say(f"{_name_of(job)}: loss {values['loss']:.4f}")
         return values | {"subject": self._subjects(job)}
 
     def _evaluate(self, request: Mapping[str, Any], terms: Terms) -> Mapping[str, Any]:
         self._check_weights(*request["weights"])
         self._client.weights.write(*request["weights"])
         self._client.personalize(self._kept["after"])
+        self._forget_optimizer()
         if self._list.is_incomplete():
-            self._task.save(self._folder / "model", self._images.category_ids)
+            self._save(self._folder / "model")
             self._say(f"Model: {self._folder / 'model'}. It is not scored, as the images changed")
             if terms.budget:
                 return {}
@@ -309,7 +333,7 @@ class Site:
         return {**values, "subject": TEST_COUNTS}
 
     def _save_and_score(self, title: str, folder: Path) -> Tally:
-        self._task.save(folder, self._images.category_ids)
+        self._save(folder)
         tally = self._task.evaluate(self._test)
         scores = tally.scores(self._task.settings.classes).overall
         listed = ", ".join(f"{name} {value:.1%}" for name, value in scores.items()) or "no score"

@@ -39,12 +39,11 @@ class ImageList:
         run = terms.budget.run if terms.budget else str(named or self._run or "") * terms.secure
         if run == self._run:
             return False
-        ledger, records = self._gate.ledger, list(self._all)
+        ledger = self._gate.ledger
         listed = ledger.list_of(run) if run else None
-        if listed is not None:
-            records = _in_order_of(listed, records)
+        self.images = self._all if listed is None else listed_part(self._all, listed)
+        records = list(self.images)
         self._waiting = {r.path for r in self._all} - {r.path for r in records}
-        self.images = _narrowed(self._all, records) if listed is not None else self._all
         self._missing = len(listed or records) - len(records)
         statuses = [_status(record.path) for record in records]
         ledger.use(self._gate.name, inventory := inventory_of(records, self._gate.name))
@@ -55,10 +54,7 @@ class ImageList:
         for line in ledger.notes_on_unclaimed() if terms.budget else ():
             self._say(line)
         if self._waiting:
-            self._say(
-                "This run keeps the images that it began with. New or changed images, which wait "
-                f"for the next run: {len(self._waiting):,}."
-            )
+            self._say(sentence_on_waiting(len(self._waiting)))
         return True
 
     def without_waiting(self, images: ImageSet) -> ImageSet:
@@ -74,23 +70,43 @@ class ImageList:
     def check(self) -> None:
         """Refuse to go on if an image was withdrawn, also while this process was running."""
         if gone := self._num_withdrawn():
-            raise RefusalError(
-                Kind.WITHDRAWN,
-                f"images that this run began with are gone, or have other contents or labels: "
-                f"{gone:,}. The run ends with the last model that it had, which may have learnt "
-                "from them. To go on instead, put them back and start server and site again",
-            )
+            text = f"{sentence_on_withdrawn(gone)} and start server and site again"
+            raise RefusalError(Kind.WITHDRAWN, text)
 
     def _num_withdrawn(self) -> int:
         touched = ((r, entry) for r, entry, status in self._seen if _status(r.path) != status)
         return self._missing + sum(entry_of(record) != entry for record, entry in touched)
 
 
-def _in_order_of(entries: Sequence[str], records: Sequence[Record]) -> list[Record]:
-    present: dict[str, deque[Record]] = defaultdict(deque)
-    for record in records:
-        present[entry_of(record)].append(record)
-    return [present[entry].popleft() for entry in entries if present[entry]]
+def sentence_on_waiting(count: int) -> str:
+    """For a run that is resumed after images were added."""
+    return (
+        "This run keeps the images that it began with. New or changed images, which wait for the "
+        f"next run: {count:,}."
+    )
+
+
+def sentence_on_withdrawn(count: int) -> str:
+    """For a run that has lost images. The caller adds how to start it again."""
+    return (
+        f"images that this run began with are gone, or have other contents or labels: {count:,}. "
+        "The run ends with the last model that it had, which may have learnt from them. To go on "
+        "instead, put them back"
+    )
+
+
+def places_of(entries: Sequence[str], records: Sequence[Record]) -> list[int | None]:
+    """For each entry, the position of a record of its own, or None if there is none."""
+    present: dict[str, deque[int]] = defaultdict(deque)
+    for place, record in enumerate(records):
+        present[entry_of(record)].append(place)
+    return [present[entry].popleft() if present[entry] else None for entry in entries]
+
+
+def listed_part(images: ImageSet, entries: Sequence[str]) -> ImageSet:
+    """The images with these entries, in their order."""
+    places = places_of(entries, images.records)
+    return _narrowed(images, [images.records[i] for i in places if i is not None])
 
 
 def _narrowed(images: ImageSet, records: Sequence[Record]) -> ImageSet:

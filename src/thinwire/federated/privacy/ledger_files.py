@@ -18,10 +18,14 @@ Line: TypeAlias = dict[str, Any]
 _SUFFIX = ".jsonl"
 
 
+def state_folder() -> Path:
+    """The user's folder for what outlasts a run, and must not be shared with its output."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "thinwire")
+
+
 def ledger_file(name: str) -> Path:
     """A site's file. It is not in --out, so that a run in another folder finds it too."""
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
-    return Path(home, "thinwire", "sites", f"{quote(name, safe='')}{_SUFFIX}")
+    return state_folder() / "sites" / f"{quote(name, safe='')}{_SUFFIX}"
 
 
 @contextmanager
