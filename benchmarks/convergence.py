@@ -63,7 +63,17 @@ ROWS = {
     "lags": ("lags:density=0.01:warmup={warmup}:delta_every={often}", 0, 1.0),
     "ssgd-again": ("ssgd", 1, None),
     "saps": ("saps:density=0.01", 0, 2.0),
+    "saps-0.04": ("saps:density=0.04", 0, None),
+    "saps-0.1": ("saps:density=0.1", 0, 2.0),
+    "localsgd-37": ("localsgd:every=37", 0, None),  # the bytes of saps-0.04
+    "localsgd-15": ("localsgd:every=15", 0, None),  # the bytes of saps-0.1
+    "alone": ("alone", 0, None),
     "odsgd": ("odsgd:warmup=200:local_lr={local_lr}", 0, 1.0),
+    "odsgd-authors": (
+        "odsgd:warmup=200:local=cadcasgd:local_momentum=0:local_lr={local_lr}",
+        0,
+        1.0,
+    ),
     "lags-adaptive": (
         "lags:density=0.01:warmup={warmup}:delta_every={often}:adaptive=true",
         0,
@@ -132,6 +142,11 @@ class Augmented(AbstractImages):
         return x[used:], y[used:]
 
 
+def workers_of(method: str) -> int:
+    """A worker alone takes as many steps as each of the four, and may draw from all images."""
+    return 1 if method == "alone" else WORKERS
+
+
 def train(settings: Row, data: str) -> Row:
     """Make one run, and return what the table and the curves need of it."""
     tuning = settings["seed"] == TUNING_SEED
@@ -144,7 +159,7 @@ def train(settings: Row, data: str) -> Row:
     spec = MethodSpec.parse(settings["method"])
     given = {f"train.{key}": value for key, value in settings["train"].items()}
     machine = {"flops": 100e9, "memory_rate": 10e9, "egress": 2.5e6, "ingress": 2.5e6}
-    nodes = tuple(Node(name=f"w{rank}", **machine) for rank in range(WORKERS))
+    nodes = tuple(Node(name=f"w{rank}", **machine) for rank in range(workers_of(spec.name)))
     cluster = Cluster(name="cpus", nodes=nodes, default_latency=1e-4)
     job = Job.of(spec, assign([spec], given, {})[0], cluster, settings["seed"])
     steps: list[Step] = []
@@ -163,9 +178,9 @@ def train(settings: Row, data: str) -> Row:
         run_virtual(job, task, note)
     except NonFiniteError as error:
         return {"accuracy": 0.0, "curve": curve, "diverged": str(error)}
-    # The median leaves out the warm-up, and the dense exchanges that δ takes.
-    rates = [(b.sent - a.sent) / (b.step - a.step) for a, b in pairwise(steps)]
-    sent = statistics.median(rates or [0])
+    # The median leaves out a warm-up, and the dense exchanges that δ takes.
+    rates = [(b.sent - a.sent) / (b.step - a.step) for a, b in pairwise(steps)] or [0]
+    sent = statistics.mean(rates) if spec.name == "localsgd" else statistics.median(rates)
     deltas = [v for s in steps for key, v in s.values.items() if key.startswith("delta ")]
     return {
         "accuracy": round(100 * accuracy_and_loss(task.latest, task.test_data(), 25)[0], 2),
@@ -181,13 +196,14 @@ def settings_of(method: str, seed: int, options: argparse.Namespace, local_lr: f
     """All that a run's result depends on."""
     tuning = seed == TUNING_SEED
     epoch = options.images / (WORKERS * BATCH)
+    epochs = options.epochs if workers_of(method) == WORKERS else options.epochs / WORKERS
     return {
         "method": method.format(warmup=round(4 * epoch), often=round(2 * epoch), local_lr=local_lr),
         "seed": seed,
         "images": options.images,
         "train": {
             **RECIPE,
-            "epochs": options.epochs * TUNING_SHARE if tuning else options.epochs,
+            "epochs": epochs * TUNING_SHARE if tuning else epochs,
             "warmup": round(epoch),
             "evals": 1 if tuning else 10,
         },
