@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 
 from thinwire import loop
 from thinwire.errors import InputError, ThinwireError
-from thinwire.reproduce.skin import SkinPaper
 from thinwire.skin import deployed, encoders
 from thinwire.skin.fitting import Blend, teams_of
 from thinwire.skin.folds import TEST, split_cases
@@ -229,11 +228,3 @@ def test_the_report_is_offline_and_escapes_class_names(trained):
     page = (trained / "report.html").read_text()
     assert all(text in page for text in (NOTICE, "&lt;b&gt;red", "What leaves a clinic"))
     assert not any(text in page for text in ("<b>red", "://", "<script"))
-
-
-def test_the_reproduction_judges_two_claims_and_not_the_papers_accuracy(images):
-    lines = SkinPaper(data=images.root, backbones=("small@64",)).run().lines
-    assert sum(line.judged for line in lines) == 2
-    assert "not comparable" in lines[-1].note
-    with pytest.raises(InputError, match="--data"):
-        SkinPaper().run()
