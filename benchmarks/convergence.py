@@ -69,11 +69,8 @@ ROWS = {
     "localsgd-15": ("localsgd:every=15", 0, None),  # the bytes of saps-0.1
     "alone": ("alone", 0, None),
     "odsgd": ("odsgd:warmup=200:local_lr={local_lr}", 0, 1.0),
-    "odsgd-authors": (
-        "odsgd:warmup=200:local=cadcasgd:local_momentum=0:local_lr={local_lr}",
-        0,
-        1.0,
-    ),
+    # The authors' example: a local rate of 0.5 for eight workers, beside a global one of 0.1.
+    "odsgd-authors": ("odsgd:warmup=200:local=cadcasgd:local_momentum=0:local_lr=0.625", 0, 1.0),
     "lags-adaptive": (
         "lags:density=0.01:warmup={warmup}:delta_every={often}:adaptive=true",
         0,
