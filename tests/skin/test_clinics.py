@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -45,6 +46,10 @@ def blurred(images):
 def deploy(blurred, tmp_path, monkeypatch):
     use_local_messages(monkeypatch)
 
+    def read_by(images, rules):
+        run.read_by.append(rules)
+        return replace(images, rules=rules)
+
     def run(out, hook=lambda *_: None, images=blurred, backbone="small@64", model=None, **privacy):
         folder = tmp_path / out
 
@@ -52,9 +57,9 @@ def deploy(blurred, tmp_path, monkeypatch):
             own = images.subset(i for i, r in enumerate(images) if r.client == name)
             ledger = Ledger(tmp_path / f"{out}.{name}")
             gate = Gate(name, [r.path for r in own], ledger=ledger, say=run.told.append)
-            return ClinicSite(own, "cpu", model, run.told.append, gate)
+            return ClinicSite(own, "cpu", model, run.told.append, gate, partial(read_by, own))
 
-        run.said, run.told = [], []
+        run.said, run.told, run.read_by = [], [], []
         run.link = LocalLink(start, "abc", hook)
         sites = Sites(run.link, "skin", run.said.append, 100, 30)
         sites.wait_for(3)
@@ -170,11 +175,24 @@ def test_a_budget_survives_a_restart_of_the_server_and_leaves_out_the_rest(
         deploy("run", once("b", "sum", "kill the server", 9), epsilon=3, secure=True)
     run = deploy("run", epsilon=3, secure=True)
     assert Ledger(tmp_path / "run.a").spent(1e-5) == pytest.approx(3, rel=0.002)
+    assert not deploy.read_by
     assert {key for *_, r in run.tapped for key in r["body"]} == {"key", "sum", "seeds"}
     assert not {"census", "auc"} & set(run.results)
     assert "Left out to keep the budget" in (run.folder / "report.html").read_text()
     (answer,) = load_model(run.folder).predict([blurred[0].path])
     assert (answer["novelty"], answer["warning"], answer["box"]) == (None, None, None)
+
+
+def test_a_budget_that_the_last_version_began_resumes_by_its_rules_of_reading(deploy, tmp_path):
+    with pytest.raises(Killed):
+        deploy("run", once("b", "sum", "kill the server", 9), epsilon=3)
+    ledger = tmp_path / "run.a"
+    lines = map(json.loads, ledger.read_text().splitlines())
+    kept = ("secret", "run", "noise", "release")
+    old = [{key: line[key] for key in kept if key in line} for line in lines]
+    ledger.write_text("".join(json.dumps(line) + "\n" for line in old if line))
+    deploy("run", epsilon=3)
+    assert deploy.read_by == [2]
 
 
 def test_simulated_secure_clinics_give_the_plain_model(images, members, trained, tmp_path):

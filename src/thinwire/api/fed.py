@@ -257,7 +257,7 @@ def join(
             from thinwire.skin.site import ClinicSite
 
             check_images(images if images.rules == RULES else read_by(RULES))
-            return ClinicSite(images, device, model, say, gate)
+            return ClinicSite(images, device, model, say, gate, read_by)
         return Site(
             images,
             folder,

@@ -34,7 +34,7 @@ from thinwire.skin.scores import brief
 from thinwire.skin.settings import Member
 from thinwire.skin.summed import Summands
 from thinwire.skin.training import FEW_PATIENTS, alone
-from thinwire.vision.images import ImageSet
+from thinwire.vision.images import RULES, ImageSet
 
 
 class ClinicSite:
@@ -46,6 +46,7 @@ class ClinicSite:
         model: its own names for the server's backbones, such as folders, separated by commas.
         say: prints a line.
         gate: all replies pass it.
+        read_by: reads the images again by other `RULES`, for a run that 0.4.0 has begun.
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class ClinicSite:
         model: str | None = None,
         say: Callable[[str], object] = lambda _: None,
         gate: Gate | None = None,
+        read_by: Callable[[int], ImageSet] | None = None,
     ):
+        self._read_by = read_by
         self._images, self._device, self._model, self._say = images, device, model, say
         self._gate = gate or Gate("clinic", say=say)
         self._list = ImageList(images, self._gate, say)
@@ -71,6 +74,11 @@ class ClinicSite:
 
     def answer(self, request: Mapping[str, Any]) -> Any:
         """The reply to one request."""
+        budget = Terms.of(request).budget
+        rules = 2 if budget and self._gate.ledger.began_without_hashes(budget.run) else RULES
+        if self._read_by and rules != self._images.rules:
+            self._images = self._read_by(rules)
+            self._list = ImageList(self._images, self._gate, self._say)
         if self._list.select(request):
             self._split = self._key = None
         # A bar would be drawn over the question that the gate may put to the staff.

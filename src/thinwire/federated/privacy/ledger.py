@@ -161,6 +161,11 @@ class Ledger:
         with self._opened(write=False) as files:
             return any(line["run"] == run for line in self._spendings(files))
 
+    def began_without_hashes(self, run: str) -> bool:
+        """Whether 0.4.0 has sent noised sums of this run."""
+        with self._opened(write=False) as files:
+            return any(line.get("run") == run and "set" not in line for line in files[self._own])
+
     def spend(self, budget: Budget, limits: Limits, release: str) -> bytes:
         """Charge a release, and return the secret seed of its noise.
 
