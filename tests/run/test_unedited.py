@@ -220,8 +220,10 @@ def test_everything_after_a_module_is_its_own(tmp_path):
         ("sys.exit(0)", "has ended without reaching a place where localsgd can act"),
         ("torch.multiprocessing.spawn(print, nprocs=2)", "starts ranks of its own"),
         ("import subprocess; subprocess.run(['deepspeed', 'a.py'])", "reach: deepspeed a.py"),
+        ("import os; os.system('mpirun a.py')", "reach: mpirun a.py"),
+        ("import os; os.execvp('mpiexec', ['mpiexec', 'a.py'])", "reach: mpiexec a.py"),
     ],
-    ids=["plain loop", "past the wrapper", "no training", "spawn", "deepspeed"],
+    ids=["plain loop", "past the wrapper", "no training", "spawn", "deepspeed", "shell", "exec"],
 )
 def test_a_script_where_the_method_cannot_act_is_an_error(tmp_path, script, said):
     codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")

@@ -57,6 +57,7 @@ _DDP = "torch.nn.parallel.DistributedDataParallel"
 _CLIP = "torch.nn.utils.clip_grad"
 _LIGHTNING = "lightning.pytorch"
 _NETWORK = "to prepare the network of a process group that spans hosts"
+_CHILDREN = "to notice child processes, until the method has begun"
 
 COLLECTIVES = (
     "all_gather all_gather_into_tensor all_gather_object all_gather_single all_reduce all_to_all "
@@ -193,6 +194,8 @@ register(
     Row("torch.distributed.launcher.api", "launch_agent", "to run torchrun's script as this rank"),
     Row("accelerate.commands.launch", "simple_launcher", "to run its script as this rank"),
     Row("subprocess", "run", "to run the script that a tool's command starts as this rank"),
+    Row("subprocess.Popen", "__init__", _CHILDREN),
+    Row("os", "system execv execve", _CHILDREN),
     Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child's own group"),
     Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),

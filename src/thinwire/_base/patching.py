@@ -181,7 +181,7 @@ _indexed: dict[int, tuple[dict[str, Any], int, Sequence[int]]] = {}
 """By the id of a module's names: those, their number, and the identities of the callables."""
 
 _identity = object.__hash__
-"""In place of `id`, of which each call also calls the audit hook of `thinwire run`."""
+"""In place of `id`, of which each call also calls any audit hook."""
 
 
 def patch_everywhere(

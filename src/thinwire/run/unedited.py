@@ -22,7 +22,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
-from thinwire._base.patching import substitute
+from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
@@ -170,7 +170,12 @@ class _Watch:
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
         self._counting = register_optimizer_step_pre_hook(self._on_step)
-        sys.addaudithook(self._on_event)
+        # Not by an audit hook, which can't be removed and would slow down every step.
+        self._watching = [
+            patch("subprocess.Popen.__init__", self._on_popen),
+            patch("os.system", self._on_system),
+            *(patch(f"os.{name}", self._on_exec) for name in ("execv", "execve")),
+        ]
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
@@ -198,6 +203,8 @@ class _Watch:
             tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
         self._counting.remove()
+        for undo in self._watching:
+            undo()
         self._handover.started.touch()
         self._handover.withdraw()
 
@@ -235,13 +242,23 @@ class _Watch:
             "see docs/guides/own_loop.md in thinwire's repository"
         )
 
-    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """The program starts a process; see `children.py`."""
-        if event not in ("subprocess.Popen", "os.exec", "os.system") or self.started:
-            return
-        if dist.is_initialized() and event != "os.exec":
+    def _on_popen(self, plain: Any, process: Any, args: Any, *more: Any, **options: Any) -> None:
+        is_one_word = isinstance(args, str | bytes | os.PathLike)
+        self._before_process(args := args if is_one_word else list(args))
+        plain(process, args, *more, **options)
+
+    def _on_system(self, plain: Any, command: Any) -> Any:
+        self._before_process(command)
+        return plain(command)
+
+    def _on_exec(self, plain: Any, path: Any, argv: Any, *more: Any, **options: Any) -> None:
+        self._before_process(argv, replaces=True)
+        plain(path, argv, *more, **options)
+
+    def _before_process(self, words: Any, replaces: bool = False) -> None:
+        """The program starts a process, beside this one or in its place; see `children.py`."""
+        if dist.is_initialized() and not replaces:
             self._handover.group.touch()
-        words = arguments[0 if event == "os.system" else 1]
         line = _line(words if isinstance(words, list | tuple) else [words])
         if os.getpid() == self._pid and _LAUNCHER.search(line):
             raise InputError(
