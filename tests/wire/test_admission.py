@@ -7,10 +7,11 @@ import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
-from torch.distributed import HashStore
+from torch.distributed import FileStore, HashStore
 
 from thinwire.errors import InputError, PeerDiedError, RendezvousError
 from thinwire.testing.processes import run_processes
@@ -96,6 +97,20 @@ def test_notes_without_the_signature_are_ignored(monkeypatch):
     store.set(f"{notes.prefix}b", store.get(f"{notes.prefix}a"))
     assert (notes.get("a"), notes.get("b")) == (b"first", None)
     assert [notes.replace(key, b"", b"second") for key in "ab"] == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("kind", ["tcp", "memory", "file"])
+def test_reading_a_note_is_one_request_and_leaves_nothing_behind(kind, tmp_path):
+    store = {
+        "tcp": lambda: host_store("127.0.0.1"),
+        "memory": HashStore,
+        "file": lambda: FileStore(str(tmp_path / "store"), 1),
+    }[kind]()
+    notes = Notes(asked := Mock(wraps=store), Place(rank=1, size=2, master="localhost", port=1))
+    store.set(f"{notes.prefix}a", b"there")
+    assert (notes.get("a"), notes.get("b")) == (b"there", None)
+    assert [name for name, *_ in asked.method_calls] == ["compare_set"] * 2
+    assert not store.check([f"{notes.prefix}b"])
 
 
 def test_a_token_file_is_read_as_saved_and_an_empty_token_is_refused(tmp_path, monkeypatch):

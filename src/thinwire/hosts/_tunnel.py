@@ -10,6 +10,8 @@ import contextlib
 import select
 import socket
 import ssl
+import threading
+from collections import deque
 from collections.abc import Callable
 
 from thinwire.serve.address import Address
@@ -18,6 +20,9 @@ from thinwire.serve.listener import Listener
 
 LOOPBACK = "localhost"
 """MASTER_ADDR on every host. Not every build of torch can dial an IPv4 address in digits."""
+
+_SPARE_FOR = 100.0
+"""Seconds for which an unused connection is kept. A router may forget one that stays idle."""
 
 
 def loopback_address() -> str:
@@ -29,17 +34,50 @@ def loopback_address() -> str:
     return "127.0.0.1"
 
 
-def open_tunnel(call: Callable[[], ssl.SSLSocket]) -> Listener:
-    """Listen on loopback, and join each connection to a new one that `call` makes."""
-    listener = Listener(Address(loopback_address(), 0), "/etc/hosts")
+class Tunnel:
+    """Listens on loopback, and joins each connection to an invited one.
 
-    def carry(local: socket.socket, _: Address) -> None:
-        listener.trust()
-        with contextlib.suppress(WrongHostError), call() as remote:
+    Args:
+        call: makes an invited connection, which takes five round trips.
+        expected: so many are made ahead, while the ranks import and load.
+
+    Attributes:
+        port: of the listener.
+    """
+
+    def __init__(self, call: Callable[[], ssl.SSLSocket], expected: int):
+        self._call, self._closed = call, threading.Event()
+        self._spare: deque[ssl.SSLSocket] = deque()
+        self._listener = Listener(Address(loopback_address(), 0), "/etc/hosts")
+        self.port = self._listener.address.port
+        self._listener.start(self._carry)
+        threading.Thread(target=self._call_ahead, args=(expected,), daemon=True).start()
+
+    def close(self) -> None:
+        """End all connections. Blocks while one of a rank is still being made."""
+        self._closed.set()
+        self._listener.close()
+
+    def _call_ahead(self, count: int) -> None:
+        with contextlib.suppress(OSError, WrongHostError):
+            while count and not self._closed.is_set():
+                self._spare.append(self._call())
+                count -= 1
+        self._closed.wait(_SPARE_FOR)
+        while spare := self._take():
+            spare.close()
+
+    def _take(self) -> ssl.SSLSocket | None:
+        with contextlib.suppress(IndexError):
+            return self._spare.popleft()
+
+    def _carry(self, local: socket.socket, _: Address) -> None:
+        self._listener.trust()
+        local.settimeout(None)
+        if not local.recv(1, socket.MSG_PEEK):  # a rank has only looked whether anybody listens
+            return
+        with contextlib.suppress(WrongHostError), self._take() or self._call() as remote:
             relay(local, remote)
-
-    listener.start(carry)
-    return listener
 
 
 def relay(local: socket.socket, remote: ssl.SSLSocket) -> None:

@@ -20,7 +20,7 @@ from thinwire.hosts._ports import open_listener, rank_ports, span
 from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes, lasting
 from thinwire.hosts._receiving import fetch
 from thinwire.hosts._sending import host_name
-from thinwire.hosts._tunnel import open_tunnel
+from thinwire.hosts._tunnel import Tunnel
 from thinwire.hosts._watch import TRUST, Watch, describe_start, say, telling
 from thinwire.run.program import Program
 from thinwire.serve.invitation import Invitation
@@ -81,7 +81,8 @@ def join_run(request: Joining) -> None:
                 )
             say(describe_start(start))
             keep_alive(channel.socket, lasting(start.silence))
-            tunnel = open_tunnel(partial(call, invitation, address, Purpose.STORE, start.silence))
+            call_store = partial(call, invitation, address, Purpose.STORE, start.silence)
+            tunnel = Tunnel(call_store, expected=2 * processes)  # torch's and thinwire's
             # In a thread: on a link that is down, the tunnel may still be calling.
             stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
             placement = Placement(
@@ -89,7 +90,7 @@ def join_run(request: Joining) -> None:
                 command=command,
                 folder=folder,
                 keys=invitation.keys,
-                store_port=tunnel.address.port,
+                store_port=tunnel.port,
                 address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,
                 ports=_ports(start, processes, stack),
                 first_address=channel.socket.getpeername()[0],

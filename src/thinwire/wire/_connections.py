@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, dial
@@ -85,8 +86,15 @@ def connect_all(
     unreachable: dict[str, RendezvousError] = {}
 
     def call_twice(contact: Contact) -> None:
-        for number in (0, size):
-            sockets[number + contact.rank] = call(contact, own, number, until, dialling=_DIALLING)
+        # Both are dialled at once, which saves two of their six round trips.
+        dialled = partial(call, contact, own, until=until, dialling=_DIALLING)
+        second = pool.submit(dialled, size)
+        try:
+            sockets[contact.rank] = dialled(0)
+        except BaseException:
+            second.add_done_callback(lambda done: done.exception() or done.result().close())
+            raise
+        sockets[size + contact.rank] = second.result()
 
     def call_back(contact: Contact, reason: str) -> None:
         try:
@@ -95,7 +103,7 @@ def connect_all(
             raise RendezvousError(f"{reason.removesuffix(f'; {FIREWALL}')}, and {error}") from None
 
     # In threads: the rank that is called back may first need this one to accept a third.
-    pool = ThreadPoolExecutor(size)
+    pool = ThreadPoolExecutor(2 * size)
     try:
         for contact in contacts[:rank]:
             try:
@@ -115,7 +123,8 @@ def connect_all(
                     sock.close()  # a stranger
                 continue
             check()
-            absent = [c for c in contacts if c is not own and size + c.rank not in sockets]
+            others = (c for c in contacts if c is not own)
+            absent = [c for c in others if not {c.rank, size + c.rank} <= sockets.keys()]
             for contact in absent:
                 if outcome := call_backs.get(contact.rank):
                     if outcome.done():

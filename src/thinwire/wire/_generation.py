@@ -25,6 +25,7 @@ from thinwire.wire.keys import NO_SECRET, TOKEN, keys_from_environment
 
 _OWNER, _REFUSED = "thinwire/job", "thinwire/refused"
 _SIGNATURE = 64
+_ABSENT = b"thinwire: no such note"
 
 
 class Notes:
@@ -113,7 +114,10 @@ class Notes:
         return new
 
     def _read(self, key: str) -> bytes | None:
-        return self._asked(lambda: self.store.get(key) if self.store.check([key]) else None)
+        """In one round trip, where `check` and `get` take three. For a key that doesn't exist,
+        `compare_set` writes nothing and returns the value that was expected."""
+        held = self._asked(lambda: self.store.compare_set(key, _ABSENT, _ABSENT))
+        return None if held == _ABSENT else held
 
     def _signed(self, key: str, note: bytes) -> bytes:
         if self._keys is None:

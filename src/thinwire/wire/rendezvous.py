@@ -58,6 +58,9 @@ _FAREWELL = 3.0
 _CONNECTING = 30.0
 """Seconds in which all must have connected once they have come."""
 
+_VERDICT_EVERY = 0.3
+"""Seconds of waiting between two looks for a verdict, each of which costs round trips."""
+
 _num_meetings = 0
 _number = 0
 """Of the start of the run to which this process belongs since it first met the others."""
@@ -251,13 +254,16 @@ class _Rendezvous:
             raise RendezvousError(self._tell_all(str(error))) from None
 
     def _share(self, topic: str, note: bytes) -> list[bytes]:
-        """Rank 0 collects the notes, so that the others each wait for one key only."""
-        notes, key = self._notes, self._generation.key
-        notes.set(key(f"{topic}/{self._place.rank}"), note)
-        if self._place.rank == 0:
-            keys = [key(f"{topic}/{rank}") for rank in range(self._place.size)]
-            found = [self._wait(partial(notes.get, each)) for each in keys]
-            notes.set(key(topic), msgspec.json.encode(found))
+        """Rank 0 collects the notes, so that the others each wait for one key only. Of two ranks,
+        each reads the other's, which is there a round trip sooner."""
+        notes, key, place = self._notes, self._generation.key, self._place
+        notes.set(key(f"{topic}/{place.rank}"), note)
+        if place.rank == 0 or place.size == 2:
+            reads = (partial(notes.get, key(f"{topic}/{rank}")) for rank in range(place.size))
+            found = [note if r == place.rank else self._wait(read) for r, read in enumerate(reads)]
+            if place.size > 2:
+                notes.set(key(topic), msgspec.json.encode(found))
+            return found
         return msgspec.json.decode(self._wait(partial(notes.get, key(topic))), type=list[bytes])
 
     def _card(
@@ -335,17 +341,21 @@ class _Rendezvous:
 
     def _wait(self, look: Callable[[], T | None]) -> T:
         """Ask again and again, until there is an answer, a verdict, or no time left."""
-        pause = 0.005
+        # All ranks wait for rank 0, and the store is on its host.
+        pause, longest = 0.005, 0.2 if self._place.rank else 0.02
+        checked = time.monotonic()
         while (found := look()) is None:
-            self._check_verdict()
-            elapsed = time.monotonic() - self._began
-            if self._began + elapsed > self._until:
+            elapsed = (now := time.monotonic()) - self._began
+            if now > min(checked + _VERDICT_EVERY, self._until):
+                self._check_verdict()
+                checked = time.monotonic()
+            if now > self._until:
                 raise RendezvousError(self._missing())
             if elapsed > self._warn_at:
                 self._warn_at = 2 * elapsed
                 self._warn(elapsed)
             time.sleep(pause)
-            pause = min(0.2, 2 * pause)
+            pause = min(longest, 2 * pause)
         return found
 
     def _read(self, rank: int, cards: dict[int, Contact]) -> None:

@@ -16,10 +16,10 @@ from dataclasses import replace
 
 import torch
 
-from thinwire import collectives
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire._base.patching import Patch
+from thinwire.loop.core._links import slowest, time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.data._timing import LoadingClock
@@ -36,17 +36,11 @@ from thinwire.planner.kinds import (
 from thinwire.planner.options import ASSUMED_STEPS
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise
 from thinwire.wire.base import Comm, Work
-from thinwire.wire.hosts import levels_of, ranks_by_host
+from thinwire.wire.hosts import levels_of
 from thinwire.wire.virtual.remote import RemoteComm
 
 TIMED_STEPS = 7
 """No advised round length divides it, so the chosen method starts inside a round."""
-
-_PROBE_SECONDS, _PROBE_BYTES = 0.1, 16 << 20
-"""A probe of the links grows until it reaches either."""
-
-_PROBE_GROWTH = 8
-"""The most by which a probe is larger than the one before."""
 
 
 class Chooser:
@@ -247,44 +241,13 @@ class Chooser:
             self._first.journal.note(text)
 
 
-def time_all_reduce(comm: Comm, nbytes: int) -> tuple[float, float]:
-    """Seconds of an all-reduce of a few bytes and of `nbytes`, extrapolated from short probes.
-    Equal on all ranks, which all call. Blocks."""
-    algorithm = collectives.choose_all_reduce(len(ranks_by_host(comm.hosts)) or comm.size, nbytes)
-
-    def probe(size: int) -> float:
-        # Random, because a tunnel may compress zeros.
-        x = torch.empty(size // 4, dtype=torch.float32, device="cpu")
-        x.uniform_(generator=torch.Generator())
-        began = comm.now()
-        collectives.all_reduce(comm, x, algorithm, tag="auto probe")
-        return comm.now() - began
-
-    latency = _slowest(comm, min(probe(4 * comm.size) for _ in range(3)))
-    size, before = min(nbytes, 16 << 10), (0, latency)
-    most = max(size, min(nbytes // 4, _PROBE_BYTES))
-    enough = max(_PROBE_SECONDS, 4 * latency)
-    while True:
-        took = _slowest(comm, probe(size))
-        if size == most or took >= enough:
-            took = min(took, _slowest(comm, probe(size)))  # one stall must not count
-            if size == most or took >= enough:
-                # The slope sees through a shaper's first burst, and latency that bytes hide.
-                slope = (took - before[1]) / (size - before[0])
-                return latency, took + max(slope, (took - latency) / size, 0) * (nbytes - size)
-        before = size, took
-        # Each probe costs round trips, so aim at the last one. A shaper's burst may be misleading.
-        growth = math.ceil(enough / max(took - latency, enough / _PROBE_GROWTH))
-        size = min(most, size * max(growth, 2))
-
-
 def _time_inside(comm: Comm, nbytes: int) -> float:
     """Seconds of an all-reduce inside the slowest host, without its latency. Blocks."""
     if (levels := levels_of(comm)) is None:
         return 0.0
     several = levels.inside.size > 1
     latency, seconds = time_all_reduce(levels.inside, nbytes) if several else (0.0, 0.0)
-    return _slowest(comm, max(seconds - latency, 0.0))
+    return slowest(comm, max(seconds - latency, 0.0))
 
 
 def _time_byte(comm: Comm, nbytes: int) -> float:
@@ -296,11 +259,7 @@ def _time_byte(comm: Comm, nbytes: int) -> float:
         x.sum()
         comm.spend(Work(memory_bytes=x.nbytes))
         times.append(comm.now() - began)
-    return _slowest(comm, min(times)) / x.nbytes
-
-
-def _slowest(comm: Comm, seconds: float) -> float:
-    return max(map(float, collectives.all_gather(comm, torch.tensor([seconds], device="cpu"))))
+    return slowest(comm, min(times)) / x.nbytes
 
 
 def _spare_memory() -> float:

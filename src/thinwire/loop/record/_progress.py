@@ -19,7 +19,7 @@ from thinwire._base.observing import tell
 from thinwire._base.patches import WAITING
 from thinwire._base.patching import patch_everywhere
 from thinwire._base.printing import printable
-from thinwire.loop.core._auto import time_all_reduce
+from thinwire.loop.core._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.record._journal import Training
 from thinwire.loop.record._outcome import (
@@ -96,7 +96,7 @@ class Progress:
     def _time_link(self) -> str:
         meter, count = self._comm.meter, len(self._hosts)
         sent, received, messages = meter.sent, meter.received, meter.messages_sent
-        latency, seconds = time_all_reduce(self._comm, _PROBE_BYTES)
+        latency, seconds = time_all_reduce(self._comm, _PROBE_BYTES, keep=True)
         meter.left_out.sent += meter.sent - sent
         meter.left_out.received += meter.received - received
         meter.left_out.messages_sent += meter.messages_sent - messages

@@ -1,0 +1,94 @@
+"""Times the links between the ranks by short probes, for `auto` and for a run's first line."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from typing import NamedTuple
+
+import torch
+
+from thinwire import collectives
+from thinwire.wire.base import Comm
+from thinwire.wire.hosts import ranks_by_host
+
+_PROBE_SECONDS, _PROBE_BYTES = 0.1, 16 << 20
+"""A probe of the links grows until it reaches either."""
+
+_PROBE_GROWTH = 8
+"""The most by which a probe is larger than the one before."""
+
+
+class _Probes(NamedTuple):
+    """The seconds of an all-reduce of a few bytes, and the bytes and seconds of the last two."""
+
+    latency: float
+    before: tuple[int, float]
+    last: tuple[int, float]
+
+    @property
+    def enough(self) -> float:
+        """Seconds from which a probe shows the link's rate."""
+        return max(_PROBE_SECONDS, 4 * self.latency)
+
+    def next_size(self, most: int) -> int:
+        """Each probe costs round trips, so aim at the last one. A shaper's burst may mislead."""
+        (size, took), enough = self.last, self.enough
+        growth = math.ceil(enough / max(took - self.latency, enough / _PROBE_GROWTH))
+        return min(most, size * max(growth, 2))
+
+    def seconds(self, nbytes: int) -> float:
+        """Of an all-reduce of any size."""
+        (size, took), (smaller, sooner) = self.last, self.before
+        per_byte = max(took - self.latency, 0.0) / size
+        if nbytes > size:  # the slope sees through a first burst, and latency that bytes hide
+            per_byte = max(per_byte, (took - sooner) / (size - smaller))
+        return took + per_byte * (nbytes - size)
+
+
+_kept: weakref.WeakKeyDictionary[Comm, tuple[str, _Probes]] = weakref.WeakKeyDictionary()
+"""The algorithm and the probes that the next timing on a communicator may begin with."""
+
+
+def time_all_reduce(comm: Comm, nbytes: int, *, keep: bool = False) -> tuple[float, float]:
+    """Seconds of an all-reduce of a few bytes and of `nbytes`, extrapolated from short probes.
+    Equal on all ranks, which all call. Blocks.
+
+    Args:
+        comm: this rank's endpoint.
+        nbytes: of the vector.
+        keep: let the next call on `comm` use these probes, and add larger ones only if it must.
+    """
+    hosts = len(ranks_by_host(comm.hosts)) or comm.size
+    algorithm = collectives.choose_all_reduce(hosts, nbytes)
+    # Algorithms with as many hops have the same latency.
+    hops = "ring" if hosts == 2 else algorithm.removeprefix("segmented_")
+
+    def probe(size: int) -> float:
+        # Random, because a tunnel may compress zeros.
+        x = torch.empty(size // 4, dtype=torch.float32, device="cpu")
+        x.uniform_(generator=torch.Generator())
+        began = comm.now()
+        collectives.all_reduce(comm, x, algorithm, tag="auto probe")
+        return comm.now() - began
+
+    first = min(nbytes, 16 << 10)
+    most = max(first, min(nbytes // 4, _PROBE_BYTES))
+    kept_hops, probes = _kept.pop(comm, ("", None))
+    if probes is None or kept_hops != hops:
+        latency = slowest(comm, min(probe(4 * comm.size) for _ in range(3)))
+        probes = _Probes(latency, (0, latency), (0, latency))
+    while not probes.last[0] or (probes.last[0] < most and probes.last[1] < probes.enough):
+        size = probes.next_size(most) or first
+        took = slowest(comm, probe(size))
+        if size == most or took >= probes.enough:
+            took = min(took, slowest(comm, probe(size)))  # one stall must not count
+        probes = _Probes(probes.latency, probes.last, (size, took))
+    if keep:
+        _kept[comm] = hops, probes
+    return probes.latency, probes.seconds(nbytes)
+
+
+def slowest(comm: Comm, seconds: float) -> float:
+    """The largest of all ranks' values. All ranks call. Blocks."""
+    return max(map(float, collectives.all_gather(comm, torch.tensor([seconds], device="cpu"))))
