@@ -172,7 +172,8 @@ def test_sites_and_server_restart_inside_a_round_and_equal_the_simulation(boxes,
     assert holds_moments("run/north")
     weights, results = deploy("run", **options)
     assert not holds_moments("run")
-    assert results["plan"]["settings"]["averages"] == 2
+    settings = results["plan"]["settings"]
+    assert (settings["averages"], settings["keep_optimizer"], settings["lr"]) == (2, True, 0.0015)
     assert [(each["number"], each["seen"]) for each in results["rounds"]] == [(1, 12), (2, 12)]
     study = train_images(
         "data", model=HEAD, split="folder", baselines=(), rounds=2, batch=1, **options
@@ -189,10 +190,12 @@ def test_a_detector_of_an_earlier_version_resumes_with_its_own_settings(boxes):
         for own in saved["identity"], settings_in(saved):
             for key in ("averages", "keep_optimizer"):
                 own.pop(key, None)
+        if "plan" in saved["run"]:  # a server stores what was typed
+            saved["identity"]["lr"] = "default"
         del saved["run"]["server"]["averages"]
         torch.save(saved, file)
 
-    then = {"averages": 1, "keep_optimizer": False}
+    then = {"averages": 1, "keep_optimizer": False, "lr": 0.003}
     options = {"model": HEAD, "baselines": (), "batch": 1, "out": "simulated"}
     train_images("data", rounds=1, **options, **then)
     as_stored_then("simulated/checkpoints/federated/server.pt", lambda saved: {})

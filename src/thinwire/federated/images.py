@@ -18,6 +18,7 @@ from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
 _STEPS_BETWEEN_AVERAGES = 4
+_DETECTOR_RATE = 0.0015
 _MAX_AVERAGES = 16
 """Large clients take more steps between averages, so that a round's traffic has a limit."""
 
@@ -105,9 +106,11 @@ def settings_of_run(
 
     `stored` are the settings of the run that is resumed, which keeps the defaults that it had.
     """
-    defaults: dict[str, Any] = {"keep_optimizer": task.settings.task == "detection"}
+    defaults: dict[str, Any] = {"keep_optimizer": task.settings.task == "detection", "averages": 1}
+    if _has_small_detector(task) and given.get("optimizer") != "sgd":
+        defaults["lr"] = _DETECTOR_RATE
     if stored is not None:
-        defaults = {k: stored.get(k, getattr(Settings, k)) for k in ("keep_optimizer", "averages")}
+        defaults = {key: stored.get(key, getattr(Settings, key)) for key in defaults}
     return settings_for(task, **defaults | {k: x for k, x in given.items() if x is not None})
 
 
@@ -122,13 +125,17 @@ def averages_for(
     A detector's head starts from random weights, and copies that train apart for long learn
     features that don't average. Only thinwire's own head is small enough to be sent so often.
     """
-    spec = task.network.spec
-    small = task.settings.frozen and spec["library"] != "torchvision" and "head" not in spec
-    if task.settings.task != "detection" or not small:
-        return settings.averages
-    if any(given.get(key) for key in ("averages", "steps", "buffer", "astw")):
+    chosen = any(given.get(key) for key in ("averages", "steps", "buffer", "astw"))
+    if chosen or not _has_small_detector(task):
         return settings.averages
     counts = [size for size in sizes() if size]
     steps = settings.epochs * sum(-(-size // (settings.batch or size)) for size in counts)
     mean = steps / len(counts) if counts[1:] else 0  # one client has nothing to average with
     return max(1, min(_MAX_AVERAGES, round(mean / _STEPS_BETWEEN_AVERAGES)))
+
+
+def _has_small_detector(task: VisionTask) -> bool:
+    """Whether only thinwire's FCOS head trains."""
+    spec = task.network.spec
+    own = spec["library"] != "torchvision" and "head" not in spec
+    return task.settings.task == "detection" and bool(task.settings.frozen) and own

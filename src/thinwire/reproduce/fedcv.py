@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -41,6 +41,7 @@ class _Experiment:
     skewed: str = "dirichlet:0.1"
     rates: tuple[float, ...] = (0.001, 0.003, 0.01)
     max_validation: int = 1000
+    central_rate: float | None = None
 
 
 _DIGITS = _Experiment("digits", "classification", "accuracy", 8, 10, 6, central_target=50)
@@ -51,7 +52,18 @@ _EXPERIMENTS = (
     _Experiment(
         "isic2017", "segmentation", "lesion IoU", 128, 5, 4, 800, 70, _CAMERA, max_validation=200
     ),
-    _Experiment("aquarium", "detection", "AP50", 192, 4, 10, skewed="dirichlet:0.01"),
+    # The defaults are tuned on these validation images, by benchmarks/federated_images.py.
+    _Experiment(
+        "aquarium",
+        "detection",
+        "AP50",
+        192,
+        4,
+        10,
+        skewed="dirichlet:0.01",
+        rates=(),
+        central_rate=0.003,
+    ),
 )
 _BCCD = _Experiment("bccd", "detection", "AP50", 192, 4, 15, central_target=60)
 """It runs if it is there. Most of its images show all classes, so no split of it is skewed."""
@@ -76,7 +88,8 @@ _NOTES = (
     f"Figures are means of {len(_SEEDS)} seeds, with their range in brackets. Central "
     "training makes equally many passes over the data.",
     "On real images, all runs take the learning rate that was best for central training on "
-    "validation images, with another seed.",
+    "validation images, with another seed. On Aquarium, the federation and a client alone take the "
+    "settings that were best for themselves there.",
     f"A drawn split counts as non-IID if its skew is at least {_LEAST_SKEW} % and its largest "
     f"client has at most {_LARGEST_SHARE} % of the images. An image's width stands for its camera.",
     "The digits train a small CNN; other data train a head on a frozen, pretrained ResNet-18.",
@@ -191,11 +204,25 @@ def _train(
     columns = []
     for seed in _SEEDS:
         sets = data and (data.train, data.test)
-        study = _study(e, sets, split, seed, baselines=baselines, **changes)
+        shared = [name for name in baselines if name != "central" or not e.central_rate]
+        study = _study(e, sets, split, seed, baselines=shared, **changes)
         runs = {"central": [study.central], "alone": study.alone.values()}
+        if data and len(shared) < len(baselines):
+            runs["central"] = [_central(e, data, study)]
         means = [np.mean([_score(e, run) for run in runs[name]]) for name in baselines]
         columns.append([_score(e, study.federated), *means])
     return np.array(columns).T
+
+
+def _central(e: _Experiment, data: _Data, study: Study) -> Any:
+    """The study's central baseline, at a rate of its own."""
+    from thinwire.federated import central
+    from thinwire.federated.images import ImageWorkload
+    from thinwire.vision.task import VisionTask
+
+    task = VisionTask(study.task.settings, study.settings.seed)
+    settings = replace(study.settings, lr=e.central_rate)
+    return central(ImageWorkload(task, data.train, data.test), study.parts, settings, eval_every=0)
 
 
 def _evenness(e: _Experiment, train: ImageSet) -> tuple[np.ndarray, np.ndarray]:
