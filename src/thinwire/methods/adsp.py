@@ -14,9 +14,11 @@ from typing import ClassVar, Literal, TypeAlias
 
 import torch
 
+from thinwire.compress.topk import check_density
 from thinwire.errors import InputError, check_choices
 from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Paper, Traits, Tuned
+from thinwire.methods.base import Paper, Traits, Tuned, repr_without_defaults
+from thinwire.methods.changes import Changes, ChangesRule, Down, check_down
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
 from thinwire.methods.serving import (
@@ -45,7 +47,8 @@ Point: TypeAlias = tuple[float, float]
 class ADSP(Served):
     """Workers take local steps for equal times, so all commit equally often and none waits.
 
-    Traffic per worker and commit: m values up and m down. Momentum stays local.
+    Traffic per worker and commit: m values up and m down. Momentum stays local. `density` and
+    `down` go beyond the paper; they are the compression of `ashl`.
 
     Update rule: worker i commits its change U_i every Γ / ΔC seconds, sooner if it is behind. The
     server takes `x ← x + U_i / P` and replies with x. Every 20 check periods Γ, and when the loss
@@ -62,6 +65,10 @@ class ADSP(Served):
         target: the training loss that the search aims at; 0 is half of the loss at its start.
         local: "steps", or "accumulate": the form that ASHL's authors compared with. Workers only
             sum gradients, and the server's optimizer steps along the sum divided by P.
+        density: share of entries in a commit, in (0, 1]; from 0.5 on it is dense. Unsent entries
+            are carried over.
+        down: "topk" gives a reply as many entries as a commit, with error feedback. The server
+            then keeps a copy of the model for each worker, and each worker one more.
 
     Example:
         >>> ADSP(check=60, commits=1, floor=10).rate
@@ -74,6 +81,8 @@ class ADSP(Served):
     floor: float = 0.0
     target: float = 0.0
     local: Literal["steps", "accumulate"] = "steps"
+    density: float = 1.0
+    down: Down = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Hu, Wang and Wu",
@@ -82,7 +91,7 @@ class ADSP(Served):
         year=2020,
         url="https://arxiv.org/abs/1911.06949",
     )
-    traits: ClassVar[Traits] = served_traits("4·m up, 4·m down per commit", "P−1 commits")
+    traits: ClassVar[Traits] = served_traits("4·m or 8·k each way per commit", "P−1 commits")
     local_steps: ClassVar[bool] = True
 
     tuned: ClassVar[Tuned] = {"digits": {"local=accumulate": {"lr": 0.002}}}
@@ -93,6 +102,13 @@ class ADSP(Served):
         check_choices(self)
         if self.target and self.rate == "fixed":
             raise InputError(f"target = {self.target} has no effect with rate = 'fixed'")
+        check_density(self.density)
+        check_down(self.down, self.density)
+        if self.density < 1 and self.local == "accumulate":
+            raise InputError(f"density = {self.density} needs local = 'steps'")
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "density", "down")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
@@ -100,38 +116,50 @@ class ADSP(Served):
 
     def work(self, w: Worker, commit: Commit) -> None:
         """See `Served`."""
-        # The model at the cycle's start, or the sum of its gradients. A worker's first cycle has
-        # one step, so the model is taken there: a user's loop may load weights until then.
-        kept_P = torch.zeros_like(w.params)
-        moves, first = self.local == "steps", w.steps
-        seconds = trip = 0.0
+        changes = Changes(w, self.down) if self.local == "steps" else _Sums(w)
+        first, seconds, trip = w.steps, 0.0, 0.0
 
         def step(grad_P: torch.Tensor) -> None:
             if w.steps == first + _STEPS and self.rate == "search":
                 _warn_without_loss(w)
-            if moves and w.steps == first:
-                kept_P.copy_(w.params)
-            (w.apply if moves else kept_P.add_)(grad_P)
+            changes.step(grad_P)
 
         def due(cycle: Cycle) -> bool:
             return cycle.seconds + cycle.step_time / 2 >= seconds
 
         for cycle in cycles(w, step, due):
             began = w.comm.now()
-            with w.phase("apply"):
-                update_P = w.params - kept_P if moves else kept_P
-                spend_passes(w, 5 if moves else 3 * cycle.steps)
             numbers = {"loss": cycle.loss, "cycle": _STEPS * cycle.step_time + trip}
-            reply = commit(Message((update_P,), numbers))
+            if isinstance(changes, Changes):
+                tensors = changes.pack(changes.change(), self.density)
+                numbers |= changes.numbers
+            else:
+                tensors = (changes.total(cycle.steps),)
+            reply = commit(Message(tensors, numbers))
             if reply is None:
                 return
-            pull(w, reply)
-            if moves:
-                kept_P.copy_(w.params)
-            else:
-                kept_P.zero_()
+            changes.take(reply)
             trip = w.comm.now() - began
             seconds = max(self.floor, reply.numbers["seconds"] - trip)
+
+
+class _Sums:
+    """Takes the place of `Changes` for a worker that only sums its gradients."""
+
+    def __init__(self, w: Worker):
+        self._w, self._sum_P = w, torch.zeros_like(w.params)
+
+    def step(self, grad_P: torch.Tensor) -> None:
+        self._sum_P.add_(grad_P)
+
+    def total(self, steps: int) -> torch.Tensor:
+        with self._w.phase("apply"):
+            spend_passes(self._w, 3 * steps)
+        return self._sum_P
+
+    def take(self, reply: Message) -> None:
+        pull(self._w, reply)
+        self._sum_P.zero_()
 
 
 def _warn_without_loss(w: Worker) -> None:
@@ -211,14 +239,14 @@ class RateSearch:
             self.commits += 1 if self.searching else -1
 
 
-class _Rule(Rule):
+class _Rule(ChangesRule):
     """The paper's C_target rises steadily here, so that workers needn't commit at one moment. A
     restarted server begins a new search."""
 
     numbers = ("loss", "cycle")
 
     def __init__(self, center: Center, method: ADSP):
-        super().__init__(center)
+        super().__init__(center, method.down)
         self._method = method
         self._search = RateSearch(method.commits, method.target)
         self._check = method.check
@@ -228,13 +256,16 @@ class _Rule(Rule):
         self._cycles: dict[int, tuple[float, float]] = {}
         self._points: list[Point] = []
 
+    def check_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
+        (ChangesRule if self._method.density < 1 else Rule).check_tensors(self, tensors)
+
     def commit(self, worker: int, message: Message) -> Replies:
         share = 1 / len(self.workers)
         if self._method.local == "steps":
-            self.center.params.add_(message.tensors[0], alpha=share)
+            self.add(worker, message, share)
         else:
             self.center.apply(message.tensors[0] * share)
-        self.spend_passes(3)
+            self.spend_passes(3)
         if not self._method.check:
             self._scale_check(worker, message.numbers["cycle"])
         now = self.center.now()
@@ -246,12 +277,13 @@ class _Rule(Rule):
         # A worker that has slept makes up for one period at most.
         ahead = min(2, max(-commits, self._due.get(worker, self._target) + 1 - self._target))
         self._due[worker] = self._target + ahead
-        return {worker: self.model(seconds=max(0.0, ahead) * self._check / commits)}
+        seconds = max(0.0, ahead) * self._check / commits
+        return {worker: self.reply(worker, self._method.density, seconds=seconds)}
 
     def forget(self, worker: int) -> Replies:
         self._due.pop(worker, None)
         self._cycles.pop(worker, None)
-        return {}
+        return super().forget(worker)
 
     def _scale_check(self, worker: int, cycle: float) -> None:
         # The shorter of a worker's last two cycles counts, so that one pause changes nothing.

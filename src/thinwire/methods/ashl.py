@@ -1,7 +1,4 @@
-"""ASHL: local steps planned from each worker's profile, in a coarse and a fine stage.
-
-Shape suffixes: P all parameters, K kept entries.
-"""
+"""ASHL: local steps planned from each worker's profile, in a coarse and a fine stage."""
 
 from __future__ import annotations
 
@@ -12,25 +9,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal, NamedTuple
 
-import torch
-
-from thinwire.compress.cost import scatter_work, selection_work
-from thinwire.compress.topk import check_density, select_top
+from thinwire.compress.topk import check_density
 from thinwire.errors import InputError, check_choices
-from thinwire.gossip.steps import spend_passes
-from thinwire.methods.base import Paper, Traits
+from thinwire.methods.base import Paper, Traits, repr_without_defaults
+from thinwire.methods.changes import Changes, ChangesRule, Down, check_down
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
-from thinwire.methods.serving import (
-    Center,
-    Commit,
-    Message,
-    Replies,
-    Rule,
-    Served,
-    pull,
-    served_traits,
-)
+from thinwire.methods.serving import Center, Commit, Message, Replies, Rule, Served, served_traits
 from thinwire.worker import Worker
 
 _WINDOW = 5  # cycles in a profile, cycles that make a drift, and loss means that make a plateau
@@ -45,7 +30,8 @@ class ASHL(Served):
 
     A worker is profiled in its first five commits of one step. The coarse stage has long cycles,
     dense commits and no waiting. The fine stage has short cycles, top-k commits and bounded
-    staleness. Replies are always dense. Momentum stays local.
+    staleness. Replies are dense. Momentum stays local. `coarse_density` and `down` go beyond the
+    paper: with both, all traffic but each worker's first reply is sparse.
 
     Update rule: worker i commits its change Δ_i after H_i steps, and the server takes
     `x ← x + Δ_i · H_i / Σ_j H_j`, with H counted in samples of the latest cycles. The rules follow
@@ -64,6 +50,9 @@ class ASHL(Served):
         variant: "released": one density for all workers and tensors, unsent entries are lost, and
             profiles are kept. "adaptive": workers with slack send more, unsent entries are carried
             over, and a worker whose cycle is 25 % off five times in a row causes a new plan.
+        coarse_density: share of entries in a coarse commit.
+        down: "topk" gives a reply as many entries as a commit, with error feedback. The server
+            then keeps a copy of the model for each worker, and each worker one more.
 
     Example:
         >>> ASHL(variant="released", threshold=0.3).coarse
@@ -76,6 +65,8 @@ class ASHL(Served):
     bound: int = 3
     threshold: float = 0.0
     variant: Literal["adaptive", "released"] = "adaptive"
+    coarse_density: float = 1.0
+    down: Down = "none"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shen, Tang, Zhou, Zhang, Jia, Yu, Zhang and Li",
@@ -86,7 +77,7 @@ class ASHL(Served):
         url="https://doi.org/10.1109/TC.2023.3315847",
     )
     traits: ClassVar[Traits] = served_traits(
-        "4·m or 8·k up, 4·m down per cycle", "P−1 commits; fine stage: up to `bound` cycles"
+        "4·m or 8·k each way per cycle", "P−1 commits; fine stage: up to `bound` cycles"
     )
     local_steps: ClassVar[bool] = True
     waits_for_faster: ClassVar[bool] = True
@@ -101,7 +92,18 @@ class ASHL(Served):
         check_at_least(1, coarse=self.coarse, fine=self.fine)
         check_at_least(0, bound=self.bound, threshold=self.threshold)
         check_density(self.density)
+        if not 0 < self.coarse_density <= 1:
+            raise InputError(f"coarse_density = {self.coarse_density}; valid: above 0, at most 1")
         check_choices(self)
+        check_down(self.down, min(self.density, self.coarse_density))
+        if self.variant == "released" and (self.coarse_density < 1 or self.down != "none"):
+            raise InputError(
+                "variant = 'released' is the authors' code, which has neither coarse_density nor "
+                "down: leave the variant out"
+            )
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "coarse_density", "down")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
@@ -109,55 +111,29 @@ class ASHL(Served):
 
     def work(self, w: Worker, commit: Commit) -> None:
         """See `Served`."""
-        start_P = torch.empty_like(w.params)  # the last reply, less what is still unsent
-        first, steps, density = w.steps, 1.0, self.density
+        changes = Changes(w, self.down, released=self.variant == "released")
+        steps, density = 1.0, self.density
         transfer = select = 0.0
-
-        def step(grad_P: torch.Tensor) -> None:
-            if w.steps == first:  # a user's loop may load weights until now
-                start_P.copy_(w.params)
-            w.apply(grad_P)
 
         def due(cycle: Cycle) -> bool:
             return cycle.steps >= steps
 
-        for cycle in cycles(w, step, due):
-            with w.phase("apply"):
-                change_P = w.params - start_P
-                spend_passes(w, 5)
-            began, tensors = w.comm.now(), self._compress(w, change_P, density)
-            sent, sparse = w.comm.now(), len(tensors) > 1
-            select = sent - began if sparse else select
+        for cycle in cycles(w, changes.step, due):
+            change_P = changes.change()
+            began, tensors = w.comm.now(), changes.pack(change_P, density)
+            sent = w.comm.now()
+            select = sent - began if len(tensors) > 1 else select
             times = {"step": cycle.step_time, "transfer": transfer, "select": select}
-            reply = commit(Message(tensors, {"loss": cycle.loss, **times}))
+            reply = commit(Message(tensors, {"loss": cycle.loss, **times, **changes.numbers}))
             if reply is None:
                 return
             trip = max(0.0, w.comm.now() - sent - reply.numbers["held"])
-            transfer = trip / (1 + sum(x.nbytes for x in tensors) / change_P.nbytes)
+            up, down = (
+                sum(x.nbytes for x in each) / change_P.nbytes for each in (tensors, reply.tensors)
+            )
+            transfer = trip / (down + up)
             steps, density = reply.numbers["steps"], reply.numbers["density"]
-            pull(w, reply)
-            start_P.copy_(w.params)
-            if sparse and self.variant == "adaptive":
-                start_P.sub_(change_P.index_fill_(0, tensors[1].long(), 0))
-
-    def _compress(
-        self, w: Worker, change_P: torch.Tensor, density: float
-    ) -> tuple[torch.Tensor, ...]:
-        """Values and indices, or the vector itself where that is no larger."""
-        spans = [(0, len(change_P))]
-        if self.variant == "released":
-            spans = [(layer.start, layer.stop) for layer in w.layers if layer.numel]
-        counts = [math.ceil(density * (stop - start)) for start, stop in spans]
-        if sum(counts) * (4 + change_P.itemsize) >= change_P.nbytes:
-            return (change_P,)
-        with w.phase("select"):
-            w.comm.spend(selection_work(len(change_P)))
-            found = [
-                select_top(change_P[start:stop], k).index + start
-                for (start, stop), k in zip(spans, counts, strict=True)
-            ]
-            index_K = torch.cat(found).to(change_P.device, torch.int32)
-            return change_P.index_select(0, index_K), index_K
+            changes.take(reply)
 
 
 class Profile(NamedTuple):
@@ -211,14 +187,14 @@ class _Member:
     samples: int = 0
 
 
-class _Rule(Rule):
+class _Rule(ChangesRule):
     """Clocks count the cycles of the fine stage."""
 
     numbers = ("loss", "step", "transfer", "select")
     saved = ("is_fine", "first_loss", "losses")
 
     def __init__(self, center: Center, method: ASHL):
-        super().__init__(center)
+        super().__init__(center, method.down)
         self.is_fine = False
         self.first_loss = 0.0
         self.losses: list[float] = []
@@ -229,22 +205,11 @@ class _Rule(Rule):
         self._held: dict[int, float] = {}
         self._window: list[float] = []
 
-    def check_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
-        if len(tensors) != 2:
-            super().check_tensors(tensors)
-            return
-        (value_K, index_K), params_P = tensors, self.center.params
-        typed = (value_K.dtype, index_K.dtype) == (params_P.dtype, torch.int32)
-        if not (typed and 0 < len(value_K) == len(index_K)):
-            raise InputError(f"a sparse commit needs as many {params_P.dtype} as int32 indices")
-        if index_K.min() < 0 or index_K.max() >= len(params_P):
-            raise InputError(f"a sparse commit needs indices from 0 to {len(params_P) - 1}")
-
     def commit(self, worker: int, message: Message) -> Replies:
         member = self._members.setdefault(worker, _Member())
         member.samples = max(1, message.samples)
         mean = statistics.fmean(each.samples for each in self._members.values())
-        self._add(message.tensors, member.samples / (mean * len(self.workers)))
+        self.add(worker, message, member.samples / (mean * len(self.workers)))
         self.workers[worker] += self.is_fine
         switched = not self.is_fine and self._switch(member, message.numbers["loss"])
         if self._measure(member, message.numbers) or switched:
@@ -253,6 +218,7 @@ class _Rule(Rule):
         return self._release()
 
     def forget(self, worker: int) -> Replies:
+        super().forget(worker)
         self._members.pop(worker, None)
         self._held.pop(worker, None)
         self._plan()
@@ -260,14 +226,6 @@ class _Rule(Rule):
 
     def release(self, worker: int) -> Replies:
         return {worker: self._reply(worker)}
-
-    def _add(self, tensors: Sequence[torch.Tensor], share: float) -> None:
-        if len(tensors) == 1:
-            self.center.params.add_(tensors[0], alpha=share)
-            self.spend_passes(3)
-        else:
-            self.center.params.index_add_(0, tensors[1], tensors[0], alpha=share)
-            self.center.spend(scatter_work(len(tensors[0])))
 
     def _switch(self, member: _Member, loss: float) -> bool:
         """Take a loss of the coarse stage; whether that stage has ended with it."""
@@ -287,9 +245,9 @@ class _Rule(Rule):
 
     def _measure(self, member: _Member, times: Mapping[str, float]) -> bool:
         """Take the times of a cycle; whether the worker has a new profile."""
-        now = Profile(
-            max(times["step"], 1e-9), times["transfer"], times["transfer"], times["select"]
-        )
+        link = times["transfer"]
+        up, down = (2 * link, 0.0) if self._method.down == "topk" else (link, link)  # ρ scales `up`
+        now = Profile(max(times["step"], 1e-9), up, down, times["select"])
         member.recent.append(now)
         if member.profile is not None and member.assigned is not None:
             off = abs(now.cycle(*member.assigned) / member.profile.cycle(*member.assigned) - 1)
@@ -305,17 +263,17 @@ class _Rule(Rule):
         known = {i: m.profile for i, m in self._members.items() if m.profile is not None}
         if not known:
             return
-        if self.is_fine:
-            ratio = min(1.0, method.density * self._entry) if self._adaptive else method.density
-            plan = plan_cycle(list(known.values()), method.fine, ratio)
-        else:
-            plan = plan_cycle([p._replace(select=0) for p in known.values()], method.coarse)
+        density = method.density if self.is_fine else method.coarse_density
+        ratio = min(1.0, density * self._entry) if self._adaptive else density
+        selects = self.is_fine or ratio < 1
+        profiles = [p if selects else p._replace(select=0) for p in known.values()]
+        plan = plan_cycle(profiles, method.fine if self.is_fine else method.coarse, ratio)
         logged = {"fine_stage": self.is_fine, "cycle_steps": sum(each.steps for each in plan)}
         for (worker, profile), assigned in zip(known.items(), plan, strict=True):
             self._members[worker].assigned = assigned
             logged |= {
                 f"worker {worker}: profiled_step_time": profile.step,
-                f"worker {worker}: profiled_link_time": profile.up,
+                f"worker {worker}: profiled_link_time": (profile.up + profile.down) / 2,
                 f"worker {worker}: planned_steps": assigned.steps,
                 f"worker {worker}: planned_density": self._density(assigned),
             }
@@ -334,4 +292,5 @@ class _Rule(Rule):
         assigned = self._members[worker].assigned
         density = self._density(assigned)
         held = self.center.now() - self._held.pop(worker)
-        return self.model(steps=assigned.steps if assigned else 1, density=density, held=held)
+        steps = assigned.steps if assigned else 1
+        return self.reply(worker, density, steps=steps, density=density, held=held)

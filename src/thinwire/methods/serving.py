@@ -87,7 +87,7 @@ class Rule(ABC):
             the slowest worker's; rules that need clocks advance them.
     """
 
-    numbers: ClassVar[tuple[str, ...]] = ()
+    numbers: tuple[str, ...] = ()
     saved: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, center: Center):
@@ -311,8 +311,8 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
                         replies[released] = reply
             for rank in [each for each in replies if each in waiting]:
                 del waiting[rank]
-                reply = replies[rank]
-                s.send(rank, reply.tensors[0], "reply", **reply.numbers, **progress)
+                (first, *more), numbers = replies[rank].tensors, replies[rank].numbers
+                s.send(rank, first, "reply", *more, **numbers, **progress)
         while over and waiting:
             rank = waiting.popitem()[0]
             del working[rank]

@@ -296,7 +296,7 @@ class Client:
             w.progress(state.samples - (w.begun - w.steps) * w.plan.global_batch)
         elif self.setup.method.local_steps:
             w.progress(state.samples)
-        if rounds:  # may be compressed, and is used on the host
+        if rounds or "compressed" in state.numbers:  # the method unpacks it from the host
             return Message(answers[0][1][1:], unpack_numbers(state.numbers))
         whole = _joined([tensors[1] for _, tensors in answers]).to(w.params.device)
         return Message((whole,), unpack_numbers(state.numbers))
