@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+from functools import partial
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from thinwire import methods
 from thinwire.coded import Code
 from thinwire.methods.averaging import ServerOptimizer
+from thinwire.methods.changes import Changes
 from thinwire.methods.sparseloco import SparseLoCo
 from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.placement import SOLVERS
@@ -153,21 +155,21 @@ def test_ashl_that_diverges(monkeypatch):
 def test_ashl_whose_fine_stage_sends_nothing(monkeypatch):
     task, cluster = Quadratic(noise=0.0, num_samples=512), "fast links"
     tuned = {"ASHL": stages.Setting(0.1, 0), "ADSP": stages.Setting(0.001, 2)}
-    variants = {"ADSP": stages._VARIANTS["ADSP"], "ASHL": {"threshold": 1e9}}
-    monkeypatch.setattr(stages, "_VARIANTS", variants)
+    monkeypatch.setitem(stages.BEDS, cluster, stages.BEDS[cluster]._replace(fine_from=1e9))
+    monkeypatch.setattr(stages, "_VARIANTS", {})
 
     def saves() -> bool | None:
-        lines = stages.compare(task, cluster, tuned, seeds=1)
+        lines = stages.compare(cluster, tuned, partial(stages.trial, task, cluster), seeds=[0])
         return next(x.holds for x in lines if x.name == "time saved")
 
     assert saves() is True
-    compress = methods.ASHL._compress
+    pack = Changes.pack
 
-    def empty(self, w, change, density):
-        tensors = compress(self, w, change, density)
+    def empty(self, change, density):
+        tensors = pack(self, change, density)
         return (0 * tensors[0], *tensors[1:]) if len(tensors) == 2 else tensors
 
-    monkeypatch.setattr(methods.ASHL, "_compress", empty)
+    monkeypatch.setattr(Changes, "pack", empty)
     assert saves() is False
 
 

@@ -17,7 +17,7 @@ from thinwire.cluster import Cluster, Node, Trace
 from thinwire.errors import NonFiniteError, WorkerFailedError
 from thinwire.methods import Method
 from thinwire.report.record import End, Eval, Line, Step, Values
-from thinwire.run.experiment import Job, run_virtual
+from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 from thinwire.tasks.base import Split
@@ -134,19 +134,19 @@ class Mix(NamedTuple):
         workers = zip(self.steps, self.transfers, strict=True)
         return self.stretch * min(45, max(10 * step + 2 * link for step, link in workers))
 
-    def cluster(self, task: Task, seed: int) -> Cluster:
-        """The workers and a server. All methods meet the same drift for a seed."""
-        cluster = cluster_of(task, self.steps, self.transfers, server=0.3)
+    def cluster(self, task: Task, seed: int, *, served: bool = True) -> Cluster:
+        """The workers, and a server if wanted. All methods meet the same drift for a seed."""
+        cluster = cluster_of(task, self.steps, self.transfers, server=0.3 if served else None)
         if not self.drift:
             return cluster
-        rng, (*workers, server) = random.Random(seed), cluster.nodes
+        rng, workers = random.Random(seed), cluster.nodes[: len(self.steps)]
         times = tuple(self.drift * index for index in range(64))
         speeds = [tuple(2 ** rng.uniform(-1, 1) for _ in times) for _ in workers]
         drifting = (
             replace(node, speed=Trace(times=times, values=values))
             for node, values in zip(workers, speeds, strict=True)
         )
-        return replace(cluster, nodes=(*drifting, server))
+        return replace(cluster, nodes=(*drifting, *cluster.nodes[len(workers) :]))
 
 
 @dataclass
@@ -172,7 +172,7 @@ def fine_share(run: Trained) -> float:
 class _Job(Job):
     @property
     def placement(self) -> list[int]:
-        return [i for i, node in enumerate(self.cluster.nodes) if node.name != _SERVER]
+        return [i for i in super().placement if self.cluster.nodes[i].name != _SERVER]
 
 
 class _StopError(Exception):
@@ -203,7 +203,7 @@ def train(
 
     job = _Job(run="", label="", name="", method=method, cluster=cluster, train=settings, seed=seed)
     try:
-        found.end = run_virtual(job, task, emit)
+        found.end = run_virtual(resolve_auto(job, task), task, emit)
     except WorkerFailedError as error:
         if not isinstance(error.__cause__, _StopError | NonFiniteError):
             raise

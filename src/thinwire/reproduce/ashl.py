@@ -69,10 +69,10 @@ class ASHLPaper:
     def run(self) -> Result:
         """See `Reproduction`."""
         if self.data is not None and _has_cifar(self.data):
-            return self._both_stages(stages.memorised(self.data))
+            return self._both_stages(self.data)
         return self._coarse_stage()
 
-    def _both_stages(self, task: Task) -> Result:
+    def _both_stages(self, data: Path) -> Result:
         notes = (
             f"A CNN with batch norm learns {stages.IMAGES:,} images of CIFAR-10 by plain SGD at a "
             "constant rate, and is tested on 10,000. The authors' code trains VGG-16 with "
@@ -83,7 +83,10 @@ class ASHLPaper:
             "Figures are medians of three seeds. Variants have their method's settings and seed 0.",
             "benchmarks/ashl_cifar.py has tried six settings of each method on another seed.",
         )
-        lines = (x for each in stages.TUNED.items() for x in stages.compare(task, *each))
+        lines: list[Line] = []
+        for cluster, tuned in stages.TUNED.items():
+            run = partial(stages.trial, stages.memorised(data, cluster), cluster)
+            lines += stages.compare(cluster, tuned, run)
         return result_of(self, lines, notes)
 
     def _coarse_stage(self) -> Result:
