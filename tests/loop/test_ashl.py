@@ -86,11 +86,27 @@ def with_barriers():
     return model.weight[0].tolist(), release.call_count
 
 
+def sparse_both_ways(folder):
+    """Stops and resumes with a new server. A commit and a reply have two of the five entries."""
+    settings = {"coarse": 2, "density": 0.4, "coarse_density": 0.4, "down": "topk"}
+    for last in (STEPS // 2, 3 * STEPS):
+        model, optimizer = pair()
+        optimizer.param_groups[0]["lr"] = 0.02
+        with tw.distribute(model, optimizer, method="ashl", **settings):
+            first = tw.load(folder).steps
+            for _ in range(first, last):
+                step(model, optimizer)
+                tw.total(steps=1)  # keeps the staleness small, whatever the machine's load
+            tw.save(folder)
+    return first, model.weight[0].tolist()
+
+
 def everything(rank, size, folder):
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     fix_the_speeds(rank)
-    return {"by speed": by_speed(folder), "barriers": with_barriers()}
+    found = {"by speed": by_speed(folder), "barriers": with_barriers()}
+    return found | {"sparse": sparse_both_ways(folder / "checkpoints")}
 
 
 @pytest.fixture(scope="module")
@@ -129,6 +145,42 @@ def test_the_report_shows_each_workers_profile_and_the_switch(found):
     for text in (shown.getvalue(), files[0].read_text()):
         assert "the fine stage began after" in text
         assert "planned steps" in text
+        assert "no loss" not in text
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_script_with_sparse_replies_resumes_and_ends_with_one_trained_model(found):
+    (first, weights), (_, others) = (each["sparse"] for each in found[:2])
+    assert first == STEPS // 2
+    assert weights == others == pytest.approx([1] * 4, abs=0.05)
+
+
+@pytest.mark.parametrize(("threshold", "told"), [(1e-30, True), (1e9, False)])
+def test_a_script_is_told_if_the_fine_stage_never_began(threshold, told, capfd):
+    model, optimizer = pair()
+    with (
+        warnings.catch_warnings(action="ignore"),
+        tw.distribute(model, optimizer, method="ashl", threshold=threshold),
+    ):
+        for _ in range(30):
+            step(model, optimizer)
+    assert ("fine stage never began: the training loss went" in capfd.readouterr().err) == told
+
+
+@pytest.mark.parametrize("logs", [False, True])
+def test_the_record_has_the_loss_that_ashl_reads_unless_the_script_logs_one(logs, tmp_path):
+    (model, optimizer), losses = pair(), []
+    settings = {"method": "ashl", "record": tmp_path, "log_every": 1}
+    with warnings.catch_warnings(action="ignore"), tw.distribute(model, optimizer, **settings):
+        for _ in range(3):
+            optimizer.zero_grad()
+            (loss := loss_of(model)).backward()
+            losses.append(7.0 if logs else loss.item())
+            if logs:
+                tw.log(loss=7.0)
+            optimizer.step()
+    assert [line.loss for line in read_record(tmp_path).runs[0].steps] == pytest.approx(losses)
 
 
 def test_the_loss_is_the_unscaled_sum_of_a_steps_backward_passes():

@@ -35,6 +35,7 @@ from thinwire.methods import (
 )
 from thinwire.methods.adsp import RateSearch, implicit_momentum, reward
 from thinwire.methods.ashl import Profile, plan_cycle
+from thinwire.methods.changes import Changes
 from thinwire.methods.serving import Message, Rule, Served
 from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, train
 from thinwire.run.settings import TrainSettings
@@ -43,6 +44,10 @@ from thinwire.testing.toys import Moons, Quadratic
 
 SERVED = [name for name, cls in METHODS.items() if issubclass(cls, Served)]
 MOONS = Moons()
+SPARSE = [
+    ASHL(density=0.05, coarse_density=0.05, down="topk"),
+    ADSP(density=0.05, down="topk"),
+]
 
 
 @dataclass
@@ -90,7 +95,9 @@ def timed(method: Method, cluster: Cluster, steps: int, task: Task = MOONS, **mo
 # Rules.
 
 
-@pytest.mark.parametrize("method", [*(METHODS[n]() for n in SERVED), SSP(bound=0, extra=4)])
+@pytest.mark.parametrize(
+    "method", [*(METHODS[n]() for n in SERVED), SSP(bound=0, extra=4), *SPARSE]
+)
 def test_no_rule_holds_everybody_while_workers_come_go_and_the_server_restarts(method):
     rng, rule, waiting = random.Random(0), rule_of(method, 3), set()
     for event in range(1, 400):
@@ -378,6 +385,121 @@ def test_ashl_carries_unsent_entries_over_unless_it_is_as_released(run_method):
     assert errors[0] < 0.02 * errors[1]
 
 
+@pytest.mark.parametrize(
+    ("losses", "threshold", "words"),
+    [
+        ([math.nan] * 20, 0, "saw no training loss"),
+        ([2.0] * 3, 0, "within the first cycles"),
+        ([2.0] + [1.0] * 8, 0, "from 2 to 1, and that stage waits for 0.3 or a plateau"),
+        ([2.0] + [1.0] * 8, 0.5, "waits for 0.5. Train longer"),
+        ([2.0] + [1.0] * 8, 1.5, ""),
+    ],
+)
+def test_ashl_says_why_its_fine_stage_never_began(losses, threshold, words):
+    rule = rule_of(ASHL(threshold=threshold), 1)
+    for loss in losses:
+        commit(rule, 0, loss=loss)
+    assert words in rule.remark()
+    assert bool(words) == bool(rule.remark())
+
+
+# Sparse commits and replies.
+
+
+@pytest.mark.parametrize("method", SPARSE)
+def test_sparse_replies_bring_a_worker_the_servers_model_largest_differences_first(method):
+    rule, stamp, copy = method.rule(PlainCenter(torch.zeros(40))), 0.0, torch.zeros(40)
+    rule.joined(0)
+    for turn in range(21):
+        rule.center.time += 1
+        numbers = dict.fromkeys(rule.numbers, 1.0) | {"stamp": stamp}
+        reply = rule.commit(0, Message((torch.arange(1.0, 41) * (turn == 1),), numbers, 1))[0]
+        stamp = reply.numbers["stamp"]
+        assert ("compressed" in reply.numbers) == (turn > 0)
+        if turn:
+            values, indices = reply.tensors
+            assert indices.tolist() == [40 - 2 * turn, 41 - 2 * turn]
+            copy[indices] = values
+    assert torch.equal(copy, rule.center.params)
+
+
+@pytest.mark.parametrize("method", SPARSE)
+def test_a_worker_that_has_missed_a_reply_or_lost_its_copy_gets_the_whole_model(method):
+    def answer(rule: Rule, stamp: float) -> tuple[bool, float]:
+        rule.center.time += 1
+        numbers = dict.fromkeys(rule.numbers, 1.0) | {"stamp": stamp}
+        reply = rule.commit(0, Message((torch.ones(40),), numbers, 1))[0]
+        return len(reply.tensors) == 1, reply.numbers["stamp"]
+
+    rule = method.rule(center := PlainCenter(torch.zeros(40)))
+    rule.joined(0)
+    stamps = [0.0]
+    for whole in (True, False, False):
+        found, stamp = answer(rule, stamps[-1])
+        assert found == whole
+        stamps.append(stamp)
+    assert answer(rule, stamps[-2])[0]  # the last reply was lost
+    assert answer(rule, 0)[0]  # the worker has resumed
+    rule = method.rule(center)  # a restarted server is sent all commits again, and answers none
+    rule.joined(0)
+    assert all(answer(rule, stamp)[0] for stamp in stamps)
+
+
+@pytest.mark.parametrize("method", SPARSE)
+def test_sparse_both_ways_learns_with_a_fraction_of_the_bytes_and_time(method):
+    task = Quadratic(dim=4000, noise=0.0)
+    cluster = cluster_of(task, (2, 3, 4), (48, 64, 80), server=0.3)
+    sparse, dense = (timed(m, cluster, 400, task, lr=0.02) for m in (method, type(method)()))
+    assert sparse.evals[-1].loss < 0.5 * sparse.evals[0].loss
+    assert sparse.end.time < 0.6 * dense.end.time
+    assert sparse.end.server_sent / sum(sparse.end.commits) < 0.2 * 4 * 4000
+    assert sum(sparse.end.sent) / sum(sparse.end.commits) < 0.12 * 4 * 4000
+
+
+@pytest.mark.parametrize("method", SPARSE)
+def test_the_server_knows_each_workers_copy_exactly(method, monkeypatch):
+    rules, matches, take, rule = [], [], Changes.take, type(method).rule
+
+    def checked(self: Changes, reply: Message) -> None:
+        take(self, reply)
+        matches.append(torch.equal(self._w.params, rules[0]._copies[self._w.rank].params_P))
+
+    monkeypatch.setattr(Changes, "take", checked)
+    monkeypatch.setattr(type(method), "rule", lambda *given: rules.append(rule(*given)) or rules[0])
+    timed(method, cluster_of(MOONS, (1, 2), (1, 1)), 60)
+    assert len(matches) > 8
+    assert all(matches)
+
+
+def test_ashl_plans_with_the_time_of_sparse_transfers():
+    task = Quadratic(dim=20000)
+    cluster = cluster_of(task, (1, 2), (50, 100), server=0.01)
+    plan = timed(SPARSE[0], cluster, 160, task).values[-1].values
+    assert plan["worker 1: profiled_link_time"] == pytest.approx(100, rel=0.05)
+    # Cycles of 8 · 2 + 2 · 0.1 · 100 s, of which worker 0's transfers take 10.
+    assert [plan[f"worker {i}: planned_steps"] for i in (0, 1)] == [26, 8]
+
+
+def test_the_new_settings_leave_the_names_of_stored_runs_as_they_were():
+    assert repr(ASHL()).endswith("threshold=0.0, variant='adaptive')")
+    assert repr(ADSP()).endswith("target=0.0, local='steps')")
+    assert all(repr(method).endswith("density=0.05, down='topk')") for method in SPARSE)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "words"),
+    [
+        ("adsp", {"down": "topk"}, "no effect with density = 1"),
+        ("ashl", {"down": "topk", "density": 0.5}, "no effect with density = 0.5"),
+        ("ashl", {"down": "topk", "variant": "released"}, "authors' code"),
+        ("adsp", {"density": 0.1, "local": "accumulate"}, "needs local = 'steps'"),
+    ],
+)
+def test_compression_that_would_do_nothing_is_refused(name, settings, words):
+    with pytest.raises(InputError, match=words):
+        build_method(name, settings)
+
+
 # AdaComm and ASTW.
 
 
@@ -412,6 +534,8 @@ def test_an_upload_of_the_round_before_weighs_one_over_a(run_method):
         "adsp commits 0",
         "adsp check inf",
         "ashl fine 0",
+        "ashl coarse_density 0",
+        "adsp density 2",
         "astw loop 2",
         "astw fade 0.5",
         "adacomm check 3",

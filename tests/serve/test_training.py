@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import shlex
 import sys
+import threading
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from thinwire._base.flat import Flat, digest
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
 from thinwire.methods import METHODS
+from thinwire.methods.changes import Changes, ChangesRule
 from thinwire.methods.serving import Served
 from thinwire.report import read_record, render
 from thinwire.run.experiment import Job, run_virtual
@@ -86,6 +88,50 @@ def test_every_method_learns_through_a_lost_reply_and_can_be_resumed(lab, method
     assert Moons().evaluate(trained(lab))[1] < first
     server.close()
     assert lab.server(method, {"lr": 0.05, "epochs": 8}).status().commits == sum(commits)
+
+
+@pytest.mark.parametrize(
+    "method", ["ashl:coarse_density=0.1:down=topk:threshold=1e-9", "adsp:density=0.1:down=topk"]
+)
+def test_sparse_replies_stay_exact_through_a_lost_reply_and_a_crash(lab, method, monkeypatch):
+    copies, taken, paused, restarted = {}, [], threading.Event(), threading.Event()
+    reply, take, send = ChangesRule.reply, Changes.take, Connection.send
+
+    def noting(self, worker, density, /, **numbers):
+        message = reply(self, worker, density, **numbers)
+        copies[message.numbers["stamp"]] = self._copies[worker].params_P.clone()
+        return message
+
+    def checking(self, message):
+        take(self, message)
+        assert torch.equal(self._w.params, copies[message.numbers["stamp"]])
+        taken.append("compressed" in message.numbers)
+        if len(taken) == 4:
+            paused.set()
+            assert restarted.wait(120)
+
+    def cut_once(self, message, tensors=()):
+        if isinstance(message, State) and len(taken) == 2 and tensors:
+            monkeypatch.setattr(Connection, "send", send)
+            raise ConnectionError("cut")
+        send(self, message, tensors)
+
+    monkeypatch.setattr(ChangesRule, "reply", noting)
+    monkeypatch.setattr(Changes, "take", checking)
+    monkeypatch.setattr(Connection, "send", cut_once)
+    train = {"lr": 0.05, "epochs": 6}
+    server = lab.server(method, train)
+    first = Moons().evaluate(server._setup.replica.model)[1]
+    worker = lab.start(lab.client().run)
+    assert paused.wait(120)
+    server.close()
+    server = lab.server(method, train)
+    restarted.set()
+    lab.train(server)
+    assert worker.result(120) == server.status().commits
+    assert taken[:6] == [False, True] * 3  # the whole model at first, and after either mishap
+    assert Moons().evaluate(trained(lab))[1] < first
+    assert any("fine stage never began" in line for line in lab.lines) == method.startswith("ashl")
 
 
 def test_a_death_releases_those_who_wait_for_it(lab):

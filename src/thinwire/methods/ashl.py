@@ -227,6 +227,21 @@ class _Rule(ChangesRule):
     def release(self, worker: int) -> Replies:
         return {worker: self._reply(worker)}
 
+    def remark(self) -> str:
+        if self.is_fine:
+            return ""
+        opening, threshold = "ASHL's fine stage never began", self._method.threshold
+        if not self.first_loss:
+            return f"{opening}, since it saw no training loss. Call tw.log(loss=loss) at each step"
+        if not self.losses:
+            return f"{opening}: the run ended within the first cycles. Train longer"
+        awaited = f"{threshold:g}" if threshold else f"{_LOW * self.first_loss:.3g} or a plateau"
+        return (
+            f"{opening}: the training loss went from {self.first_loss:.3g} to "
+            f"{self.losses[-1]:.3g}, and that stage waits for {awaited}. Train longer, or set "
+            "threshold to a loss that the run reaches"
+        )
+
     def _switch(self, member: _Member, loss: float) -> bool:
         """Take a loss of the coarse stage; whether that stage has ended with it."""
         if not math.isfinite(loss):

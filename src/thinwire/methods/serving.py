@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 
 import torch
 
+from thinwire._base.observing import tell
 from thinwire.errors import InputError, ThinwireError
 from thinwire.methods.base import Method, Traits
 from thinwire.methods.meetings import HasPlace, Meetings, numbers_of
@@ -138,6 +139,10 @@ class Rule(ABC):
 
     def finish(self) -> None:  # noqa: B027 - few rules hold anything back
         """`thinwire serve` takes no more commits: put all of them into the model."""
+
+    def remark(self) -> str:
+        """What the user should be told when the run has ended, or ""."""
+        return ""
 
     def max_bytes(self) -> int:
         """Of a commit's tensors."""
@@ -317,5 +322,7 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
             rank = waiting.popitem()[0]
             del working[rank]
             s.send(rank, torch.empty(0, device="cpu"), "reply")
+    if math.isinf(s.plan.steps) and (remark := rule.remark()):  # a task ends with a report
+        tell(remark)
     for rank in ended:
         s.send(rank, s.params, "reply")

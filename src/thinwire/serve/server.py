@@ -348,6 +348,8 @@ class ElasticServer:
             while not self._test(status):
                 time.sleep(1.0)
             self.model_path = self._setup.save(self._folder)
+        if remark := self.shard.remark():
+            self.log.note(remark, always=True)
         if self._resumed:
             self.log.note(f"{status.lost} commits were lost in restarts", always=True)
         (self._folder / "good.pt").unlink(missing_ok=True)

@@ -306,6 +306,11 @@ class Shard:
         with self.lock, self._calling_rule():
             self._rule.finish()
 
+    def remark(self) -> str:
+        """See `Rule.remark`."""
+        with self.lock:
+            return self._rule.remark()
+
     def snapshot(self) -> dict[str, Any]:
         """A consistent copy of all that a restart needs."""
         with self.lock:

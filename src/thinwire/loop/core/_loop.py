@@ -450,6 +450,9 @@ class Loop:
         self.body.place = self.body.place._replace(step=self.steps + (self.stride or 0))
         if self._loss is not None:
             self.body.see({"loss": self._loss})
+            # A simulation compares methods, which must all have the same kind of loss.
+            if self.journal is not None and not self.comm.simulated:
+                self.journal.see_loss(self._loss)
             self._loss = None
         if self.join is not None and not self.method.paced:
             self.join.begin(self.steps + 1)

@@ -230,6 +230,7 @@ class Journal:
         self._pending: dict[str, Any] = {}
         self._unhook: Callable[[], None] | None = None
         self._left_out: list[str] = []
+        self._logs_loss = False
 
     def count(self, model: nn.Module) -> None:
         """From now on count the samples of its training forward passes."""
@@ -287,10 +288,16 @@ class Journal:
             self._sink.evaluation(self.steps, round(self._samples * self._size), accuracy, loss)
         if not found:
             return
+        self._logs_loss |= "loss" in found
         if self._held is not None and step <= self._held_step:
             self._held.update(found)
         else:
             self._pending.update(found)
+
+    def see_loss(self, loss: torch.Tensor) -> None:
+        """Take the loss of the step under way, unless the script logs its losses itself."""
+        if not self._logs_loss:
+            self._pending["loss"] = loss
 
     def _leave_out(self, key: str, error: InputError) -> None:
         if key not in self._left_out:
