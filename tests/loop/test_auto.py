@@ -153,7 +153,7 @@ class TestTwoRanks:
 
     def test_a_small_learning_rate_makes_it_a_fine_tune_with_a_lower_price(self, ranks):
         said = (ranks[0][name][2] for name in ("fine-tune", "slow"))
-        small, large = (float(re.findall(r"final loss (\S+) %", text)[0]) for text in said)
+        small, large = (float(re.findall(r"final loss (\S+) to", text)[0]) for text in said)
         assert small < large / 2
 
     def test_it_says_when_one_machine_is_faster(self, ranks):

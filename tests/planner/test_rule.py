@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,11 +13,13 @@ from torch import nn
 
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.compress.cost import ROUND_PASSES
+from thinwire.loop.shared import _mean
 from thinwire.methods import Auto, build_method
 from thinwire.methods.harm import Cautions
 from thinwire.planner import make_workload, options, plan, quick_cluster
 from thinwire.planner.advise import situation_of
 from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
+from thinwire.planner.losses import WORST_MISS
 from thinwire.planner.options import options_for
 from thinwire.planner.rule import Situation, advise
 from thinwire.report import Note
@@ -129,13 +133,47 @@ def test_rounds_end_where_the_script_evaluates_and_saves():
     assert (aligned.method, aligned.every) == ("localsgd", 50)
 
 
-def test_an_evaluation_inside_a_round_costs_one_full_exchange():
-    def step_time(*shown_every):
-        found = options_for(replace(LORA, exchange=40.0, steps=1000, shown_every=shown_every))
-        return next(x.step_time for x in found if x.spec == "localsgd:every=20")
+@pytest.mark.parametrize(
+    ("spec", "shown", "seconds"),
+    [
+        ("localsgd:every=20", {"shown_every": (30, 90)}, 17 * 40),  # 16 of 33 end a round
+        ("localsgd:every=20:up=int8", {"shown_every": (30,)}, 17 * 10),
+        ("localsgd:every=20:up=int8", {"shown_at_end": True, "shown_after_rounds": 0.1}, 0),
+        ("localsgd:every=32:up=int8", {"shown_at_end": True, "shown_inside": 0.01}, 11 * 10),
+        ("streaming:every=40", {"shown_every": (200,), "shown_at_end": True}, 5 * 10),
+        ("streaming:every=40", {"shown_after_rounds": 0.025}, 25 * 10),
+    ],
+)
+def test_one_model_inside_a_round_costs_an_exchange_in_the_methods_bits(spec, shown, seconds):
+    def option(**shown):
+        found = options_for(replace(LORA, exchange=40.0, steps=1000, **shown))
+        return next(x for x in found if f"{x.spec}:".startswith(f"{spec}:") and plain(x))
 
-    # Of the steps 30, 60, 90 ... every second one ends a round.
-    assert step_time(30, 90) - step_time() == pytest.approx(40 / 60)
+    def plain(x):
+        return "up" in spec or x.method == "streaming" or len(x.settings) == 1
+
+    assert 1000 * (option(**shown).step_time - option().step_time) == pytest.approx(seconds, 0.01)
+
+
+def test_the_bits_of_an_evaluation_are_those_of_the_method():
+    assert options._ROUNDED_FROM == _mean._ROUNDED_FROM
+    for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):
+        form = build_method(option.method, option.settings).mean_form
+        nbytes = options._mean_bytes(SCRATCH, option.method, option.settings)
+        assert round(nbytes) == {"none": 4, "bf16": 2, "int8": 1}[form]
+
+
+def test_rounds_fit_an_epoch_of_any_length():
+    at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1020, shown_every=(51,))
+    assert advise(at).best.every == 51
+
+
+def test_the_range_of_the_loss_holds_for_all_published_trainings():
+    page = (Path(__file__).parents[2] / "docs/results/auto.md").read_text(encoding="utf-8")
+    rows = re.findall(r"\| (\d\.\d) \| \**(−?\d\.\d) \(", page)
+    misses = [float(loss.replace("−", "-")) - float(expected) for expected, loss in rows]
+    assert len(misses) == 64
+    assert max(misses) == pytest.approx(WORST_MISS)
 
 
 def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
@@ -148,7 +186,7 @@ def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
     local = "localsgd:every=20"
     assert step_time(local, 100, 200) - step_time(local) == pytest.approx(2 * 40 / 100)
     # Every second checkpoint is inside a round, and so has other weights than rank 0's.
-    assert step_time(local, 30) - step_time(local) == pytest.approx(2.5 * 40 / 30)
+    assert step_time(local, 30) - step_time(local) == pytest.approx((2 * 33 + 17) * 40 / 1000)
     assert step_time("ssgd", 100) == step_time("ssgd")
 
 
@@ -176,7 +214,8 @@ def test_steps_by_speed_have_a_price_with_large_embeddings():
 
 def test_the_line_states_the_price_and_what_was_not_measured():
     advice = advise(SCRATCH)
-    assert f"a final loss {advice.best.price:.1f} % above DDP's" in advice.announcement
+    low = advice.best.price
+    assert f"a final loss {low:.1f} to {low + 2.3:.1f} % above DDP's" in advice.announcement
     assert "nothing was measured" not in advice.announcement
     assert "with the optimizer muon" in advise(replace(LORA, optimizer="muon")).announcement
 

@@ -170,6 +170,8 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
     state = vars(copy.deepcopy(loop.runner.method_state()))
     if own := keep_own_weights(loop):
         state["own_weights"] = own
+    if choice := loop.choice():
+        state["auto"] = choice
     return {**_identity(loop), **state, "layers": _trained_layers(loop)}
 
 
@@ -194,7 +196,7 @@ def load_state_dict(
     """
     loop = running_loop("load_state_dict()", optimizer)
     _check_can_load(loop, "load_state_dict()")
-    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0))
+    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0), state.get("auto"))
     for key, value in _identity(loop).items():
         if state.get(key) != value:
             raise InputError(
@@ -319,6 +321,7 @@ class _Training:
             "settings": [note_settings(loop.optimizer) for loop in running],
             "classes": {name: type(value).__name__ for name, value in values.items()},
             "layers": [_trained_layers(loop) for loop in running],
+            "auto": [loop.choice() for loop in running],
             "places": places,
             "randomness": self._randomness.state_dict(),
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
@@ -411,8 +414,9 @@ class _Training:
             k for k, v in self._others(values).items() if has_state(v) and k not in objects
         ]:
             self._say(f"{found.path} has no {', '.join(absent)}, which stays as it is")
-        for loop, saved in zip(running, found.own["runners"], strict=True):
-            loop.adopt(saved["identity"].get("method", ""), found.size, found.steps)
+        choices = found.own.get("auto") or [None] * len(running)
+        for loop, saved, choice in zip(running, found.own["runners"], choices, strict=True):
+            loop.adopt(saved["identity"].get("method", ""), found.size, found.steps, choice)
 
     def _say(self, text: str) -> None:
         if self._ranks.rank == 0:

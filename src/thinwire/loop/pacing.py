@@ -66,6 +66,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     loops = running_loops("rounds()")
     loop, done = loops[0], loops[0].steps
     loop.expect(steps, pacing_hint="")
+    if loop.chooser is not None:
+        loop.chooser.by_rounds = True
     if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
         loop.choose()
     while not loop.method.follows_speed:
@@ -73,13 +75,21 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
             return
         period = 1 if loop.chooser is not None and loop.chooser.pending else loop.method.period
         first, done = done, min(done + period - done % period, steps)
-        yield iter(range(first, done))
+        yield _until_paced(loop, range(first, done))
     pacer, schedulers = Pacer(loops, steps), schedulers_of(loops)
     while loop.steps < steps or loop.steps % loop.method.period:
         done = loop.steps
         yield _own_steps(pacer, schedulers)
         if pacer.in_round or loop.steps == done:
             raise InputError("a round of tw.rounds() was left early: break in the outer loop only")
+
+
+def _until_paced(loop: Loop, steps: range) -> Iterator[int]:
+    """A round of equal steps, which ends early if `auto` changes to steps by speed."""
+    for step in steps:
+        yield step
+        if loop.method.follows_speed:
+            return
 
 
 class Pacer:
@@ -198,6 +208,11 @@ class Pacer:
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
         self.leave_round()
+        self._share_speeds()
+        if self._first.chooser is not None:
+            self._first.chooser.after_round()
+
+    def _share_speeds(self) -> None:
         first, posted, self._posted = self._first, self._posted, None
         if posted is not None:
             self._learn(posted.wait())
@@ -234,9 +249,7 @@ class Pacer:
 
     def _busy(self) -> float:
         """A clock that stands still while this rank waits for other ranks or for a loader."""
-        meters = {id(loop.comm.meter): loop.comm.meter for loop in self.loops}
-        waited = sum(meter.waited for meter in meters.values())
-        return self._first.comm.now() - waited - self._loading.total
+        return self._first.comm.now() - waited(self.loops) - self._loading.total
 
     def _restart(self, speeds: Sequence[float]) -> None:
         """Have the method divide its next round by these speeds."""
@@ -245,6 +258,13 @@ class Pacer:
             body.plan = replace(body.plan, speeds=tuple(speeds))
             generators = worker.rng.get_state(), worker.shared_rng.get_state()
             loop.restart(loop.steps, vars(worker.state), *generators)
+
+
+def waited(loops: Sequence[Loop]) -> float:
+    """Seconds in which a rank has waited for others, in any of its loops."""
+    if loops[0].comm.simulated:  # each gives a copy of the process's one meter
+        return loops[0].comm.meter.waited
+    return sum({id(loop.comm.meter): loop.comm.meter.waited for loop in loops}.values())
 
 
 def _steadied(before: float, measured: float) -> float:
@@ -286,18 +306,6 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
             step(*args, **kwargs)
 
     return follow
-
-
-def scheduled_steps(loop: Loop) -> int:
-    """The training's length as the loop's schedulers know it; 0 if they don't."""
-    steps = 0
-    for scheduler, _ in schedulers_of([loop]):
-        if scheduler.last_epoch >= loop.steps - 2:  # it counts steps, not epochs
-            for part in (scheduler, *getattr(scheduler, "lr_lambdas", ())):
-                values = getattr(part, "keywords", None) or getattr(part, "__dict__", {})
-                for key in ("total_steps", "T_max", "num_training_steps"):
-                    steps = max(steps, int(values.get(key) or 0))
-    return steps if steps > loop.steps else 0
 
 
 def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:

@@ -20,6 +20,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._auto import Chooser
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
+from thinwire.loop.core._length import scheduled_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
     UnexchangedCheck,
@@ -36,7 +37,6 @@ from thinwire.loop.core._steps import rules_for
 from thinwire.loop.gradients import watch_gradients
 from thinwire.loop.hooks._base import close_hooks, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
-from thinwire.loop.pacing import scheduled_steps
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model

@@ -17,9 +17,10 @@ class Auto(Method):
     """Times the first steps and the links, then trains by the method that the planner advises.
 
     That is the fastest one that is expected to end within 2 % of DDP's held-out loss. It prints its
-    choice with the expected price in loss, and checkpoints keep the choice. Until then it takes
-    local steps, or exchanges every gradient where the advice is likely to. In one process it is the
-    plain loop. For a task it chooses from the cluster's description.
+    choice with the expected price in loss, and chooses again when the link or a machine changes its
+    speed. Checkpoints keep the choice. Until the first one it takes local steps, or exchanges every
+    gradient where the advice is likely to. In one process it is the plain loop. For a task it
+    chooses once, from the cluster's description.
 
     Args:
         steps: optimizer steps of each rank in the whole training. 0: as the trainer, `tw.rounds`

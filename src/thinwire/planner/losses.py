@@ -10,8 +10,13 @@ from typing import NamedTuple
 
 COMMAND = "python benchmarks/advice.py --losses"
 
-WORST_MISS = 4
-"""Percent above DDP's loss at which an LSTM ended by the rule's advice, in benchmarks/advice.py."""
+WORST_MISS = 2.3
+"""The most points by which a mean of three seeds ended above its estimate, in benchmarks/advice.py.
+It was an LSTM's."""
+
+WORST_RUN = 7
+"""Percent above DDP's loss at which the worst known run under the rule's advice ended: one seed of
+a short, noisy training by a script from outside the benchmarks."""
 
 LONGEST_ROUND = 64
 """That any training has measured."""

@@ -31,6 +31,9 @@ ASSUMED_STEPS = 1000
 _LENGTHS = (2, 4, 6, 8, 10, 12, 16, 20, 24, 32, 40, 50, 64, 80, 100, 160, 200, 320, 500)
 _FRAGMENTS = 4
 _PIECE = 1 << 18
+_ROUNDED_FROM = 1 << 14
+"""Values from which an evaluation sends few bits, as in `loop/shared/_mean.py`."""
+
 _NOISE = 0.6
 """Percent by which a mean of three seeds may be off."""
 
@@ -61,6 +64,9 @@ class Situation:
         inside: the part of `exchange` that sums and spreads inside the hosts.
         varying: whether the times of steps vary, as they do on real machines.
         shown_every: steps between the script's evaluations, and between its checkpoints.
+        shown_at_end: whether the script asks for one model before the method has ended.
+        shown_inside: how often in a step it does so at steps that have no period.
+        shown_after_rounds: how often in a step it does so after rounds, whatever their length.
         gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
     """
 
@@ -82,6 +88,9 @@ class Situation:
     inside: float = 0.0
     varying: bool = False
     shown_every: tuple[int, ...] = ()
+    shown_at_end: bool = False
+    shown_inside: float = 0.0
+    shown_after_rounds: float = 0.0
     gathered_every: tuple[int, ...] = ()
 
     @property
@@ -108,6 +117,7 @@ class Option:
         codec: compressing and merging.
         communication: on the wire.
         hidden: the part of that which computation hides.
+        waiting: the part that it doesn't hide, without evaluations, checkpoints and the end.
         sent: bytes.
         extra: estimated samples to a loss, over those of `ssgd`.
         family: its row in the table of losses; "" for one that exchanges every gradient.
@@ -123,6 +133,7 @@ class Option:
     codec: float = 0.0
     communication: float = 0.0
     hidden: float = 0.0
+    waiting: float = 0.0
     sent: float = 0.0
     extra: float = 1.0
     family: str = ""
@@ -188,10 +199,20 @@ def options_for(at: Situation, lengths: Sequence[int] = ()) -> Iterator[Option]:
     if at.value_bytes > 2:
         yield _timed(at, "ssgd", {"compress": "bf16"})
     size, hosts = len(at.step_times), len(at.ranks_of_hosts)
-    for every in lengths or _LENGTHS:
+    for every in lengths or _lengths(at):
         yield from _rounds(at, every, size, {})
         if hosts < size:
             yield from _rounds(at, every, hosts, {"site_every": 1})
+
+
+def _lengths(at: Situation) -> list[int]:
+    """Of rounds: the usual ones, and those that end where the script asks for one model."""
+    moments = [
+        *_distinct(at, at.shown_every),
+        *([at.steps] if at.steps and at.shown_at_end else []),
+    ]
+    fitting = {n // parts for n in moments for parts in range(1, 17) if n % parts == 0}
+    return sorted({*_LENGTHS, *(n for n in fitting if 8 <= n <= _LENGTHS[-1])})
 
 
 def _tables(at: Situation, replicas: int) -> tuple[Measured, ...]:
@@ -220,9 +241,19 @@ def _rounds(
             settings = {"every": every, **own, **levels, **bits}
             option = replace(_timed(at, method, settings), **equal)
             yield option
-            if at.by_speed and method != "streaming" and not levels:
-                by_speed = {**settings, "pace": "speed"}
-                yield replace(option, settings=by_speed, compute=paced, **unequal)
+            if at.by_speed and not levels and _can_deal(at, method, settings):
+                by_speed = _timed(at, method, {**settings, "pace": "speed"}, paced)
+                yield replace(by_speed, **unequal)
+
+
+def _can_deal(at: Situation, method: str, settings: Mapping[str, Any]) -> bool:
+    """Whether steps by speed are a candidate. Under `streaming` the slowest machine takes a step
+    within each delay, and its loss by speed was measured only for fine-tunes."""
+    if method != "streaming":
+        return True
+    mean_step = len(at.step_times) / sum(1 / time for time in at.step_times)
+    fits = settings["delay"] >= max(2, max(at.step_times) / mean_step)
+    return fits and (at.adapters or at.fine_tune)
 
 
 def _loss(at: Situation, family: str, every: int, replicas: int, uneven: float) -> dict[str, Any]:
@@ -275,8 +306,9 @@ def _paced_step(at: Situation, every: int) -> float:
     return max(longest * len(times) / sum(counts), late)
 
 
-def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
-    """With equal steps. Only one rank of each host sends over the link between the hosts."""
+def _timed(at: Situation, method: str, settings: Mapping[str, Any], step: float = 0.0) -> Option:
+    """With equal steps, or with a mean step of so many seconds. Only one rank of each host sends
+    over the link between the hosts."""
     size, ranks, every = len(at.step_times), at.ranks_of_hosts, settings.get("every", 1)
     hosts, dense = len(ranks), at.num_params * at.value_bytes
     whole = max(at.exchange - at.latency - at.inside, 0.0)
@@ -285,22 +317,27 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
     exchanges = math.ceil(at.steps / every) / at.steps if at.steps else 1 / every
     inside = 1 if "site_every" in settings else exchanges
     transfer = sent * byte_time * exchanges + at.inside * inside
-    compute, latency = max(at.step_times), hops * at.latency * exchanges
-    codec, hidden = passes * at.pass_time * exchanges, 0.0
+    compute, latency = step or max(at.step_times), hops * at.latency * exchanges
+    codec, hidden, cover = passes * at.pass_time * exchanges, 0.0, 0.0
     if "up" in settings or "compress" in settings:  # one piece is rounded while another travels
         codec = max(codec - transfer, codec * min(_PIECE / at.num_params, 1))
     if method == "streaming":  # the last exchange comes after the last step
         shown = every / at.steps if at.steps else 0.0
         cover = compute * settings["delay"] * _FRAGMENTS / every
         hidden = min((latency + transfer) * (1 - shown), cover)
+    waiting = max((sent * byte_time + hops * at.latency) / every + at.inside * inside - cover, 0.0)
     if method != "ssgd":
         equal_every = 0 if method == "streaming" else every
-        transfer += at.exchange * _inside_rounds(at, at.shown_every, equal_every)
+        moments = _moments(at, equal_every)
+        transfer += moments * (
+            whole * _mean_bytes(at, method, settings) / at.value_bytes + at.inside
+        )
+        latency += moments * 2 * at.latency  # the digests come first
         # Rank 0 fetches the optimizer's moments, any error feedback, and weights that differ.
         feedback = method in ("streaming", "sparseloco") or "up" in settings
-        checkpoints = sum(1 / period for period in _distinct(at, at.gathered_every))
+        checkpoints = _inside_rounds(at, at.gathered_every, 0, last=True)
         copies = checkpoints * (1 + ("adam" in at.optimizer) + feedback)
-        copies += _inside_rounds(at, at.gathered_every, equal_every)
+        copies += _inside_rounds(at, at.gathered_every, equal_every, last=False)
         transfer += (size - ranks[0]) * copies * dense * byte_time
     return Option(
         method=method,
@@ -311,14 +348,34 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any]) -> Option:
         communication=latency + transfer,
         latency=latency,
         hidden=hidden,
+        waiting=waiting,
         sent=(hosts * sent * exchanges + 2 * (size - hosts) * dense * inside) / size,
     )
 
 
-def _inside_rounds(at: Situation, periods: Sequence[int], every: int) -> float:
-    """How often in a step the script evaluates or saves while the ranks' models differ, which
-    takes a full exchange. They are equal after `every` steps, or never if that is 0."""
-    return sum(1 / n - (1 / math.lcm(n, every) if every else 0) for n in _distinct(at, periods))
+def _moments(at: Situation, every: int) -> float:
+    """How often in a step the script asks for one model while the ranks' models differ, which takes
+    an exchange of all weights. They are equal after `every` steps, or never if that is 0."""
+    moments = _inside_rounds(at, at.shown_every, every, last=False) + at.shown_inside
+    if at.shown_at_end and not (every and at.steps and at.steps % every == 0):
+        moments += 1 / (at.steps or ASSUMED_STEPS)
+    return moments + (0 if every else at.shown_after_rounds)
+
+
+def _mean_bytes(at: Situation, method: str, settings: Mapping[str, Any]) -> float:
+    """Of a value in such an exchange; see `Method.mean_form`."""
+    form = "int8" if method in ("streaming", "sparseloco") else settings.get("up")
+    return _NARROW[form][0] if form and at.num_params >= _ROUNDED_FROM else max(4, at.value_bytes)
+
+
+def _inside_rounds(at: Situation, periods: Sequence[int], every: int, *, last: bool) -> float:
+    """How often in a step one of the periods ends, but no round of `every` steps; 0 is no rounds.
+    With `last`, the training's last step counts."""
+
+    def rate(period: int) -> float:
+        return (at.steps - (not last)) // period / at.steps if at.steps else 1 / period
+
+    return sum(rate(n) - (rate(math.lcm(n, every)) if every else 0) for n in _distinct(at, periods))
 
 
 def _distinct(at: Situation, periods: Sequence[int]) -> list[int]:

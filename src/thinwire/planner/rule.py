@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from thinwire.errors import InputError
-from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, share_alone
+from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, WORST_RUN, share_alone
 from thinwire.planner.options import HOST_BYTES, TOLERANCE, Option, Situation, options_for
 from thinwire.units import format_time
 
@@ -99,9 +99,10 @@ class Advice:
             if best.narrow:
                 return "It rounds the gradients to 16 bits, and should end at DDP's loss."
             return "It is exact: it learns as DDP does."
-        text = f"Expect a final loss {best.price:.1f} % above DDP's, judged by small trainings"
-        if not (self.situation.adapters or self.situation.fine_tune):
-            text += f", of which one ended {WORST_MISS} % above"
+        text = (
+            f"Expect a final loss {best.price:.1f} to {best.price + WORST_MISS:.1f} % above DDP's, "
+            f"or a lower one, judged by small trainings; one short run ended {WORST_RUN} % above"
+        )
         if self.unmeasured:
             return f"{text}; nothing was measured with {self.unmeasured}."
         return f"{text} ({COMMAND})."
@@ -189,8 +190,7 @@ def is_better(advised: Option, current: Option | None) -> bool:
     """
     if current is None or current.risk > max(TOLERANCE, AS_FAST * advised.risk):
         return True
-    gain = current.step_time / advised.step_time
-    return gain > 1.05 or (gain > 0.98 and advised.price + 0.3 < current.price)
+    return current.step_time > 1.05 * advised.step_time or current.price > advised.price + 0.3
 
 
 def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:

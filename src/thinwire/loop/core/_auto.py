@@ -1,7 +1,8 @@
 """`method="auto"` in a loop: time the links and the first steps, then switch to the advice.
 
 Steps exchange their gradients for as long as the rule advises that, and are local from then on.
-They never become exact again, so no optimizer state has to be merged.
+They never become exact again, so no optimizer state has to be merged. After the first choice,
+the rule is asked again whenever the run departs from what it was told; see `_following.py`.
 """
 
 from __future__ import annotations
@@ -11,30 +12,29 @@ import math
 import os
 import re
 import statistics
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
+from typing import Any
 
 import torch
 
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire._base.patching import Patch
+from thinwire.loop.core._following import Following, Report, StepClock, following_from
+from thinwire.loop.core._length import scheduled_steps
 from thinwire.loop.core._links import slowest, time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.data._timing import LoadingClock
-from thinwire.loop.pacing import scheduled_steps
+from thinwire.loop.pacing import waited
 from thinwire.measure.host import memory_facts
-from thinwire.methods import Auto, Method, build_method, load_method
-from thinwire.planner.kinds import (
-    mostly_embeddings,
-    moves_little,
-    peak_rate,
-    relative_rate,
-    size_of_weights,
-)
-from thinwire.planner.options import ASSUMED_STEPS
-from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise
+from thinwire.methods import Auto, Method, SparseLoCo, build_method, load_method
+from thinwire.planner.kinds import Kind, kind_of, peak_rate
+from thinwire.planner.options import options_for
+from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise, is_better
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.hosts import levels_of
 from thinwire.wire.virtual.remote import RemoteComm
@@ -64,33 +64,65 @@ class Chooser:
         self.speeds: Sequence[float] = ()
         self.shown_every: Sequence[int] = ()
         self.gathered_every: Sequence[int] = ()
+        self.by_rounds = False
         self._gather = self._first.control.gather("auto")
         self._local_steps = self._surveyed = self._in_step = False
         self._stepped: set[Loop] = set()
         self._times: list[float] = []
         self._loading, self._loaded_at = LoadingClock(self._comm.now), []
+        self._batches: list[Counter[int]] = []  # what the loaders had given after each timed step
         self._stop_loading = self._loading.start() if self.pending else Patch()
         self._first.stops.append(self._stop_loading)
         self._began = self._busy()
-        self._links: tuple[float, float, float, float] | None = None
-        self._weights: float | None = None
+        self._links: Sequence[float] | None = None  # the bytes that were timed, and the times
+        self._kind: Kind | None = None
+        self._following: Following | None = None
+        self._clock, self._shown = StepClock(), []
+        self._left = not self.pending
 
-    def adopt(self, saved: str, size: int, steps: int) -> None:
+    def state_dict(self) -> dict[str, Any] | None:
         """See `Choosing`."""
+        if self._following is None or self._kind is None:
+            return None
+        return {
+            "following": self._following.state_dict(),
+            "links": list(self._links or ()),
+            "kind": list(self._kind),
+            "shown": list(self._shown),
+        }
+
+    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+        """See `Choosing`. A checkpoint without a state keeps its method to the end."""
         method = _parse(saved)
-        if method is None or (method == self._first.method and not self.pending):
+        if method is None:
             return
-        self._switch(method)
-        self._local_steps = size > 1 and steps > 0 and not method.exact
-        undecided = isinstance(method, Auto) or (method.exact and steps < TIMED_STEPS)
-        self.pending = undecided or self._comm.size == 1
+        if method != self._first.method or self.pending:
+            self._switch(method)
+            self._local_steps = size > 1 and steps > 0 and not method.exact
+            undecided = isinstance(method, Auto) or (method.exact and steps < TIMED_STEPS)
+            self.pending = undecided or self._comm.size == 1
+            if not self.pending:
+                self._say(f"auto resumes with the checkpoint's method, {saved}")
+        self._following = None
         if not self.pending:
-            self._say(f"auto resumes with the checkpoint's method, {saved}")
+            self._stop_loading()
+        if state is not None and not self.pending:
+            self._following, self._kind = following_from(state["following"]), Kind(*state["kind"])
+            self._links = state["links"] or None if size == self._comm.size else None
+            self._shown = list(state["shown"])
+            self._clock.restart(steps)
+
+    def shown(self) -> None:
+        """See `Choosing`."""
+        self._clock.pause()
+        if self._following is not None and self._first.steps not in self._shown[-1:]:
+            self._shown.append(self._first.steps)
 
     def on_forward(self) -> None:
         """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
         skipped = self._surveyed and not self._stepped
         if self.pending and (skipped or not self._in_step):
+            self._first.wait_for_device()
             self._began, self._in_step, self._surveyed = self._busy(), True, False
 
     def before_step(self) -> None:
@@ -100,6 +132,7 @@ class Chooser:
             self._switch(self._auto)
         if not self.pending or self._local_steps or self._surveyed:
             return
+        self._first.wait_for_device()
         self._surveyed, seconds = True, self._busy() - self._began
         # Twice the time: one quick step shouldn't rule exact training out.
         if survey := self._survey(2 * seconds):
@@ -113,10 +146,20 @@ class Chooser:
     def after_step(self, loop: Loop) -> None:
         """See `Choosing`."""
         self._stepped.add(loop)
-        if not self.pending or len(self._stepped) < len(self._loops):
+        whole = len(self._stepped) == len(self._loops)
+        if self._following is not None:
+            if whole:
+                self._stepped = set()
+                self._clock.tick(self._busy(), waited(self._loops))
+            if not self._first.method.paced:
+                self.after_round()
             return
+        if not (self.pending and whole):
+            return
+        self._first.wait_for_device()
         self._times.append((now := self._busy()) - self._began)
         self._loaded_at.append(self._loading.steady)
+        self._batches.append(self._loading.batches.copy())
         self._began, self._in_step, self._surveyed, self._stepped = now, False, False, set()
         if len(self._times) < TIMED_STEPS:
             return
@@ -128,13 +171,106 @@ class Chooser:
 
     def leave(self) -> None:
         """See `Choosing`."""
-        if self.pending and self._comm.size > 1:
+        if not self._left:
+            self._left = True
             self._gather.leave()
             self._give_up()
 
+    def after_round(self) -> None:
+        """See `Choosing`. Holds a review if one is due."""
+        following, counts = self._following, [loop.steps for loop in self._loops]
+        if following is None or (steps := min(counts)) < following.review:
+            return
+        own = Report(max(counts) == steps, *self._clock.read(steps), self._shown, self._length())
+        reports, self._shown = [Report(*each) for each in self._gather.share(list(own))], []
+        if len(reports) < self._comm.size or not all(each.aligned for each in reports):
+            self._following = None  # no step is left at which all could change together
+            return
+        following.see(reports)
+        reason, following.postponed = following.postponed, ""
+        # A resumed run may be past the review, and so inside a round.
+        if steps == following.review and following.worth_choosing(reports, steps):
+            self._review(following, reports, reason)
+        following.plan_review(self._first.method, steps)
+        if own.step:
+            self._clock.restart(steps)
+        self._clock.pause()
+
+    def _review(self, following: Following, reports: Sequence[Report], reason: str) -> None:
+        """Ask the rule again if the reports depart from what it was told. Blocks."""
+        steps, links = self._first.steps, self._links
+        times = following.new_step_times(reports)
+        shown = following.shown_fields(steps, self.by_rounds)
+        in_doubt = following.link_in_doubt(reports, steps)
+        new_moments = following.shown_differs(shown)
+        known = times or following.step_times
+        if len(known) != self._comm.size or not (reason or in_doubt or times or new_moments):
+            return
+        self._links, following.asked = None if in_doubt else links, shown
+        if not (survey := self._survey(known[self._comm.rank])):
+            return
+        ratio = survey[0].exchange / max(links[2], 1e-9) if links else 1.0
+        if not 0.8 < ratio < 1.25:
+            reason = f"the link has become {'slower' if ratio > 1 else 'faster'}"
+        elif not reason:
+            reason = "the times of the steps have changed" if times else "the link was timed again"
+            if new_moments and not times:
+                reason = "the script's evaluations and checkpoints are known"
+        self._choose_again(following, *survey, reason)
+
+    def _choose_again(
+        self, following: Following, at: Situation, spare_bytes: float, reason: str
+    ) -> None:
+        method, steps = self._first.method, self._first.steps
+        advice = advise(at, lambda option: self._may_follow(option, at.steps or 0, spare_bytes))
+        at, best = advice.situation, advice.best
+        options = options_for(at, [method.period])
+        current = next((x for x in options if build_method(x.method, x.settings) == method), None)
+        chosen = build_method(best.method, best.settings) if best.machines > 1 else method
+        if chosen == method or not is_better(best, current):
+            following.expect(at, current or best, changed=False)
+        elif _apart(method) and chosen.agrees_after_rounds and steps % chosen.period == 0:
+            following.postponed = reason  # it would take the ranks' models for equal now
+        else:
+            self._switch(chosen)
+            self._local_steps, self.speeds = best.method != "ssgd", [1 / x for x in at.step_times]
+            following.changes += 1
+            following.expect(at, best, changed=True)
+            self._say(advice.announce(f"after step {steps} {reason}, so auto changes to"))
+            if method.traits.lockstep:
+                self._first.cautions.begin(self._first.model)
+
+    def _may_follow(self, option: Option, length: int, spare_bytes: float) -> bool:
+        """Whether the method at work can be changed to an option, at a review."""
+        method, steps = self._first.method, self._first.steps
+        if option.method == "alone":
+            return True  # it is advised only if nothing else is allowed
+        if option.method == "ssgd":
+            return method.traits.lockstep
+        if "lr_scale" in option.settings and not self._has_rate():
+            return False
+        # A loop that deals out its steps can't go back, and a sparse method's error memory holds
+        # much of what the ranks have learnt.
+        if (method.paced and "pace" not in option.settings) or (
+            isinstance(method, SparseLoCo) and option.method != "sparseloco"
+        ):
+            return False
+        if _apart(method) and option.method != "streaming":
+            later = steps + method.period // getattr(method, "fragments", 1)
+            if steps % option.every == later % option.every == 0:
+                return False
+        if self.by_rounds and "pace" in option.settings:  # its last round is a whole one
+            beyond = -length % method.period if method.paced else 0
+            if -length % option.every > max(beyond, length / 50):
+                return False
+        return option.host_bytes <= spare_bytes
+
+    def _has_rate(self) -> bool:
+        return all(peak_rate(loop.optimizer) for loop in self._loops)
+
     def _give_up(self) -> None:
-        self.pending = False
-        if self._times:
+        pending, self.pending, self._following = self.pending, False, None
+        if pending and self._times:
             how = "averages the models" if self._local_steps else "averages the gradients"
             self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
 
@@ -149,12 +285,18 @@ class Chooser:
             setting = worded(code="steps=N", flags="--method auto:steps=N")
             text += f" The training's length is unknown: pass {setting} for a better choice."
         self._switch(build_method(advice.best.method, advice.best.settings))
+        steps = self._first.steps
+        self._local_steps = advice.best.method != "ssgd"
+        self._following = Following(shown_since=steps, known=list(situation.shown_every))
+        self._following.expect(advice.situation, advice.best, changed=True)
+        self._following.plan_review(self._first.method, steps)
+        self._clock.restart(steps)
         self._say(text)
         self._first.cautions.begin(self._first.model)
 
     def _advise(self, situation: Situation, spare_bytes: float) -> Advice:
         has_model = all(loop.worker.models for loop in self._loops)
-        has_rate = all(peak_rate(loop.optimizer) for loop in self._loops)
+        has_rate = self._has_rate()
 
         def allowed(option: Option) -> bool:
             if "lr_scale" in option.settings and not has_rate:
@@ -176,69 +318,94 @@ class Chooser:
                 loop.flat.pull()
                 loop.worker.remember_model("theta", on_host=True)
             loop.switch(method, rules_for(method, *self._rules))
+            for name in set(vars(loop.worker.state)) - set(loop.worker.over_ranks):
+                delattr(loop.worker.state, name)  # of the method before
 
     def _survey(self, seconds: float) -> tuple[Situation, float] | None:
         """All ranks' measurements, and the least spare host memory in bytes a parameter. None if
         a rank's loop has ended. Blocks."""
         first, vectors = self._first, [loop.flat.params_P for loop in self._loops]
-        if self._weights is None:
-            self._weights = size_of_weights(first.model)
-        rate = max(peak_rate(loop.optimizer) for loop in self._loops)
-        own = [seconds, _spare_memory(), self._length(), self.pacing_hint, rate, self._weights]
+        numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
+        optimizers, following = [loop.optimizer for loop in self._loops], self._following
+        kind = self._kind or kind_of(first.model, optimizers, numel)
+        peak = max(kind.peak, *map(peak_rate, optimizers))
+        state = (x for loop in self._loops for x in vars(loop.worker.state).values())
+        room = _spare_memory() + (sum(x.nbytes for x in state) if following else 0)
+        own = [seconds, room, self._length(), self.pacing_hint, peak, kind.size]
         reports = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, rates, weights, shown, gathered = zip(*reports, strict=True)
-        numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
-        comm, optimizer = self._comm, type(first.optimizer).__name__.lower()
-        if self._links is None:
+        times, spare, lengths, hints, peaks, sizes, shown, gathered = zip(*reports, strict=True)
+        comm = self._comm
+        if self._links is None or self._links[0] != nbytes:  # layers may have been unfrozen
+            if self._kind is not None:
+                kind = kind_of(first.model, optimizers, numel)
             latency, exchange = time_all_reduce(comm, nbytes)
             # A stall in this probe must not make the link between the hosts seem free.
             inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
-            self._links = latency, exchange, _time_byte(comm, 4 * numel), inside
+            self._links = nbytes, latency, exchange, _time_byte(comm, 4 * numel), inside
+        self._kind = kind._replace(peak=max(peaks), size=min(sizes))
+        _, latency, exchange, byte_time, inside = self._links
+        periods, rate = ((), 0.0) if following is None else following.asked
+        # A Trainer tells its length, and ends the method before it evaluates and saves. Other
+        # scripts around DDP save while the method is at work.
+        length, at_end = max(lengths), first.inside_ddp and (self.by_rounds or not first.length)
         situation = Situation(
             step_times=tuple(max(step_time, 1e-9) for step_time in times),
             num_params=numel,
             value_bytes=nbytes / numel,
-            latency=self._links[0],
-            exchange=self._links[1],
-            pass_time=self._links[2] * 4 * numel,
-            optimizer=optimizer,
-            steps=max(lengths) or None,
-            adapters=2 * numel < sum(param.numel() for param in first.model.parameters()),
+            latency=latency,
+            exchange=exchange,
+            pass_time=byte_time * 4 * numel,
             by_speed=not any(hints),
-            fine_tune=moves_little(
-                optimizer, max(rates), max(lengths) or ASSUMED_STEPS, min(weights)
-            ),
-            rate=relative_rate(optimizer, max(rates), min(weights)),
-            embeddings=mostly_embeddings(first.model),
             hosts=comm.hosts,
-            inside=self._links[3],
+            inside=inside,
             varying=not comm.simulated,
-            shown_every=tuple(shown[0]),
+            shown_every=(*shown[0], *periods),
+            shown_at_end=at_end or any(length and length % period == 0 for period in periods),
+            shown_inside=0.0 if self.by_rounds else rate,
+            shown_after_rounds=rate if self.by_rounds else 0.0,
             gathered_every=tuple(gathered[0]),
+            **self._kind.fields(length or None),
         )
         return situation, min(spare) / numel
 
     def _length(self) -> int:
         """Steps of the whole training; 0 if unknown."""
         first = self._first
-        if (known := self._auto.steps or first.length) or len(self._times) < TIMED_STEPS:
+        if known := self._auto.steps or first.length:
             return known
-        return scheduled_steps(first)
+        if self._following is not None:
+            return self._following.length if self._following.length >= first.steps else 0
+        if len(self._times) < TIMED_STEPS:
+            return 0
+        return scheduled_steps(first, self._epoch(), probe=True)
+
+    def _epoch(self) -> float:
+        """The steps of a pass over the loader that has fed the timed steps; 0 if unknown."""
+        # Lengths whose batches came in each of the last steps; a test set's came all at once.
+        steady = [n for n in self._batches[-1] if n and self._batches[-1][n] > self._batches[-2][n]]
+        if len(steady) != 1:
+            return 0.0
+        counts = [each[steady[0]] for each in self._batches]
+        return steady[0] / max(statistics.median(b - a for a, b in pairwise(counts)), 1)
 
     def _busy(self) -> float:
-        """A clock that stands still while this rank waits for other ranks or for a loader."""
-        self._first.wait_for_device()
-        meters = {id(loop.comm.meter): loop.comm.meter for loop in self._loops}
-        return self._comm.now() - sum(x.waited for x in meters.values()) - self._loading.total
+        """A clock that stands still while this rank waits for other ranks, or for a loader during
+        the first steps."""
+        return self._comm.now() - waited(self._loops) - self._loading.total
 
     def _say(self, text: str) -> None:
         if self._comm.rank == 0 and not isinstance(self._comm, RemoteComm):
             tell(text)  # the virtual cluster prints the record's notes itself
         if self._first.journal is not None:
             self._first.journal.note(text)
+
+
+def _apart(method: Method) -> bool:
+    """Whether the ranks' models differ at a review."""
+    return not (method.traits.lockstep or method.agrees_after_rounds)
 
 
 def _time_inside(comm: Comm, nbytes: int) -> float:

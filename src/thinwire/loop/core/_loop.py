@@ -78,14 +78,15 @@ _MAX_ROUNDS = 100
 
 
 class Choosing(Protocol):
-    """Switches a loop's method during its first steps. All ranks call alike; calls may block.
+    """Chooses a loop's method, and changes it with the run. All ranks call alike; calls may block.
 
     Attributes:
-        pending: whether the method may still change.
+        pending: whether the first choice is still to come.
         pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
         speeds: each rank's steps a second, as timed for the choice; empty if there was none.
         shown_every: steps between the script's evaluations, and between its checkpoints.
         gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
+        by_rounds: whether the script iterates over `tw.rounds()`.
     """
 
     pending: bool
@@ -93,9 +94,20 @@ class Choosing(Protocol):
     speeds: Sequence[float]
     shown_every: Sequence[int]
     gathered_every: Sequence[int]
+    by_rounds: bool
 
-    def adopt(self, saved: str, size: int, steps: int) -> None:
-        """A checkpoint of `size` ranks is about to be loaded; `saved` is its method's `repr`."""
+    def state_dict(self) -> dict[str, Any] | None:
+        """What a checkpoint keeps beside the method, in plain values. Doesn't block."""
+
+    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+        """A checkpoint of `size` ranks is about to be loaded, with its method's `repr`, and with
+        its `state_dict` if it has one."""
+
+    def shown(self) -> None:
+        """The script has asked for one model, maybe on this rank only. Doesn't block."""
+
+    def after_round(self) -> None:
+        """A round of steps by speed has ended."""
 
     def on_forward(self) -> None:
         """A training forward pass begins."""
@@ -275,10 +287,14 @@ class Loop:
         if self.chooser is not None:
             self.chooser.before_step()
 
-    def adopt(self, saved: str, size: int, steps: int) -> None:
+    def choice(self) -> dict[str, Any] | None:
+        """What `auto` keeps in a checkpoint; see `Choosing`."""
+        return None if self.chooser is None else self.chooser.state_dict()
+
+    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
         """Let `auto` take the method of a checkpoint; see `Choosing`."""
         if self.chooser is not None:
-            self.chooser.adopt(saved, size, steps)
+            self.chooser.adopt(saved, size, steps, state)
 
     def switch(self, method: Method, rules: GradientRules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""

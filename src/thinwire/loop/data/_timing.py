@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
+
+from torch.utils.data import IterableDataset
 
 from thinwire._base.patching import Patch, patch
 from thinwire._base.torch_internals import NEXT_BATCH
@@ -19,10 +23,12 @@ class LoadingClock:
     Attributes:
         total: all seconds so far.
         steady: the same without each pass's first batch, for which the workers had to start.
+        batches: how many the loaders have given, by their lengths; 0 for one without a length.
     """
 
     def __init__(self, now: Callable[[], float]):
         self.total = self.steady = 0.0
+        self.batches: Counter[int] = Counter()
         self._now, self._inside = now, False
 
     def start(self) -> Patch:
@@ -34,7 +40,12 @@ class LoadingClock:
             return plain(iterator)
         began, running, self._inside = self._now(), vars(iterator).get("_num_yielded", 1), True
         try:
-            return plain(iterator)
+            batch, length = plain(iterator), 0
+            if not isinstance(vars(iterator).get("_dataset"), IterableDataset):
+                with contextlib.suppress(TypeError):
+                    length = len(iterator)
+            self.batches[length] += 1
+            return batch
         finally:
             seconds, self._inside = self._now() - began, False
             self.total += seconds

@@ -77,7 +77,7 @@ class AbstractHook(ABC):
 
     @property
     def method(self) -> Method:
-        """The method at work; under `auto` it changes during the first steps."""
+        """The method at work; under `auto` it can change during the training."""
         return self.loops[0].method if self.loops else self._method
 
     def expect(
@@ -145,6 +145,8 @@ class AbstractHook(ABC):
 
     def _part(self, state: Any) -> Part:
         about = {"format": _FORMAT, "method": repr(self.method), "size": self.comm.size}
+        if self.loops and (choice := self.loops[0].choice()):
+            about["auto"] = choice
         return {**about, "weights": self.digests(), "state": state}
 
     def digests(self) -> list[str]:
@@ -168,6 +170,7 @@ class AbstractHook(ABC):
         first = parts[min(parts)] if parts else None
         if self.loops and self.loops[0].chooser is not None:
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
+            saved = first and saved and [*saved, first.get("auto")]
             if all(choices := control.share(saved, "saved method")):
                 self.loops[0].adopt(*choices[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size

@@ -163,6 +163,8 @@ class Sharing:
     @contextlib.contextmanager
     def _within(self, state: View) -> Iterator[None]:
         self.hide()
+        if state is not View.STEPPING and self.loop.chooser is not None:
+            self.loop.chooser.shown()
         outer, depth, self.state = self.state, self.model.depth, state
         try:
             yield

@@ -478,6 +478,8 @@ class Proxy:
             if endpoint >= 0 and (endpoint, key) != (view.rank, view._key):
                 view = VirtualComm(world, world.endpoints[endpoint], key)
                 view.resume = self._comm.resume
+                if endpoint == self._comm.rank:  # the same program, so its waits are the same
+                    view.phases = self._comm.phases
             self._views[place] = view
         if view is not self._view:
             self._settle()

@@ -1,0 +1,87 @@
+"""The length of a plain loop, as far as its schedulers and its loader tell it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim.lr_scheduler import LambdaLR
+
+from thinwire._base.torch_internals import inner_schedulers
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.pacing import schedulers_of
+
+_LONGEST = 1 << 24
+
+
+def scheduled_steps(loop: Loop, epoch: float = 0.0, *, probe: bool = False) -> int:
+    """The training's length as the loop's schedulers know it; 0 if they don't.
+
+    Args:
+        loop: after its first steps.
+        epoch: the steps of a pass over the loader, for schedulers that count epochs; 0 if unknown.
+        probe: call a `LambdaLR`'s function to find where it stops falling, which may be too early.
+    """
+    steps = 0.0
+    for scheduler, _ in schedulers_of([loop]):
+        end, size = _end_of(scheduler, probe), loop.comm.size
+        if loop.steps > 2 and scheduler.last_epoch in (size * (loop.steps - 1), size * loop.steps):
+            steps = max(steps, end / size)  # Accelerate steps it once for each rank
+        elif scheduler.last_epoch >= loop.steps - 2:
+            steps = max(steps, end)
+        elif epoch and abs(scheduler.last_epoch - loop.steps // epoch) <= 1:
+            steps = max(steps, end * epoch)
+    return int(steps) if steps > loop.steps else 0
+
+
+def _end_of(scheduler: Any, probe: bool) -> int:
+    """After how many of its steps a scheduler has brought the rate down; 0 if it doesn't say."""
+    own = vars(scheduler)
+    if inner := inner_schedulers(scheduler):
+        if "_milestones" not in own:  # chained ones act together
+            return max(_end_of(each, probe) for each in inner)
+        last = _end_of(inner[-1], probe)
+        return last and last + own["_milestones"][-1]
+    factors = own.get("lr_lambdas", ())
+    for part in (scheduler, *factors):
+        values = getattr(part, "keywords", None) or getattr(part, "__dict__", {})
+        for key in ("total_steps", "T_max", "num_training_steps"):
+            if values.get(key):
+                return int(values[key])
+    if "power" in own or own.get("end_factor", 1) < own.get("start_factor", 0):
+        return int(own.get("total_iters", 0))
+    return _lowest_at(factors[0]) if probe and isinstance(scheduler, LambdaLR) else 0
+
+
+def _lowest_at(factor: Callable[[int], float]) -> int:
+    """The first step at which a schedule that has fallen to a fifth of its peak stops falling.
+
+    >>> _lowest_at(lambda step: min(step / 20, 1 - step / 300)), _lowest_at(lambda step: 1.0)
+    (300, 0)
+    >>> _lowest_at(lambda step: 0.1 ** (step // 30))  # it falls again later
+    0
+    """
+
+    def at(step: int) -> float:
+        return max(float(factor(step)), 0.0)
+
+    try:
+        step, peak = 0, at(0)
+        while step < _LONGEST:
+            before, step = step, step + 1 + step // 16
+            peak = max(peak, at(step))
+            if at(step + 1) >= at(step) <= peak / 5 and peak:
+                end = _first(lambda x: at(x + 1) >= at(x), before, step)
+                later = (at(round(end * times)) for times in (1.1, 1.5, 2.1, 4.1))
+                return end if min(later) >= at(end) - 1e-6 * peak and at(end) <= peak / 5 else 0
+    except Exception:  # the script's own function, which was never meant for these steps
+        return 0
+    return 0
+
+
+def _first(holds: Callable[[int], bool], low: int, high: int) -> int:
+    """The first step above `low` from which something holds; it does at `high`."""
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (low, middle) if holds(middle) else (middle, high)
+    return high

@@ -1,0 +1,57 @@
+"""How the length of a plain loop is found."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import torch
+from torch.optim import lr_scheduler as schedules
+from torch.utils.data import DataLoader
+
+import thinwire as tw
+from thinwire.loop.core._length import scheduled_steps
+from thinwire.loop.core._running import running
+
+
+def cosine(step):
+    return min(step / 10, 0.1 + 0.45 * (1 + math.cos(math.pi * step / 700)))
+
+
+def warm(optimizer):
+    parts = [schedules.LinearLR(optimizer, 0.1), schedules.CosineAnnealingLR(optimizer, 90)]
+    return schedules.SequentialLR(optimizer, parts, [10])
+
+
+@pytest.mark.parametrize(
+    ("make", "each_step", "length"),
+    [
+        (warm, True, 100),
+        (lambda x: schedules.PolynomialLR(x, 250), True, 250),
+        (lambda x: schedules.LinearLR(x, 1.0, 0.0, 250), True, 250),
+        (lambda x: schedules.LinearLR(x, 0.1, 1.0, 250), True, 0),  # a warm-up
+        (lambda x: schedules.LambdaLR(x, cosine), True, 700),
+        (lambda x: schedules.LambdaLR(x, lambda step: (step + 1) ** -0.5), True, 0),
+        (lambda x: schedules.LambdaLR(x, ([1.0] * 30).__getitem__), True, 0),
+        (lambda x: schedules.CosineAnnealingLR(x, 5), False, 5 * 20),
+        (lambda x: schedules.StepLR(x, 5), False, 0),
+    ],
+)
+def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, length):
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = make(optimizer)
+    with tw.distribute(model, optimizer, method="auto", progress=False):
+        chooser = running[0].chooser
+        with chooser._loading.start():
+            for index, x in zip(range(14), DataLoader(torch.ones(40, 2)), strict=False):
+                model(x).sum().backward()
+                if index == 4:
+                    list(DataLoader(torch.ones(9, 2)))  # an evaluation
+                if index % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    chooser._batches.append(chooser._loading.batches.copy())
+                    if each_step:
+                        scheduler.step()
+        assert scheduled_steps(running[0], chooser._epoch(), probe=True) == length
