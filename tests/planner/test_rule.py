@@ -163,6 +163,13 @@ def test_the_bits_of_an_evaluation_are_those_of_the_method():
         assert round(nbytes) == {"none": 4, "bf16": 2, "int8": 1}[form]
 
 
+def test_the_end_of_streaming_comes_on_top_of_what_its_steps_cannot_hide():
+    at = replace(LORA, step_times=(1.0, 1.0), exchange=160.0)
+    option = next(x for x in options_for(at) if x.spec.startswith("streaming:every=16"))
+    once = 160 * 0.516 / 4
+    assert option.step_time == pytest.approx(1 + (once / 16 - 0.5) + once / 160)
+
+
 def test_rounds_fit_an_epoch_of_any_length():
     at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1020, shown_every=(51,))
     assert advise(at).best.every == 51

@@ -321,11 +321,14 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any], step: float 
     codec, hidden, cover = passes * at.pass_time * exchanges, 0.0, 0.0
     if "up" in settings or "compress" in settings:  # one piece is rounded while another travels
         codec = max(codec - transfer, codec * min(_PIECE / at.num_params, 1))
-    if method == "streaming":  # the last exchange comes after the last step
-        shown = every / at.steps if at.steps else 0.0
+    if method == "streaming":
         cover = compute * settings["delay"] * _FRAGMENTS / every
-        hidden = min((latency + transfer) * (1 - shown), cover)
-    waiting = max((sent * byte_time + hops * at.latency) / every + at.inside * inside - cover, 0.0)
+    once = sent * byte_time + hops * at.latency
+    waiting = max(once / every + at.inside * inside - cover, 0.0)
+    if method == "streaming":  # its end sends all weights once more, and no step hides that
+        shown, end = (every / at.steps, once / at.steps) if at.steps else (0.0, 0.0)
+        total = latency + transfer
+        hidden = max(min(total * (1 - shown), cover, total - waiting - end), 0.0)
     if method != "ssgd":
         equal_every = 0 if method == "streaming" else every
         moments = _moments(at, equal_every)
