@@ -19,8 +19,9 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -36,8 +37,16 @@ ARMS = ("torchft", "diloco", "streaming")
 
 
 @contextlib.contextmanager
-def with_torchft(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int) -> Iterator[None]:
-    """Each host is a replica group of one; the lighthouse runs on the first."""
+def with_torchft(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    seed: int,
+    fragments: Sequence[nn.Module] = (),
+    momentum: float = OUTER_MOMENTUM,
+    **settings: Any,
+) -> Iterator[None]:
+    """Each host is a replica group of one; the lighthouse runs on the first. With `fragments` it
+    is streaming DiLoCo. `settings` are further arguments of torchft's `DiLoCo`."""
     torchft, local, coordination = (
         importlib.import_module(f"torchft{part}") for part in ("", ".local_sgd", ".coordination")
     )
@@ -65,8 +74,12 @@ def with_torchft(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int) 
             init_sync=False,
         )
         stack.callback(manager.shutdown)
-        outer = torch.optim.SGD(model.parameters(), OUTER_LR, OUTER_MOMENTUM, nesterov=True)
-        with local.DiLoCo(manager, [model], optimizer, outer, EVERY, pin_memory=False):
+        parts, settings = list(fragments or [model]), {"sync_every": EVERY, **settings}
+        outer = [
+            torch.optim.SGD(part.parameters(), OUTER_LR, momentum, nesterov=momentum > 0)
+            for part in parts
+        ]
+        with local.DiLoCo(manager, parts, optimizer, outer, pin_memory=False, **settings):
             yield
         dist.barrier()
 
