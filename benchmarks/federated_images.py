@@ -67,6 +67,7 @@ class Studies:
     def detr(self) -> None:
         model = {"model": "facebook/detr-resnet-50", "size": 256}
         print(summary([self._run(AQUARIUM, model=model, baselines=["central"], untrained=True)]))
+        print(summary([self._run(AQUARIUM, model=model, averages=14)]))
 
     def deeplab(self) -> None:
         model = {"model": "deeplabv3plus", "size": ISIC.size}

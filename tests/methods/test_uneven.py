@@ -50,6 +50,19 @@ SPARSE = [
 ]
 
 
+@dataclass(frozen=True, kw_only=True)
+class Wide(Quadratic):
+    """Many parameters, of which the loss has no matrix."""
+
+    flops_per_sample = 1e4
+
+    def loss(self, model, x, y):
+        return 0.5 * model(x).square().sum(dim=1).mean()
+
+    def evaluate(self, model):
+        return 0.0, self.loss(model, *self.test_data()).item()
+
+
 @dataclass
 class PlainCenter:
     """SGD at rate 1, with a clock that the test sets."""
@@ -447,7 +460,7 @@ def test_a_worker_that_has_missed_a_reply_or_lost_its_copy_gets_the_whole_model(
 
 @pytest.mark.parametrize("method", SPARSE)
 def test_sparse_both_ways_learns_with_a_fraction_of_the_bytes_and_time(method):
-    task = Quadratic(dim=4000, noise=0.0)
+    task = Wide(dim=4000, noise=0.0)
     cluster = cluster_of(task, (2, 3, 4), (48, 64, 80), server=0.3)
     sparse, dense = (timed(m, cluster, 400, task, lr=0.02) for m in (method, type(method)()))
     assert sparse.evals[-1].loss < 0.5 * sparse.evals[0].loss
@@ -472,7 +485,7 @@ def test_the_server_knows_each_workers_copy_exactly(method, monkeypatch):
 
 
 def test_ashl_plans_with_the_time_of_sparse_transfers():
-    task = Quadratic(dim=20000)
+    task = Wide(dim=20000)
     cluster = cluster_of(task, (1, 2), (50, 100), server=0.01)
     plan = timed(SPARSE[0], cluster, 160, task).values[-1].values
     assert plan["worker 1: profiled_link_time"] == pytest.approx(100, rel=0.05)

@@ -152,7 +152,19 @@ class Setting(NamedTuple):
 
 TUNED: dict[str, dict[str, Setting]] = {
     "fast links": {"ADSP": Setting(0.025, 0), "ASHL": Setting(0.05, 0)},
-    "slow links": {"ADSP": Setting(0.025, 1), "ASHL": Setting(0.0125, 2)},
+    "slow links": {
+        "ADSP": Setting(0.025, 1),
+        "ASHL": Setting(0.0125, 2),
+        "ADSP, sparse": Setting(0.025, 1),
+        "ASHL, sparse": Setting(0.025, 2),
+        ALONE: Setting(0.0125, 0),
+    },
+    "drifting speeds": {
+        "ADSP": Setting(0.05, 0),
+        "ASHL": Setting(0.025, 0),
+        SYNCHRONOUS: Setting(0.025, 1),
+        ALONE: Setting(0.00625, 0),
+    },
 }
 """What benchmarks/ashl_cifar.py has found."""
 
@@ -185,8 +197,9 @@ def family(name: str) -> str:
     return name.partition(",")[0]
 
 
-def _method(name: str, length: Any, bed: Bed) -> Method:
-    own = (_FORMS | _VARIANTS).get(name, {})
+def method_of(name: str, setting: Setting, bed: Bed) -> Method:
+    """A method, or one of its forms or variants, with the length of a setting."""
+    own, length = (_FORMS | _VARIANTS).get(name, {}), LENGTHS[family(name)][setting.length]
     if family(name) == "ADSP":
         trip = 2 * max(bed.mix.transfers) * min(1, 2 * own.get("density", 1))
         cycle = length * max(bed.mix.steps) + trip
@@ -203,7 +216,7 @@ def trial(
 ) -> Outcome:
     """Train with a method on one of `BEDS` until its loss or a time is reached."""
     bed, length = BEDS[cluster], LENGTHS[family(name)][setting.length]
-    mix, method = bed.mix, _method(name, length, bed)
+    mix, method = bed.mix, method_of(name, setting, bed)
     settings = TrainSettings(
         batch=BATCH,
         split=length if name == SYNCHRONOUS else "equal",

@@ -1,6 +1,6 @@
 """Samples a second of OD-SGD beside asynchronous and synchronous SGD, on four shaped hosts.
 
-    sudo python benchmarks/odsgd.py [--repeats 3] [--steps 40]
+    sudo python benchmarks/odsgd_hosts.py [--repeats 3] [--steps 40]
 
 Each host runs `thinwire run` behind a link of 100 Mbit/s. The gradients are real, but the hosts
 share this machine's cores, so most of a step is slept. The first host is also the server, and an
