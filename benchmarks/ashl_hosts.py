@@ -2,9 +2,9 @@
 
     sudo python benchmarks/ashl_hosts.py --data CIFAR10 [--seed 3]
 
-It is that command's cluster with slow links, run 40 times as fast, with the settings that were tuned
-in simulation. One host runs `thinwire serve`, and three run `thinwire join`. The gradients are real,
-but the hosts share this machine's cores, so each step is slept to its length.
+It is that command's cluster with slow links, run 40 times as fast, with the settings that were
+tuned in simulation. One host runs `thinwire serve`, and three run `thinwire join`. The gradients
+are real, but the hosts share this machine's cores, so each step is slept to its length.
 """
 
 from __future__ import annotations

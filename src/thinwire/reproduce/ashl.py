@@ -52,7 +52,7 @@ class ASHLPaper:
     """Three workers whose speeds have the authors' ratios, and a server of its own.
 
     Args:
-        data: a folder with CIFAR-10, for both stages on two clusters, which takes ten minutes.
+        data: a folder with CIFAR-10, for both stages on three clusters, which takes 20 minutes.
             Otherwise the coarse stage learns Fashion-MNIST, from here or from the system's package.
 
     Example:
@@ -74,14 +74,18 @@ class ASHLPaper:
 
     def _both_stages(self, data: Path) -> Result:
         notes = (
-            f"A CNN with batch norm learns {stages.IMAGES:,} images of CIFAR-10 by plain SGD at a "
-            "constant rate, and is tested on 10,000. The authors' code trains VGG-16 with "
-            "momentum. Times are virtual.",
+            f"A CNN with batch norm learns {stages.IMAGES:,} images of CIFAR-10 by SGD with "
+            "momentum at a constant rate, and is tested on 10,000. The authors' code trains "
+            "VGG-16. Times are virtual.",
             "Steps take 2, 3 and 4 s. Sending the model takes 1.2 to 2.4 s on the fast links, "
             "and 48 to 80 s on the slow links. These times are ours: the authors' code has only "
             "the ratios of the steps and of the fast links.",
-            "Figures are medians of three seeds. Variants have their method's settings and seed 0.",
-            "benchmarks/ashl_cifar.py has tried six settings of each method on another seed.",
+            "The cluster with drifting speeds has six workers on links twice as fast. Every 100 s, "
+            "each draws a speed from half to double.",
+            f"'Sparse' goes beyond the papers: commits and replies have {stages.DENSITY:.0%} of "
+            "the entries.",
+            "Figures are medians of three seeds. Variants have their method's settings, and one.",
+            "benchmarks/ashl_cifar.py has tuned each method alike on another seed.",
         )
         lines: list[Line] = []
         for cluster, tuned in stages.TUNED.items():
