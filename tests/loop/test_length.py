@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop.core._length import scheduled_steps
+from thinwire.loop.core._length import _lowest_at, scheduled_steps
 from thinwire.loop.core._running import running
 
 
@@ -55,3 +55,20 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
                     if each_step:
                         scheduler.step()
         assert scheduled_steps(running[0], chooser._epoch(), probe=True) == length
+
+
+COUNTING = {
+    "a global": "n = 0\ndef f(_):\n    global n\n    n += 1\n    return 1 - n / 50",
+    "a closure": "def g(n=0):\n def f(_):\n  nonlocal n\n  n += 1\n  return 1 - n / 50\n return f\nf = g()",  # noqa: E501
+    "a default": "def f(_, seen=[]):\n    seen.append(0)\n    return 1 - len(seen) / 50",
+    "a helper": "n = [0]\ndef g():\n    n[0] += 1\n    return n[0]\nf = lambda _: 1 - g() / 50",
+    "a generator": "n = (x + 1 for x in range(999))\nf = lambda _: 1 - next(n) / 50",
+    "a method": "class A:\n n = 0\n def f(a, _):\n  a.n += 1\n  return 1 - a.n / 50\nf = A().f",
+}
+
+
+@pytest.mark.parametrize("kind", COUNTING)
+def test_a_schedule_that_counts_its_calls_is_not_advanced(kind):
+    exec(COUNTING[kind], script := {})
+    assert _lowest_at(script["f"]) == 0
+    assert script["f"](0) == 1 - 1 / 50

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
@@ -66,7 +68,10 @@ def _lowest_at(factor: Callable[[int], float]) -> int:
         return max(float(factor(step)), 0.0)
 
     try:
+        factor = _twin(factor)
         step, peak = 0, at(0)
+        if at(0) != peak:  # it counts its calls
+            return 0
         while step < _LONGEST:
             before, step = step, step + 1 + step // 16
             peak = max(peak, at(step))
@@ -77,6 +82,22 @@ def _lowest_at(factor: Callable[[int], float]) -> int:
     except Exception:  # the script's own function, which was never meant for these steps
         return 0
     return 0
+
+
+def _twin(value: Any, depth: int = 3) -> Any:
+    """A function with shallow copies of what it refers to. Some schedules count their own calls,
+    and a call of the original would advance them."""
+    if isinstance(value, MethodType):
+        return MethodType(_twin(value.__func__, depth), copy.copy(value.__self__))
+    if not (isinstance(value, FunctionType) and depth):
+        return value if isinstance(value, ModuleType) else copy.copy(value)
+    code, names = value.__code__, value.__globals__
+    own = {name: _twin(names[name], depth - 1) for name in code.co_names if name in names}
+    cells = (CellType(_twin(cell.cell_contents, depth - 1)) for cell in value.__closure__ or ())
+    defaults = tuple(_twin(each, depth - 1) for each in value.__defaults__ or ())
+    twin = FunctionType(code, names | own, None, defaults, tuple(cells))
+    twin.__kwdefaults__ = value.__kwdefaults__
+    return twin
 
 
 def _first(holds: Callable[[int], bool], low: int, high: int) -> int:
