@@ -261,8 +261,10 @@ def show(results: dict[str, Row]) -> bool:
 
 
 def draw(results: dict[str, Row], file: Path) -> None:
-    """Test accuracy against epochs, as an SVG picture."""
-    curves = [Curve.through(name, row["curve"]) for name, row in results.items()]
+    """Test accuracy against epochs, as an SVG picture. It leaves out variants that end alike."""
+    alike = ("ssgd-again", "lags-adaptive", "lags-0.001", "odsgd-authors", "localsgd-37")
+    shown = {name: row for name, row in results.items() if name not in alike} or results
+    curves = [Curve.through(name, row["curve"]) for name, row in shown.items()]
     across = Axis(title="epoch", low=0.0, high=max(curve.x[-1] for curve in curves))
     upwards = Axis(title="test accuracy, %", low=0.0, high=100.0)
     name = "ResNet-20 on CIFAR-10"
