@@ -156,6 +156,7 @@ def test_an_unknown_method_is_refused_before_anybody_joins(pc):
     (a := pc("a", torch=True)).write(PLAIN)
     a.start("run", "--hosts", 2, "--listen", "127.0.0.1:0", "--method", "diloko", "t.py")
     a.ends_with(2, "did you mean 'diloco'")
+    assert "thinwire join" not in a.output
 
 
 @needs_frameworks

@@ -84,6 +84,7 @@ def host_run(request: Hosting) -> None:
     """
     Program.of(request.command).check()
     check_processes(request.processes)
+    _check_method(request.method)  # before an invitation is sent on in vain
     options = [*(["--method", request.method] if request.method else []), *request.options]
     bundle = Bundle(command=[])
     if request.hosts > 1:
@@ -106,7 +107,7 @@ def host_run(request: Hosting) -> None:
                 invitation = Invitation.to(listener.address, keys, request.addresses)
                 say("\n".join(_directions(request, bundle, invitation, ports)))
                 listener.start(lobby.admit)
-            store = _open_store(request.method)  # imports torch, while the invitation travels
+            store = _open_store()  # imports torch, while the invitation travels
             lobby.store_port = store.port
             start = lobby.gather(Ready(processes=processes, machine=host_id()))
             channels = lobby.channels()
@@ -128,15 +129,23 @@ def host_run(request: Hosting) -> None:
             Watch(ranks, channels, True, request.silence, say).run()
 
 
-def _open_store(method: str | None) -> Any:
+def _before_torch() -> None:
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
-    from thinwire.wire.store import host_store
 
+
+def _check_method(method: str | None) -> None:
     if method is not None:
+        _before_torch()
         from thinwire.run.unedited import check_method
 
         check_method(method)
+
+
+def _open_store() -> Any:
+    _before_torch()
+    from thinwire.wire.store import host_store
+
     return host_store(LOOPBACK, at=loopback_address())
 
 
