@@ -17,7 +17,7 @@ from thinwire.hosts._tunnel import loopback_address
 from thinwire.serve.address import Address
 from thinwire.serve.listener import Listener
 
-def echoing_store(method):
+def echoing_store():
     store = Listener(Address(loopback_address(), 0), "")
     store.start(lambda sock, _: [sock.sendall(x) for x in iter(lambda: sock.recv(99), b"")])
     return types.SimpleNamespace(port=store.address.port)
