@@ -16,8 +16,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from pydoc_data.topics import topics
+from statistics import median
 from typing import Any, NamedTuple
 
 from _stored_rows import Row, StoredRows
@@ -176,10 +178,19 @@ class Runs:
         ends = result.pop("ends")
         said = [line for line in log.read_text().splitlines() if line.startswith("thinwire: auto")]
         result |= {"ends": ends if run.stop else [ends[0]], "told": list(dict.fromkeys(said))}
+        result |= _profile(ends) if run.link else {}
         return result | {"cpu": round(_cpu_seconds() - before, 1)}
 
 
 _QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "TORCHFT_USE_OTEL": "false"}
+
+
+def _profile(ends: Sequence[float]) -> Row:
+    """The first host's median step, and by their number the steps that took half a second more."""
+    times = [after - before for before, after in pairwise(ends)]
+    usual = median(times)
+    long = {step: round(x, 2) for step, x in enumerate(times, start=2) if x > usual + 0.5}
+    return {"step": round(usual, 4), "long_steps": long}
 
 
 def _save_random_model(size: Size, folder: Path) -> None:

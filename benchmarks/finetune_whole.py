@@ -97,10 +97,10 @@ class Peer(NamedTuple):
 
 _ACCUMULATED = (1, 2, 4, 8, 16, 32, 64)
 PEERS = {
-    "bf16": Peer("DDP, bfloat16 hook", _ACCUMULATED, 2),
-    "powersgd": Peer("DDP, PowerSGD hook", _ACCUMULATED, 2),
-    "accelerate": Peer("Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), 80),
-    "torchft": Peer("torchft's streaming DiLoCo", (8, 20, 40, 80, 160, 320), 80),
+    "bf16": Peer("DDP, bfloat16 hook", _ACCUMULATED, 8),
+    "powersgd": Peer("DDP, PowerSGD hook", _ACCUMULATED, 4),
+    "accelerate": Peer("Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), 160),
+    "torchft": Peer("torchft's streaming DiLoCo", (8, 20, 40, 80, 160, 320), 160),
 }
 
 

@@ -30,12 +30,12 @@ from thinwire.loop.core._running import running
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.base import Work
 
-said = []
+said, TEACHER = [], torch.randn(256, 256, generator=torch.Generator().manual_seed(1)) / 16
 _auto.Chooser._say = lambda self, text: said.append(text)
 
 
 def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=0.0, shown=0,
-          lr=1e-5, rounds=False, folder=None):
+          lr=1e-5, rounds=False, folder=None, aims=None):
     torch.manual_seed(0)
     model, method = torch.nn.Linear(256, 256), MethodSpec.parse(spec)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
@@ -49,7 +49,8 @@ def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=
         plain = range(first, stop or steps)
         for done in itertools.chain.from_iterable(tw.rounds(steps)) if rounds else plain:
             seed = torch.Generator().manual_seed(2 * done + tw.rank())
-            model(torch.randn(1, 256, generator=seed)).square().mean().backward()
+            x = torch.randn(256 if aims else 1, 256, generator=seed)
+            (model(x) - (aims[tw.rank()] * x @ TEACHER if aims else 0)).square().mean().backward()
             slow = tw.rank() and slower_after is not None and done >= slower_after
             comm.spend(Work(elapsed=step * (3 if slow else 1)))
             optimizer.step()
@@ -96,6 +97,9 @@ RACES = {
 }
 """A training, and the settings that are fastest in it among those that the rule may take."""
 
+DRIFTS = {"lr": 1e-3, "steps": 128, "aims": [1, -1]}
+"""The ranks' data ask for opposite weights."""
+
 CASES = {
     **{
         f"{name}: {spec}": {"spec": spec, **case}
@@ -113,7 +117,12 @@ CASES = {
         "steps": 144,
     },
     "evaluates often": {"steps": 93, "shown": 31, "step": 2.0},
-    "recovers": {**UNEQUAL, "slower_after": 0, "at": PERIOD - 100, "lr": 3e-3},
+    "recovers": {"step": 0.2, "steps": 400, "at": PERIOD - 40, "lr": 1.5e-3, "aims": [1, 1]},
+    "alike": {**DRIFTS, "aims": [1, 1]},
+    "opposed": DRIFTS,
+    "opposed in rounds": {**DRIFTS, "step": 8.0, "rounds": True, "slower_after": 0},
+    "opposed, stopped": {**DRIFTS, "stop": 30, "folder": "drifted"},
+    "opposed, resumed": {**DRIFTS, "folder": "drifted"},
 }
 
 
@@ -159,7 +168,8 @@ def test_a_slower_link_gets_longer_rounds_and_that_is_said_once(found):
     chosen, changed = found["the link falls: auto"]["said"]
     assert "the link has become slower" in changed
     assert "a full exchange 80 s" in changed
-    assert every(changed) > 2 * every(chosen)
+    assert every(changed) >= 2 * every(chosen)
+    assert ("delay=1" in chosen, "delay=3" in changed) == (True, True)
 
 
 def test_a_faster_link_gets_shorter_rounds(found):
@@ -199,3 +209,25 @@ def test_streaming_changes_to_steps_by_speed_and_then_follows_the_link(found):
     assert 'method="streaming"' in chosen
     assert ["pace=" in line for line in (chosen, paced, longer)] == [False, True, True]
     assert "the link has become slower" in longer
+
+
+def test_ranks_that_learn_the_same_keep_their_rounds(found):
+    assert len(found["alike"]["said"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "first"), [("opposed", 'method="streaming"'), ("opposed in rounds", 'pace="speed"')]
+)
+def test_ranks_that_undo_each_others_steps_get_shorter_rounds_and_are_told(found, name, first):
+    chosen, changed, advice, *_ = found[name]["said"]
+    assert first in chosen
+    assert "drift apart by" in changed
+    assert "Expect a final loss" not in changed
+    assert every(found[name]["method"]) <= every(changed) < every(chosen)
+    assert "their data differ" in advice
+
+
+def test_a_resumed_run_remembers_the_drift(found):
+    whole, resumed = found["opposed"], found["opposed, resumed"]
+    assert changes(resumed) == changes(whole)
+    assert resumed["weights"] == whole["weights"]

@@ -54,6 +54,7 @@ def trained(case, file=None):
                 own, before = model.weight.detach().clone(), loop.comm.meter.sent
                 shown = evaluated(model)
                 sent = loop.comm.meter.sent - before
+                loop.control.share(0, "counted")  # or a quick rank's file would count, too
                 torch.save(model.state_dict(), file)
                 assert torch.equal(torch.load(file)["weight"], shown)
                 base = loop.runner.global_params.view(WIDTH, WIDTH)

@@ -92,8 +92,20 @@ def test_a_full_fine_tune_keeps_two_machines_busy(steps):
 
 
 def test_a_short_training_gets_neither_sparse_rounds_nor_longer_ones_than_were_measured():
-    best = advise(replace(SCRATCH, exchange=200)).best
+    best = advise(replace(SCRATCH, exchange=400)).best
     assert (best.method, best.every) == ("streaming", 32)
+
+
+def test_streaming_waits_longer_for_a_fragment_only_where_that_hides_more_of_the_link():
+    def streaming(exchange):
+        options = options_for(replace(SCRATCH, step_times=(1.0, 1.0), exchange=exchange), [32])
+        return [x for x in options if x.method == "streaming" and x.settings["outer_lr"] == 1]
+
+    assert {x.settings["delay"] for x in streaming(20.0)} == {4}
+    long, short = (x for x in streaming(200.0) if "pace" not in x.settings)
+    assert (long.settings["delay"], short.settings["delay"]) == (7, 4)
+    assert long.waiting == 0 < short.waiting
+    assert long.price > short.price
 
 
 def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_round():
@@ -165,7 +177,7 @@ def test_the_bits_of_an_evaluation_are_those_of_the_method():
 
 def test_the_end_of_streaming_comes_on_top_of_what_its_steps_cannot_hide():
     at = replace(LORA, step_times=(1.0, 1.0), exchange=160.0)
-    option = next(x for x in options_for(at) if x.spec.startswith("streaming:every=16"))
+    option = next(x for x in options_for(at) if x.spec.startswith("streaming:every=16:delay=2"))
     once = 160 * 0.516 / 4
     assert option.step_time == pytest.approx(1 + (once / 16 - 0.5) + once / 160)
 

@@ -49,7 +49,7 @@ class Measured(NamedTuple):
     def estimate(
         self,
         method: str,
-        every: int,
+        every: float,
         machines: int,
         steps: int,
         uneven: float = 1.0,
@@ -80,8 +80,13 @@ class Measured(NamedTuple):
         price += max(self.by_speed, 0.0) * math.log2(uneven)
         # The seeds can't resolve the last term, which prefers short rounds.
         extra = 1 + price / self.halved + 0.01 * math.log2(every)
-        # With 4 times the steps prices fell to about 1 / 1.4, and with 16 times to 1 / 2.7.
-        return price / max(1.0, longer**0.25, (longer / 2) ** 0.5), extra
+        return price / relief_by_length(longer), extra
+
+
+def relief_by_length(longer: float) -> float:
+    """By how much a price falls in a training that is so many times as long as the measured one.
+    With 4 times the steps prices fell to about 1 / 1.4, and with 16 times to 1 / 2.7."""
+    return max(1.0, longer**0.25, (longer / 2) ** 0.5)
 
 
 def _between(prices: Mapping[int, float], length: float) -> float:

@@ -236,6 +236,7 @@ def _rounds(
         equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
         if method == "streaming":
             own = {"delay": every // (2 * _FRAGMENTS), "merge": "keep", **own}
+            yield from _hiding_more(at, family, {"every": every, **own}, replicas)
         forms = _NARROW if method in ("localsgd", "diloco") else ()
         for bits in ({}, *({"up": form, "down": form} for form in forms)):
             settings = {"every": every, **own, **levels, **bits}
@@ -246,17 +247,31 @@ def _rounds(
                 yield replace(by_speed, **unequal)
 
 
+def _hiding_more(
+    at: Situation, family: str, settings: Mapping[str, Any], replicas: int
+) -> Iterator[Option]:
+    """`streaming` with nearly all steps between two fragments as its delay, where the measured half
+    doesn't hide the link. One step is left in which nothing travels, for a change of the method.
+
+    It is priced as the longer round in which a change is equally old when it is merged."""
+    every, measured = settings["every"], settings["delay"]
+    delay = every // _FRAGMENTS - 1
+    if delay > measured and _timed(at, "streaming", settings).waiting:
+        length = every * (every / 2 + delay) / (every / 2 + measured)
+        option = _timed(at, "streaming", {**settings, "delay": delay})
+        yield replace(option, **_loss(at, family, length, replicas, 1.0))
+
+
 def _can_deal(at: Situation, method: str, settings: Mapping[str, Any]) -> bool:
     """Whether steps by speed are a candidate. Under `streaming` the slowest machine takes a step
-    within each delay, and its loss by speed was measured only for fine-tunes."""
+    within each delay."""
     if method != "streaming":
         return True
     mean_step = len(at.step_times) / sum(1 / time for time in at.step_times)
-    fits = settings["delay"] >= max(2, max(at.step_times) / mean_step)
-    return fits and (at.adapters or at.fine_tune)
+    return settings["delay"] >= max(2, max(at.step_times) / mean_step)
 
 
-def _loss(at: Situation, family: str, every: int, replicas: int, uneven: float) -> dict[str, Any]:
+def _loss(at: Situation, family: str, every: float, replicas: int, uneven: float) -> dict[str, Any]:
     """The fields of an `Option` that tell its loss."""
     steps, tables = at.steps or ASSUMED_STEPS, _tables(at, replicas)
     found = (each.estimate(family, every, replicas, steps, uneven, at.rate) for each in tables)

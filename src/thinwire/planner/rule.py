@@ -124,16 +124,18 @@ class Advice:
         """What `auto` prints."""
         return self.announce("auto chose")
 
-    def announce(self, opening: str, fastest: str = "") -> str:
+    def announce(self, opening: str, fastest: str = "", by_table: bool = True) -> str:
         """The advised way with its reason and its price.
 
         Args:
             opening: the words before the way.
             fastest: what the fastest machine is called, if not by its rank.
+            by_table: whether the table of losses still holds for this training.
         """
         best = self.best
         loss = self.loss.replace(f" ({COMMAND})", "") if best.family or best.narrow else ""
-        told = f"{opening} {best.arguments}: {self.why}.", loss, self._fewer(fastest), self.faster
+        loss, faster = (loss, self.faster) if by_table else ("", "")
+        told = f"{opening} {best.arguments}: {self.why}.", loss, self._fewer(fastest), faster
         return " ".join(filter(None, told))
 
     def _fewer(self, fastest: str) -> str:

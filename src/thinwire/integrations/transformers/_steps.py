@@ -17,6 +17,7 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.integrations.transformers._internals import wrap, wrap_step
 from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds
+from thinwire.methods import StreamingDiLoCo
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
 """Packages whose callbacks decide nothing by the training loss."""
@@ -115,13 +116,15 @@ class TrainerSteps:
             self._only_metrics = waits.entered - before == for_metrics
 
     def log_own_loss(self) -> None:
-        """Until `end_log`, have the Trainer log this rank's own loss if a round is under way.
+        """Until `end_log`, have the Trainer log this rank's own loss if a round is under way,
+        as one always is under `streaming`.
 
         A callback of the script's might stop the training for that loss, on one rank only. With
         such a callback the ranks' losses are gathered as ever.
         """
         hook, trainer = self._hook, self._trainer
-        if hook.closed or not between_rounds(hook.method, trainer.state.global_step):
+        streams = isinstance(hook.method, StreamingDiLoCo)
+        if hook.closed or not (streams or between_rounds(hook.method, trainer.state.global_step)):
             return
         handlers = (type(callback).on_log for callback in trainer.callback_handler.callbacks)
         if all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers):

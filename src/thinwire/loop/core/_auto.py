@@ -20,9 +20,10 @@ from typing import Any
 
 import torch
 
-from thinwire._base.advice import worded
+from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire._base.patching import Patch
+from thinwire.loop.core._drift import DriftMeter
 from thinwire.loop.core._following import Following, Report, StepClock, following_from
 from thinwire.loop.core._length import scheduled_steps
 from thinwire.loop.core._links import slowest, time_all_reduce
@@ -33,7 +34,7 @@ from thinwire.loop.pacing import waited
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, SparseLoCo, build_method, load_method
 from thinwire.planner.kinds import Kind, kind_of, peak_rate
-from thinwire.planner.options import options_for
+from thinwire.planner.options import ASSUMED_STEPS, options_for
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise, is_better
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.hosts import levels_of
@@ -78,6 +79,7 @@ class Chooser:
         self._kind: Kind | None = None
         self._following: Following | None = None
         self._clock, self._shown = StepClock(), []
+        self._drift = DriftMeter(max(loops, key=lambda loop: len(loop.flat.params_P)))
         self._left = not self.pending
 
     def state_dict(self) -> dict[str, Any] | None:
@@ -110,6 +112,7 @@ class Chooser:
             self._following, self._kind = following_from(state["following"]), Kind(*state["kind"])
             self._links = state["links"] or None if size == self._comm.size else None
             self._shown = list(state["shown"])
+            self._drift.restart(steps)
             self._clock.restart(steps)
 
     def shown(self) -> None:
@@ -130,6 +133,8 @@ class Chooser:
         if self.pending and self._comm.size == 1:  # resumed from several ranks
             self.pending = False
             self._switch(self._auto)
+        if self._watches_drift(self._first.method.period):
+            self._drift.before_step()
         if not self.pending or self._local_steps or self._surveyed:
             return
         self._first.wait_for_device()
@@ -150,6 +155,7 @@ class Chooser:
         if self._following is not None:
             if whole:
                 self._stepped = set()
+                self._drift.after_step()
                 self._clock.tick(self._busy(), waited(self._loops))
             if not self._first.method.paced:
                 self.after_round()
@@ -181,7 +187,10 @@ class Chooser:
         following, counts = self._following, [loop.steps for loop in self._loops]
         if following is None or (steps := min(counts)) < following.review:
             return
-        own = Report(max(counts) == steps, *self._clock.read(steps), self._shown, self._length())
+        change = self._drift.read() if self._watches_drift(0) else []
+        self._drift.restart(steps)
+        times = self._clock.read(steps)
+        own = Report(max(counts) == steps, *times, self._shown, self._length(), change)
         reports, self._shown = [Report(*each) for each in self._gather.share(list(own))], []
         if len(reports) < self._comm.size or not all(each.aligned for each in reports):
             self._following = None  # no step is left at which all could change together
@@ -190,11 +199,39 @@ class Chooser:
         reason, following.postponed = following.postponed, ""
         # A resumed run may be past the review, and so inside a round.
         if steps == following.review and following.worth_choosing(reports, steps):
-            self._review(following, reports, reason)
+            length, every = following.length or max(steps, ASSUMED_STEPS), self._first.method.period
+            drifted = following.follow_drift(reports, every, length)
+            self._review(following, reports, drifted or reason)
+            self._say_if_too_long(following, drifted)
         following.plan_review(self._first.method, steps)
         if own.step:
             self._clock.restart(steps)
         self._clock.pause()
+
+    def _watches_drift(self, before: int) -> bool:
+        """Whether the next review is at most so many steps away, and is to judge the drift. How far
+        adapters or embeddings move says little about the loss."""
+        first, following, kind = self._first, self._following, self._kind
+        if following is None or kind is None or kind.adapters or kind.embeddings:
+            return False
+        return not first.method.traits.lockstep and first.steps + before >= following.review
+
+    def _say_if_too_long(self, following: Following, drifted: str) -> None:
+        """Say what `auto` can't mend by shorter rounds."""
+        if not drifted or not following.longest:
+            return
+        exact = method_words("ssgd")
+        if following.opposed:
+            self._say(
+                "the ranks undo each other's steps, as they do when their data differ. Even short "
+                "rounds may then end 10 % and more above DDP's loss. Mix the data among the ranks, "
+                f"or start again with {exact}"
+            )
+        elif self._first.method.period > following.longest and not following.postponed:
+            self._say(
+                f"{drifted}, and auto can't change to shorter ones. If the final loss matters more "
+                f"than the time, start again with {exact} or a lower learning rate"
+            )
 
     def _review(self, following: Following, reports: Sequence[Report], reason: str) -> None:
         """Ask the rule again if the reports depart from what it was told. Blocks."""
@@ -210,7 +247,7 @@ class Chooser:
         if not (survey := self._survey(known[self._comm.rank])):
             return
         ratio = survey[0].exchange / max(links[2], 1e-9) if links else 1.0
-        if not 0.8 < ratio < 1.25:
+        if not (0.8 < ratio < 1.25 or reason):
             reason = f"the link has become {'slower' if ratio > 1 else 'faster'}"
         elif not reason:
             reason = "the times of the steps have changed" if times else "the link was timed again"
@@ -227,7 +264,8 @@ class Chooser:
         options = options_for(at, [method.period])
         current = next((x for x in options if build_method(x.method, x.settings) == method), None)
         chosen = build_method(best.method, best.settings) if best.machines > 1 else method
-        if chosen == method or not is_better(best, current):
+        too_long = 0 < following.longest < method.period
+        if chosen == method or not (too_long or is_better(best, current)):
             following.expect(at, current or best, changed=False)
         elif _apart(method) and chosen.agrees_after_rounds and steps % chosen.period == 0:
             following.postponed = reason  # it would take the ranks' models for equal now
@@ -236,7 +274,8 @@ class Chooser:
             self._local_steps, self.speeds = best.method != "ssgd", [1 / x for x in at.step_times]
             following.changes += 1
             following.expect(at, best, changed=True)
-            self._say(advice.announce(f"after step {steps} {reason}, so auto changes to"))
+            opening = f"after step {steps} {reason}, so auto changes to"
+            self._say(advice.announce(opening, by_table=not following.longest))
             if method.traits.lockstep:
                 self._first.cautions.begin(self._first.model)
 
@@ -247,6 +286,8 @@ class Chooser:
             return True  # it is advised only if nothing else is allowed
         if option.method == "ssgd":
             return method.traits.lockstep
+        if self._following is not None and 0 < self._following.longest < option.every:
+            return False
         if "lr_scale" in option.settings and not self._has_rate():
             return False
         # A loop that deals out its steps can't go back, and a sparse method's error memory holds
@@ -291,6 +332,7 @@ class Chooser:
         self._following.expect(advice.situation, advice.best, changed=True)
         self._following.plan_review(self._first.method, steps)
         self._clock.restart(steps)
+        self._drift.restart(steps)
         self._say(text)
         self._first.cautions.begin(self._first.model)
 

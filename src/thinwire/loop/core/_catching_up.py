@@ -17,9 +17,10 @@ A script without collectives sends nothing. On the real wire only.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -98,6 +99,7 @@ before_waiting: list[Callable[[], None]] = []
 
 _members: list[_Member] = []
 _undo_patch: list[Callable[[], None]] = []
+_paused: list[None] = []
 
 
 def allow_skipping(loop: Loop) -> None:
@@ -138,11 +140,23 @@ def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> 
     return plain(*args, **kwargs)
 
 
+@contextlib.contextmanager
+def caught_up() -> Iterator[None]:
+    """Catch up once for a block in which no rank takes a step, such as an evaluation. That spares
+    each of its collectives a round trip. All ranks enter. Blocks."""
+    catch_up()
+    _paused.append(None)
+    try:
+        yield
+    finally:
+        _paused.pop()
+
+
 def catch_up() -> None:
     """Bring all ranks to the same number of steps. All ranks call. Blocks."""
     for call in before_waiting:
         call()
-    if not _members:
+    if _paused or not _members:
         return
     first = _members[0]
     first.collectives += 1

@@ -1,8 +1,9 @@
 """When `auto` must choose again: the ranks compare the run with what the choice has assumed.
 
 They meet for a *review* now and then, at a step where nothing is under way, and tell each other a
-few numbers: the time of a step, the time that they have waited, and where the script has asked for
-one model. All decide from those same numbers. The links are probed only when waits are unexplained.
+few numbers: the time of a step, the time that they have waited, where the script has asked for one
+model, and how their models have drifted. All decide from those same numbers. The links are probed
+only when waits are unexplained.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from thinwire.loop.core._drift import Drift, drift_of
 from thinwire.methods import Method
 from thinwire.planner.rule import Option, Situation
 
@@ -32,6 +34,9 @@ _FIRST_PROBE = 16 << 10
 _MOMENTS = 32
 """So many evaluations and checkpoints are remembered."""
 
+_DRIFTS = 3
+"""So many rounds' drifts are averaged."""
+
 
 class Report(NamedTuple):
     """What a rank tells at a review.
@@ -42,6 +47,7 @@ class Report(NamedTuple):
         waited: seconds, for each step of the plan.
         shown: the steps after which its script has newly asked for one model.
         length: of the training; 0 if unknown.
+        change: from `DriftMeter.read`.
     """
 
     aligned: bool
@@ -49,6 +55,7 @@ class Report(NamedTuple):
     waited: float
     shown: Sequence[int]
     length: int
+    change: Sequence[float] = ()
 
 
 @dataclass(kw_only=True)
@@ -75,6 +82,9 @@ class Following:
         known: the periods of such steps that the framework has told.
         shown_since: the step after which `shown` is complete.
         asked: `shown_fields`, as the rule was told.
+        drifts: the last ones that were seen, each as for a round of one step.
+        longest: the most steps of a round that the drift allows; 0 if it has set no limit.
+        opposed: whether the ranks were ever seen to undo each other's changes, to their harm.
     """
 
     review: int = 0
@@ -96,6 +106,9 @@ class Following:
     known: list[int] = field(default_factory=list)
     shown_since: int = 0
     asked: list[Any] = field(default_factory=lambda: [[], 0.0])
+    drifts: list[list[float]] = field(default_factory=list)
+    longest: int = 0
+    opposed: bool = False
 
     def state_dict(self) -> dict[str, Any]:
         """In plain numbers and lists."""
@@ -131,6 +144,30 @@ class Following:
         self.shown = sorted(step for step in moments if step > self.shown_since)
         if len(self.shown) > _MOMENTS:
             self.shown_since, self.shown = self.shown[-_MOMENTS - 1], self.shown[-_MOMENTS:]
+
+    def follow_drift(self, reports: Sequence[Report], every: int, length: int) -> str:
+        """Take in the drift of a round of `every` steps, and move the limit on rounds if it must.
+
+        Returns:
+            Why the limit has moved, as a clause; "" if it hasn't.
+        """
+        if (seen := drift_of([each.change for each in reports])) is None:
+            return ""
+        self.drifts = [*self.drifts, list(seen.over(1 / every))][-_DRIFTS:]
+        if len(self.drifts) < 2:
+            return ""
+        drift = Drift(*map(statistics.fmean, zip(*self.drifts, strict=True))).over(every)
+        longest, words = drift.longest_round(every, length), f"{drift.apart:.0%} of their size"
+        if drift.harms(length):
+            news = longest < min(every, self.longest or every) or drift.opposed > self.opposed
+            self.longest = min(longest, self.longest or longest)
+            self.opposed |= drift.opposed
+            return f"the ranks' weights drift apart by {words} in a round".replace("%", " %") * news
+        # A falling learning rate calms the ranks. Unlike data stay unlike.
+        if self.longest and longest >= 2 * self.longest and not self.opposed:
+            self.longest = longest
+            return "the ranks' weights drift apart less"
+        return ""
 
     def shown_fields(self, steps: int, by_rounds: bool) -> list[Any]:
         """The periods of the script's moments beside the `known` ones, and how many others come in

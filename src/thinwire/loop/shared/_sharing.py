@@ -37,7 +37,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import version
-from thinwire.loop.core._catching_up import catch_up
+from thinwire.loop.core._catching_up import caught_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
@@ -183,9 +183,9 @@ class Sharing:
         ranks enter. Blocks."""
         with self._within(View.TOGETHER):
             self._publish()
-            catch_up()
-            self._swap_in(self._find_mean(self.model.weights()))
-            yield
+            with caught_up():
+                self._swap_in(self._find_mean(self.model.weights()))
+                yield
 
     def evaluating(self) -> contextlib.AbstractContextManager[None]:
         """Within, `tw.evaluate` has given an own loop's ranks one model."""
