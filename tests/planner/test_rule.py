@@ -102,7 +102,7 @@ def test_streaming_waits_longer_for_a_fragment_only_where_that_hides_more_of_the
         return [x for x in options if x.method == "streaming" and x.settings["outer_lr"] == 1]
 
     assert {x.settings["delay"] for x in streaming(20.0)} == {4}
-    long, short = (x for x in streaming(200.0) if "pace" not in x.settings)
+    short, long = (x for x in streaming(200.0) if "pace" not in x.settings)
     assert (long.settings["delay"], short.settings["delay"]) == (7, 4)
     assert long.waiting == 0 < short.waiting
     assert long.price > short.price

@@ -233,42 +233,41 @@ def _rounds(
             method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0, **own}
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
-        equal, unequal = (_loss(at, family, every, replicas, each) for each in (1.0, uneven))
-        if method == "streaming":
-            own = {"delay": every // (2 * _FRAGMENTS), "merge": "keep", **own}
-            yield from _hiding_more(at, family, {"every": every, **own}, replicas)
         forms = _NARROW if method in ("localsgd", "diloco") else ()
         for bits in ({}, *({"up": form, "down": form} for form in forms)):
-            settings = {"every": every, **own, **levels, **bits}
-            option = replace(_timed(at, method, settings), **equal)
-            yield option
-            if at.by_speed and not levels and _can_deal(at, method, settings):
-                by_speed = _timed(at, method, {**settings, "pace": "speed"}, paced)
-                yield replace(by_speed, **unequal)
+            for pace in ({}, {"pace": "speed"}) if at.by_speed and not levels else ({},):
+                step, ratio = (paced, uneven) if pace else (0.0, 1.0)
+                settings = {**own, **levels, **bits, **pace}
+                if method == "streaming":
+                    found = _streaming(at, every, settings, step)
+                else:
+                    found = [(_timed(at, method, {"every": every, **settings}, step), every)]
+                for option, length in found:
+                    yield replace(option, **_loss(at, family, length, replicas, ratio))
 
 
-def _hiding_more(
-    at: Situation, family: str, settings: Mapping[str, Any], replicas: int
-) -> Iterator[Option]:
-    """`streaming` with nearly all steps between two fragments as its delay, where the measured half
-    doesn't hide the link. One step is left in which nothing travels, for a change of the method.
+def _streaming(
+    at: Situation, every: int, own: Mapping[str, Any], step: float
+) -> Iterator[tuple[Option, float]]:
+    """With the delay that the table has measured, which is half of the steps between two fragments.
+    Where that doesn't hide the link, also with the longest one that leaves a step without a
+    fragment under way, for a change of the method. By speed, the slowest machine needs a step both
+    within the delay and after it.
 
-    It is priced as the longer round in which a change is equally old when it is merged."""
-    every, measured = settings["every"], settings["delay"]
-    delay = every // _FRAGMENTS - 1
-    if delay > measured and _timed(at, "streaming", settings).waiting:
-        length = every * (every / 2 + delay) / (every / 2 + measured)
-        option = _timed(at, "streaming", {**settings, "delay": delay})
-        yield replace(option, **_loss(at, family, length, replicas, 1.0))
-
-
-def _can_deal(at: Situation, method: str, settings: Mapping[str, Any]) -> bool:
-    """Whether steps by speed are a candidate. Under `streaming` the slowest machine takes a step
-    within each delay."""
-    if method != "streaming":
-        return True
-    mean_step = len(at.step_times) / sum(1 / time for time in at.step_times)
-    return settings["delay"] >= max(2, max(at.step_times) / mean_step)
+    Yields:
+        The option, and the steps of a measured round whose changes are as old when they are merged.
+    """
+    slowest = max(at.step_times) * sum(1 / time for time in at.step_times) / len(at.step_times)
+    least = max(2, math.ceil(slowest)) if "pace" in own else 1
+    measured = every // (2 * _FRAGMENTS)
+    for delay in (
+        dict.fromkeys((measured, every // _FRAGMENTS - least)) if measured >= least else ()
+    ):
+        settings = {"every": every, "delay": delay, "merge": "keep", **own}
+        option = _timed(at, "streaming", settings, step)
+        yield option, every * (every / 2 + delay) / (every / 2 + measured)
+        if not option.waiting:
+            break
 
 
 def _loss(at: Situation, family: str, every: float, replicas: int, uneven: float) -> dict[str, Any]:
@@ -337,7 +336,8 @@ def _timed(at: Situation, method: str, settings: Mapping[str, Any], step: float 
     if "up" in settings or "compress" in settings:  # one piece is rounded while another travels
         codec = max(codec - transfer, codec * min(_PIECE / at.num_params, 1))
     if method == "streaming":
-        cover = compute * settings["delay"] * _FRAGMENTS / every
+        late = max(at.step_times) / 2 if at.varying else 0.0  # one rank's fragment leaves later
+        cover = (compute * settings["delay"] - late) * _FRAGMENTS / every
     once = sent * byte_time + hops * at.latency
     waiting = max(once / every + at.inside * inside - cover, 0.0)
     if method == "streaming":  # its end sends all weights once more, and no step hides that
