@@ -119,9 +119,10 @@ CASES = {
     "evaluates often": {"steps": 93, "shown": 31, "step": 2.0},
     "recovers": {"step": 0.2, "steps": 400, "at": PERIOD - 40, "lr": 1.5e-3, "aims": [1, 1]},
     "alike": {**DRIFTS, "aims": [1, 1]},
+    "alike in rounds": {**DRIFTS, "aims": [1, 1], "step": 8.0, "rounds": True, "slower_after": 0},
     "opposed": DRIFTS,
     "opposed in rounds": {**DRIFTS, "step": 8.0, "rounds": True, "slower_after": 0},
-    "opposed, stopped": {**DRIFTS, "stop": 30, "folder": "drifted"},
+    "opposed, stopped": {**DRIFTS, "stop": 45, "folder": "drifted"},
     "opposed, resumed": {**DRIFTS, "folder": "drifted"},
 }
 
@@ -211,14 +212,15 @@ def test_streaming_changes_to_steps_by_speed_and_then_follows_the_link(found):
     assert "the link has become slower" in longer
 
 
-def test_ranks_that_learn_the_same_keep_their_rounds(found):
-    assert len(found["alike"]["said"]) == 1
+@pytest.mark.parametrize("name", ["alike", "alike in rounds"])
+def test_ranks_that_learn_the_same_keep_their_rounds(found, name):
+    assert len(found[name]["said"]) == 1
 
 
 @pytest.mark.parametrize(
     ("name", "first"), [("opposed", 'method="streaming"'), ("opposed in rounds", 'pace="speed"')]
 )
-def test_ranks_that_undo_each_others_steps_get_shorter_rounds_and_are_told(found, name, first):
+def test_ranks_with_unlike_data_get_shorter_rounds_and_are_told(found, name, first):
     chosen, changed, advice, *_ = found[name]["said"]
     assert first in chosen
     assert "drift apart by" in changed

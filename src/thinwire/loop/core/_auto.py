@@ -221,9 +221,9 @@ class Chooser:
         if not drifted or not following.longest:
             return
         exact = method_words("ssgd")
-        if following.opposed:
+        if following.unlike:
             self._say(
-                "the ranks undo each other's steps, as they do when their data differ. Even short "
+                "the ranks keep pulling their own ways, as when their data differ. Even short "
                 "rounds may then end 10 % and more above DDP's loss. Mix the data among the ranks, "
                 f"or start again with {exact}"
             )

@@ -1,4 +1,4 @@
-"""Whether rounds harm the training: how far the ranks' models drift apart, and whether they oppose.
+"""Whether rounds harm the training: how far the ranks' models drift apart, and how steadily.
 
 No loss is needed. Each rank tells at a review how a few sampled weights have changed in its last
 round. From that all ranks estimate, alike, how far above DDP's loss such rounds will end.
@@ -23,11 +23,12 @@ _SAMPLES, _FEWEST, _SHARE = 256, 32, 1 / 64
 _GROWTH = 0.65
 """The drift grows with this power of a round's steps: between a random walk and a straight line."""
 
-_PRICE, _OPPOSED_PRICE, _STEPS = 18.0, 72.0, 350
+_PRICE, _UNLIKE_PRICE, _STEPS = 18.0, 72.0, 350
 """Percent above DDP's loss for a drift of the weights' whole size, in a training of these steps."""
 
-_OPPOSED = 0.75
-"""A `Drift.progress` below this is no chance."""
+_PERSISTENT = 0.35
+"""Over three rounds, `Drift.persistence` stayed below 0.3 with like data. It rose to 0.38 or more
+where each rank had half of the classes."""
 
 _HARMFUL = 1.5 * TOLERANCE
 """The estimate is rough, so only this price changes the method."""
@@ -41,21 +42,21 @@ class Drift(NamedTuple):
 
     Attributes:
         apart: the ranks' distance from their mean at the round's end, over the weights' size.
-        progress: the square of the ranks' mean change, over what unrelated changes would give.
-            Ranks that start alike and draw from the same data are expected at 1 or above.
+        persistence: the cosine between the directions in which they part in this round and in an
+            earlier one. The noise of batches gives a new direction each time.
     """
 
     apart: float
-    progress: float
+    persistence: float
 
     @property
-    def opposed(self) -> bool:
-        """Whether the ranks undo each other's changes, as they do with unlike data."""
-        return self.progress < _OPPOSED
+    def unlike(self) -> bool:
+        """Whether each rank keeps pulling its own way, as with unlike data."""
+        return self.persistence > _PERSISTENT
 
     def price(self, steps: int) -> float:
         """Percent above DDP's loss at which a training of so many steps is expected to end."""
-        price = _OPPOSED_PRICE if self.opposed else _PRICE
+        price = _UNLIKE_PRICE if self.unlike else _PRICE
         return price * self.apart / relief_by_length(steps / _STEPS)
 
     def harms(self, steps: int) -> bool:
@@ -65,7 +66,7 @@ class Drift(NamedTuple):
     def longest_round(self, every: int, steps: int) -> int:
         """Steps of the longest round that should end near DDP's loss, if this one had `every`.
 
-        >>> [Drift(apart, 1.3).longest_round(32, 350) for apart in (0.05, 0.2, 0.9)]
+        >>> [Drift(apart, 0.1).longest_round(32, 350) for apart in (0.05, 0.2, 0.9)]
         [109, 12, 4]
         """
         factor = (TOLERANCE / max(self.price(steps), 1e-3)) ** (1 / _GROWTH)
@@ -76,21 +77,42 @@ class Drift(NamedTuple):
         return self._replace(apart=self.apart * factor**_GROWTH)
 
 
-def drift_of(changes: Sequence[Sequence[float]]) -> Drift | None:
-    """From each rank's `DriftMeter.read`; None if a rank has measured nothing.
+def drift_of(
+    changes: Sequence[Sequence[float]], before: Sequence[float]
+) -> tuple[Drift | None, list[float]]:
+    """Sums have no rounding errors here, so that unlike processors decide alike.
 
-    >>> drift_of([[0.5, 1, 0], [0.5, 0, 1]]), drift_of([[0.5, 1, 1], [0.5, -1, -1]])
-    (Drift(apart=0.25, progress=1.0), Drift(apart=0.5, progress=0.0))
+    Args:
+        changes: each rank's `DriftMeter.read`.
+        before: the direction that the last call has returned.
+
+    Returns:
+        The drift, if this round and the one before were measured, and its direction.
+
+    >>> _, direction = drift_of([[0.5, 2, 1], [0.5, 2, -1]], [])
+    >>> drift_of([[1, 0, 0], [1, 0, 0]], direction)
+    (None, [])
+    >>> drift, _ = drift_of([[0.5, 2, 1], [0.5, 2, -1]], direction)
+    >>> round(drift.apart, 2), round(drift.persistence, 2)
+    (0.35, 1.0)
     """
     if len(set(map(len, changes))) > 1 or not changes[0]:
-        return None
+        return None, []
     rows = [[unit * count for count in counts] for unit, *counts in changes]
-    # Sums without rounding errors, so that unlike processors decide alike.
-    own = math.fsum(x * x for row in rows for x in row) / len(rows)
-    common = math.fsum((math.fsum(column) / len(rows)) ** 2 for column in zip(*rows, strict=True))
-    if not own:
-        return None
-    return Drift(math.sqrt(max(own - common, 0.0) / len(rows[0])), len(rows) * common / own)
+    mean = [math.fsum(column) / len(rows) for column in zip(*rows, strict=True)]
+    direction: list[float] = []
+    for row in rows:  # a rank that has only come further than the others has not drifted
+        along = _dot(row, mean) / _dot(mean, mean) if any(mean) else 0.0
+        direction += [x - along * common for x, common in zip(row, mean, strict=True)]
+    if not (length := math.sqrt(_dot(direction, direction))):
+        return None, []
+    apart, direction = length / math.sqrt(len(direction)), [x / length for x in direction]
+    drift = Drift(apart, _dot(direction, before)) if len(before) == len(direction) else None
+    return drift, direction
+
+
+def _dot(xs: Sequence[float], ys: Sequence[float]) -> float:
+    return math.fsum(x * y for x, y in zip(xs, ys, strict=True))
 
 
 class DriftMeter:

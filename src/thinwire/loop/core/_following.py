@@ -82,9 +82,10 @@ class Following:
         known: the periods of such steps that the framework has told.
         shown_since: the step after which `shown` is complete.
         asked: `shown_fields`, as the rule was told.
+        direction: in which the ranks parted in the last round that was measured.
         drifts: the last ones that were seen, each as for a round of one step.
         longest: the most steps of a round that the drift allows; 0 if it has set no limit.
-        opposed: whether the ranks were ever seen to undo each other's changes, to their harm.
+        unlike: whether the ranks' data were ever seen to differ, to their harm.
     """
 
     review: int = 0
@@ -106,9 +107,10 @@ class Following:
     known: list[int] = field(default_factory=list)
     shown_since: int = 0
     asked: list[Any] = field(default_factory=lambda: [[], 0.0])
+    direction: list[float] = field(default_factory=list)
     drifts: list[list[float]] = field(default_factory=list)
     longest: int = 0
-    opposed: bool = False
+    unlike: bool = False
 
     def state_dict(self) -> dict[str, Any]:
         """In plain numbers and lists."""
@@ -151,7 +153,8 @@ class Following:
         Returns:
             Why the limit has moved, as a clause; "" if it hasn't.
         """
-        if (seen := drift_of([each.change for each in reports])) is None:
+        seen, self.direction = drift_of([each.change for each in reports], self.direction)
+        if seen is None:
             return ""
         self.drifts = [*self.drifts, list(seen.over(1 / every))][-_DRIFTS:]
         if len(self.drifts) < 2:
@@ -159,12 +162,12 @@ class Following:
         drift = Drift(*map(statistics.fmean, zip(*self.drifts, strict=True))).over(every)
         longest, words = drift.longest_round(every, length), f"{drift.apart:.0%} of their size"
         if drift.harms(length):
-            news = longest < min(every, self.longest or every) or drift.opposed > self.opposed
+            news = longest < min(every, self.longest or every) or drift.unlike > self.unlike
             self.longest = min(longest, self.longest or longest)
-            self.opposed |= drift.opposed
+            self.unlike |= drift.unlike
             return f"the ranks' weights drift apart by {words} in a round".replace("%", " %") * news
         # A falling learning rate calms the ranks. Unlike data stay unlike.
-        if self.longest and longest >= 2 * self.longest and not self.opposed:
+        if self.longest and longest >= 2 * self.longest and not self.unlike:
             self.longest = longest
             return "the ranks' weights drift apart less"
         return ""
