@@ -225,8 +225,16 @@ class Contest:
         return 100 * (loss / self.runs.loss(self.ddp()._replace(seed=seed), "losses") - 1)
 
     def peer_losses(self, way: str) -> list[float]:
-        seeds, run = self.seeds if self.seeds_of(way) == self.seeds else [0], self.peer(way)[0]
-        return [self.above_ddp(self.runs.loss(run._replace(seed=x), "losses"), x) for x in seeds]
+        """On the timed seeds; of the tuning if the peer has one timing, or they haven't run."""
+        run = self.peer(way)[0]
+
+        def on(seed: int) -> float:
+            return self.above_ddp(self.runs.loss(run._replace(seed=seed), "losses"), seed)
+
+        with contextlib.suppress(NotYetError):
+            if self.seeds_of(way) == self.seeds:
+                return [on(seed) for seed in self.seeds]
+        return [on(0)]
 
     def share_alone(self, seed: int) -> float:
         """The share of the samples with which one host ends at `auto`'s loss, interpolated between
@@ -299,9 +307,11 @@ class Contest:
             words = [f"rate {run.rate:g}", f"every {run.period} batches"]
             words += [f"{name.replace('_', ' ')} {value:g}" for name, value in run.own]
             words += ["no setting is near DDP"] * (not near) + ["extrapolated"] * timed[0][1]
-            words += ["one timing, loss of the tuning"] * (len(timed) < len(seeds))
+            theirs = self.peer_losses(way)
+            words += ["one timing"] * (len(timed) < len(seeds))
+            words += ["loss of the tuning"] * (len(theirs) < len(seeds))
             seconds = [each[0] for each in timed]
-            rows.append((PEERS[way].title, ", ".join(words), seconds, self.peer_losses(way)))
+            rows.append((PEERS[way].title, ", ".join(words), seconds, theirs))
         ddp = [self.runs.loss(self.ddp()._replace(seed=seed), "losses") for seed in seeds]
         link = self._on_the_link(self.ddp(), 0).link
         print(f"\n## {scenario.title}\n\nIt stands for {scenario.stands_for} a step.")
