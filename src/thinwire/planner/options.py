@@ -225,7 +225,10 @@ def _rounds(
     at: Situation, every: int, replicas: int, levels: Mapping[str, int]
 ) -> Iterator[Option]:
     """With rounds of one length, in which so many models drift apart."""
-    paced, uneven = _paced_step(at, every), max(at.step_times) / min(at.step_times)
+    paces: list[tuple[dict[str, str], float, float]] = [({}, 0.0, 1.0)]
+    if at.by_speed and not levels:
+        uneven = max(at.step_times) / min(at.step_times)
+        paces.append(({"pace": "speed"}, _paced_step(at, every), uneven))
     for family in _tables(at, replicas)[0].prices:
         method, *pairs = family.split(":")
         own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
@@ -234,16 +237,15 @@ def _rounds(
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
             continue
         forms = _NARROW if method in ("localsgd", "diloco") else ()
-        for bits in ({}, *({"up": form, "down": form} for form in forms)):
-            for pace in ({}, {"pace": "speed"}) if at.by_speed and not levels else ({},):
-                step, ratio = (paced, uneven) if pace else (0.0, 1.0)
-                settings = {**own, **levels, **bits, **pace}
-                if method == "streaming":
-                    found = _streaming(at, every, settings, step)
-                else:
-                    found = [(_timed(at, method, {"every": every, **settings}, step), every)]
-                for option, length in found:
-                    yield replace(option, **_loss(at, family, length, replicas, ratio))
+        for pace, step, uneven in paces:
+            if method == "streaming":
+                for option, length in _streaming(at, every, {**own, **pace}, step):
+                    yield replace(option, **_loss(at, family, length, replicas, uneven))
+                continue
+            loss = _loss(at, family, every, replicas, uneven)
+            for bits in ({}, *({"up": form, "down": form} for form in forms)):
+                settings = {"every": every, **own, **levels, **bits, **pace}
+                yield replace(_timed(at, method, settings, step), **loss)
 
 
 def _streaming(
@@ -260,9 +262,9 @@ def _streaming(
     slowest = max(at.step_times) * sum(1 / time for time in at.step_times) / len(at.step_times)
     least = max(2, math.ceil(slowest)) if "pace" in own else 1
     measured = every // (2 * _FRAGMENTS)
-    for delay in (
-        dict.fromkeys((measured, every // _FRAGMENTS - least)) if measured >= least else ()
-    ):
+    if measured < least:
+        return
+    for delay in sorted({measured, every // _FRAGMENTS - least}):
         settings = {"every": every, "delay": delay, "merge": "keep", **own}
         option = _timed(at, "streaming", settings, step)
         yield option, every * (every / 2 + delay) / (every / 2 + measured)

@@ -2,7 +2,7 @@
 
 No loss is needed. Each rank tells at a review how a few sampled weights have changed in its last
 round. From that all ranks estimate, alike, how far above DDP's loss such rounds will end.
-`benchmarks/drift.py` holds the estimate beside measured losses.
+`benchmarks/drift.py` measures the loss and the time with and without it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ _GROWTH = 0.65
 """The drift grows with this power of a round's steps: between a random walk and a straight line."""
 
 _PRICE, _UNLIKE_PRICE, _STEPS = 18.0, 72.0, 350
-"""Percent above DDP's loss for a drift of the weights' whole size, in a training of these steps."""
+"""Percent above DDP's loss for a drift of 1, with like and with unlike data. Both are fitted to
+small trainings of about `_STEPS` steps."""
 
 _PERSISTENT = 0.35
 """Over three rounds, `Drift.persistence` stayed below 0.3 with like data. It rose to 0.38 or more

@@ -160,13 +160,17 @@ class Following:
         if len(self.drifts) < 2:
             return ""
         drift = Drift(*map(statistics.fmean, zip(*self.drifts, strict=True))).over(every)
-        longest, words = drift.longest_round(every, length), f"{drift.apart:.0%} of their size"
+        longest = drift.longest_round(every, length)
         if drift.harms(length):
-            news = longest < min(every, self.longest or every) or drift.unlike > self.unlike
+            shorter = longest < min(every, self.longest or every)
+            newly_unlike = drift.unlike and not self.unlike
             self.longest = min(longest, self.longest or longest)
             self.unlike |= drift.unlike
-            return f"the ranks' weights drift apart by {words} in a round".replace("%", " %") * news
-        # A falling learning rate calms the ranks. Unlike data stay unlike.
+            if not (shorter or newly_unlike):
+                return ""
+            percent = 100 * drift.apart
+            return f"the ranks' weights drift apart by {percent:.0f} % of their size in a round"
+        # The drift falls with the learning rate, but the harm of unlike data doesn't.
         if self.longest and longest >= 2 * self.longest and not self.unlike:
             self.longest = longest
             return "the ranks' weights drift apart less"
