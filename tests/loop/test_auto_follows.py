@@ -169,7 +169,7 @@ def test_a_slower_link_gets_longer_rounds_and_that_is_said_once(found):
     chosen, changed = found["the link falls: auto"]["said"]
     assert "the link has become slower" in changed
     assert "a full exchange 80 s" in changed
-    assert every(changed) >= 2 * every(chosen)
+    assert (every(chosen), every(changed)) == (8, 16)
     assert ("delay=1" in chosen, "delay=3" in changed) == (True, True)
 
 

@@ -223,13 +223,14 @@ class Chooser:
         exact = method_words("ssgd")
         if following.unlike:
             self._say(
-                "the ranks keep pulling their own ways, as when their data differ. Even short "
-                "rounds may then end 10 % and more above DDP's loss. Mix the data among the ranks, "
-                f"or start again with {exact}"
+                "the ranks drift apart in the same direction each round, as when their data "
+                "differ. Even short rounds may then end 10 % and more above DDP's loss. Mix the "
+                f"data among the ranks, or start again with {exact}"
             )
         elif self._first.method.period > following.longest and not following.postponed:
             self._say(
-                f"{drifted}, and auto can't change to shorter ones. If the final loss matters more "
+                f"the weights drift too far apart in rounds of more than {following.longest} "
+                "steps, and auto can't change to such short ones. If the final loss matters more "
                 f"than the time, start again with {exact} or a lower learning rate"
             )
 
