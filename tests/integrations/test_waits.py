@@ -110,6 +110,39 @@ def test_sums_keep_their_scale(pace):
         assert (steps, costs) == ([], [])
 
 
+def test_logs_never_wait_under_streaming():
+    with waits_of(trainer_for("streaming", logging_steps=1)) as (steps, costs):
+        assert (steps, costs) == ([], [])
+
+
+@pytest.mark.parametrize("rows", [3, 24, 25, 29])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"eval_accumulation_steps": 2}, {"dataloader_drop_last": True}],
+    ids=["plain", "accumulating", "dropping"],
+)
+def test_an_evaluation_gathers_its_losses_once_and_scores_as_ever(rows, settings):
+    from thinwire.integrations.transformers import ThinwireCallback
+
+    plain = {"average_tokens_across_devices": False, "per_device_eval_batch_size": 1 + rows // 12}
+    trainer = trainer_for(**plain, **settings)
+
+    def evaluated():
+        before = collectives_so_far()
+        loss = trainer.evaluate(ROWS[:rows])["eval_loss"]
+        return (
+            collectives_so_far() - before,
+            loss,
+            trainer.predict(ROWS[:rows]).predictions.tolist(),
+        )
+
+    ours = evaluated()
+    trainer.remove_callback(ThinwireCallback)
+    theirs, batches = evaluated(), len(trainer.get_eval_dataloader(ROWS[:rows]))
+    assert ours[1:] == theirs[1:]
+    assert theirs[0] - ours[0] == max(batches - 2, 0)
+
+
 def test_a_contrastive_loss_gets_the_others_rows():
     from transformers import Trainer
 

@@ -151,6 +151,8 @@ register(
     ),
     Row("transformers.trainer", "nested_gather", "to log a rank's own loss inside a round", "warn"),
     Row("transformers.Trainer", "store_flos", "to log inside a round without waiting", "warn"),
+    Row("transformers.Trainer", "evaluation_loop", "to gather an evaluation's losses once"),
+    Row("transformers.Trainer", "gather_function", "to hold losses back until then", "skip"),
     Row("accelerate.DistributedDataParallelKwargs", "to_kwargs", "to skip DDP's first broadcast"),
     Row("transformers.Trainer", "get_batch_samples", "to give faster ranks more batches"),
     Row("accelerate.data_loader.BatchSamplerShard", "batch_sampler", "to deal batches by speed"),

@@ -16,6 +16,7 @@ from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _checkpoints as checkpoints
 from thinwire.integrations.transformers import _internals as internals
+from thinwire.integrations.transformers._evaluation import AVERAGE_TOKENS, evaluate, predict
 from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
 from thinwire.integrations.transformers._steps import TrainerSteps
 from thinwire.loop.interface import (
@@ -39,7 +40,6 @@ try:
 except ImportError as error:
     raise ImportError("thinwire's callback needs: pip install 'transformers[torch]'") from error
 
-_AVERAGE_TOKENS = "transformers.TrainingArguments.average_tokens_across_devices"
 _PREPARED = "_thinwire_prepared"
 
 
@@ -137,7 +137,7 @@ class _RankEvents(TrainerCallback):
         hook.expect(state.max_steps, pacing_hint(loader), _eval_save_periods(args, state, loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
-            hook.undo.callback(substitute(_AVERAGE_TOKENS, False, on=args))
+            hook.undo.callback(substitute(AVERAGE_TOKENS, False, on=args))
         may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
         self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
@@ -228,7 +228,8 @@ def _prepare(trainer: Any) -> None:
     vars(trainer)[_PREPARED] = True
     _skip_initial_broadcast(trainer)
     internals.wrap_train(trainer, functools.partial(_if_enabled, checkpoints.train_from_agreed))
-    for name, around in ("prediction_step", _predict), ("save_model", _save):
+    arounds = {"prediction_step": predict, "evaluation_loop": evaluate, "save_model": _save}
+    for name, around in arounds.items():
         internals.wrap(trainer, name, functools.partial(_if_enabled, around, trainer))
 
 
@@ -238,13 +239,6 @@ def _if_enabled(around: Any, trainer: Any, plain: Any, /, *args: Any, **kwargs: 
 
 def _enabled(trainer: Any) -> bool:
     return any(isinstance(x, ThinwireCallback) for x in trainer.callback_handler.callbacks)
-
-
-def _predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Score as one process would. With `average_tokens_across_devices` the Trainer multiplies a
-    classifier's loss by the number of ranks."""
-    with substitute(_AVERAGE_TOKENS, False, on=trainer.args):
-        return step(*args, **kwargs)
 
 
 def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

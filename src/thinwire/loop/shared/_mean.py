@@ -119,8 +119,11 @@ def edited_unlike(edited: Sequence[float]) -> bool:
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
     Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
-    mean = Mean(own, control.share(summary_of(own.digests), "own"))
-    equalize(control, own.buffers)
+    summaries = [summary_of(own.digests), summary_of(digests_of(own.buffers))]
+    sources, buffers = zip(*control.share(summaries, "own"), strict=True)
+    mean = Mean(own, list(sources))
+    if len(set(buffers)) > 1:
+        equalize(control, own.buffers)
     if len(set(mean.sources)) == 1:
         return mean
     repeated = last is not None and last.sources == mean.sources
