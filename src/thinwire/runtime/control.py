@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -20,14 +21,18 @@ def share(comm: Comm, value: Any, tag: Tag) -> list[Any]:
         value: numbers, texts, lists and dicts.
         tag: equal on all ranks.
     """
+    return start_share(comm, value, tag)()
+
+
+def start_share(comm: Comm, value: Any, tag: Tag) -> Callable[[], list[Any]]:
+    """Begin a `share`, which travels beside what follows. Returns the wait for its values."""
     packet = packed(value)
     others = [r for r in range(comm.size) if r != comm.rank]
     for peer in others:
         comm.post(peer, packet, tag)
-    found = {comm.rank: value}
-    for peer in others:
-        found[peer] = unpacked(comm.wait(peer, tag).packet)
-    return [found[r] for r in range(comm.size)]
+    return lambda: [
+        value if r == comm.rank else unpacked(comm.wait(r, tag).packet) for r in range(comm.size)
+    ]
 
 
 def gather(comm: Comm, value: Any, tag: Tag) -> list[Any]:

@@ -374,22 +374,27 @@ class Chooser:
         peak = max(kind.peak, *map(peak_rate, optimizers))
         state = (x for loop in self._loops for x in vars(loop.worker.state).values())
         room = _spare_memory() + (sum(x.nbytes for x in state) if following else 0)
-        own = [seconds, room, self._length(), self.pacing_hint, peak, kind.size]
+        # Layers may have been unfrozen.
+        links = self._links if self._links and self._links[0] == nbytes else None
+        read = 0.0 if links else _time_byte(self._comm, 4 * numel)
+        own = [seconds, read, room, self._length(), self.pacing_hint, peak, kind.size]
         reports = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, peaks, sizes, shown, gathered = zip(*reports, strict=True)
+        times, reads, spare, lengths, hints, peaks, sizes, shown, gathered = zip(
+            *reports, strict=True
+        )
         comm = self._comm
-        if self._links is None or self._links[0] != nbytes:  # layers may have been unfrozen
+        if links is None:
             if self._kind is not None:
                 kind = kind_of(first.model, optimizers, numel)
             latency, exchange = time_all_reduce(comm, nbytes)
             # A stall in this probe must not make the link between the hosts seem free.
             inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
-            self._links = nbytes, latency, exchange, _time_byte(comm, 4 * numel), inside
+            self._links = links = nbytes, latency, exchange, max(reads), inside
         self._kind = kind._replace(peak=max(peaks), size=min(sizes))
-        _, latency, exchange, byte_time, inside = self._links
+        _, latency, exchange, byte_time, inside = links
         periods, rate = ((), 0.0) if following is None else following.asked
         # A Trainer tells its length, and ends the method before it evaluates and saves. Other
         # scripts around DDP save while the method is at work.
@@ -461,15 +466,15 @@ def _time_inside(comm: Comm, nbytes: int) -> float:
 
 
 def _time_byte(comm: Comm, nbytes: int) -> float:
-    """Seconds in which the slowest host reads a byte of a vector of `nbytes`, which may be too
-    large for the processor's cache. Blocks."""
+    """Seconds in which this host reads a byte of a vector of `nbytes`, which may be too
+    large for the processor's cache."""
     x, times = torch.ones(min(max(nbytes // 4, 1 << 20), 1 << 25), device="cpu"), []
     for _ in range(3):
         began = comm.now()
         x.sum()
         comm.spend(Work(memory_bytes=x.nbytes))
         times.append(comm.now() - began)
-    return slowest(comm, min(times)) / x.nbytes
+    return min(times) / x.nbytes
 
 
 def _spare_memory() -> float:

@@ -7,7 +7,7 @@ cluster they go through the clock server, without bytes or time.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -16,7 +16,7 @@ from thinwire import collectives
 from thinwire.errors import InputError
 from thinwire.loop.core._settings import settings_of
 from thinwire.methods import Method
-from thinwire.runtime.control import packed, share, unpacked
+from thinwire.runtime.control import packed, share, start_share, unpacked
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm, connect
@@ -191,6 +191,12 @@ class Control:
         if self._server is None:
             return share(self.comm, value, name)
         return self._server.share(name, value).values
+
+    def start_share(self, value: Any, name: str) -> Callable[[], list[Any]]:
+        """Begin a `share`, which travels beside what follows. Returns the wait for its values."""
+        if self._server is None:
+            return start_share(self.comm, value, name)
+        return lambda: self.share(value, name)
 
     def broadcast(self, tensor: torch.Tensor, index: int, root: int = 0) -> None:
         """Give all ranks one rank's tensor, in place. Blocks."""

@@ -63,7 +63,13 @@ from thinwire.loop.hooks._wrappers import how_to_begin_again
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
-from thinwire.loop.shared._equalize import compare_models, equalize, rounds_alike, send_missing
+from thinwire.loop.shared._equalize import (
+    compare_models,
+    equalize,
+    rounds_alike,
+    send_missing,
+    start_rounding,
+)
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -239,12 +245,14 @@ class Loop:
         if self.comm.size > 1:
             if isinstance(self.comm, SocketComm):
                 self.comm.watch_script()
+            wait_for_roundings = start_rounding(self.control, self.flat.params_P.device)
             missing = compare_models(self.control, self.model)
+            roundings = wait_for_roundings()
             with self._counts.first_transfer():
                 send_missing(self.control, missing)
             self.flat.pull()
             warn = self.method.traits.agree and self.comm.rank == 0
-            self.decisions.round_alike = rounds_alike(self.control, self.flat.params_P.device, warn)
+            self.decisions.round_alike = rounds_alike(roundings, warn)
         note_origin(self.model, {})
         if self.comm.rank == 0:
             for index in range(self.method.servers(self.comm.size)):

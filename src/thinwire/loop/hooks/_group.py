@@ -7,6 +7,7 @@ group's time limit to itself.
 from __future__ import annotations
 
 import contextlib
+import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -30,6 +31,9 @@ from thinwire.loop.shared._equalize import (
 from thinwire.loop.shared._files import note_shared
 from thinwire.units import format_size
 
+_SHORT = 128
+"""Bytes of a pickled value that is shared by one collective, such as a digest."""
+
 
 def group_rank() -> int:
     """This process's rank in the default group; 0 without one."""
@@ -40,7 +44,16 @@ def share(value: Any) -> list[Any]:
     """Every rank's small value, by rank. All ranks call. Blocks."""
     if not _joined():
         return [value]
-    values: list[Any] = [None] * dist.get_world_size()
+    # `all_gather_object` first gathers the sizes, which a short value can do without.
+    size, data = dist.get_world_size(), pickle.dumps(value)
+    data = data if len(data) <= _SHORT else b""
+    own = _for_group(torch.frombuffer(bytearray(data.ljust(_SHORT, b"\0")), dtype=torch.uint8))
+    parts = [torch.empty_like(own) for _ in range(size)]
+    dist.all_gather(parts, own)
+    pickles = [part.cpu().numpy().tobytes() for part in parts]
+    if all(map(any, pickles)):
+        return list(map(pickle.loads, pickles))
+    values: list[Any] = [None] * size
     dist.all_gather_object(values, value)
     return values
 
@@ -49,10 +62,16 @@ def _joined() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
+def _for_group(x: torch.Tensor) -> torch.Tensor:
+    """On a device whose tensors the group can send."""
+    backends = dist.get_backend_config()
+    on_host = any(name in backends for name in ("gloo", "mpi", "ucc", "thinwire"))
+    return x.to("cpu" if on_host else torch.accelerator.current_accelerator())
+
+
 def _broadcast(piece: torch.Tensor, root: int) -> torch.Tensor:
     """The root's bytes, in main memory; the others give a tensor of that size."""
-    on_host = any(name in str(dist.get_backend()) for name in ("gloo", "mpi", "thinwire"))
-    piece = piece.to("cpu" if on_host else torch.accelerator.current_accelerator())
+    piece = _for_group(piece)
     dist.broadcast(piece, root)
     return piece.cpu()
 

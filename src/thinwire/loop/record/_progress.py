@@ -78,8 +78,9 @@ class Progress:
         self._print_at, self._send_at = _FIRST_LINE, 0.0
         self._undo: Callable[[], None] = lambda: None
 
-    def start(self, folder: str) -> None:
-        """Learn the hosts' names and the run folder, and time the link. All ranks call. Blocks."""
+    def start(self, folder: str) -> list[str]:
+        """Learn the run folder, and time the link. Returns the name of each rank's host. All ranks
+        call. Blocks."""
         by_rank = share(self._comm, [host_name(), folder], "progress names")
         names = [printable(by_rank[ranks[0]][0], lines=False) for ranks in self._hosts]
         self._names = [
@@ -92,6 +93,7 @@ class Progress:
             self._say(f"{join_words(self._names)} have met; {self._time_link()}")
         self._sent_before = self._sent()
         self._undo = patch_everywhere("torch.distributed", WAITING.split(), self._collective)
+        return [name for name, _ in by_rank]
 
     def _time_link(self) -> str:
         meter, count = self._comm.meter, len(self._hosts)

@@ -130,10 +130,11 @@ class RankSink(Sink):
         device = next((param.device for param in training.params()), torch.device("cpu"))
         self._energy = RankMeter(device, host_id()) if asked.record else None
 
-    def start(self) -> None:
-        """Meet the other ranks' sinks, and count from now on. All ranks call. Blocks."""
+    def start(self, hosts: list[str]) -> None:
+        """Meet the other ranks' sinks, and count from now on. `hosts` names each rank's host, or is
+        empty if the ranks haven't shared that yet. All ranks call. Blocks."""
         if self._asked.record is not None:
-            self._open(self._asked.record, Control(self._comm).share(host_name(), "hosts"))
+            self._open(self._asked.record, hosts or Control(self._comm).share(host_name(), "hosts"))
         if self._energy is not None:
             self._energy.start()
         meter = self._comm.meter
@@ -236,9 +237,9 @@ class RootSink(RankSink):
         self._began = time.perf_counter()
         self._last = self._now = self._start
 
-    def start(self) -> None:
+    def start(self, hosts: list[str]) -> None:
         """See `RankSink`."""
-        super().start()
+        super().start(hosts)
         self._last = self._now = self._start
         self._began = time.perf_counter()
         if not self._asked.progress:

@@ -24,10 +24,10 @@ def start_journal(training: Training, wanted: Asked, part: int | None = None) ->
     from thinwire.loop.record._progress import Progress
     from thinwire.loop.record._recording import RankSink, RootSink
 
-    progress = None
+    progress, hosts = None, []
     if current_launch().record is not None and part is None:
         progress = Progress(comm, training)
-        progress.start(str(wanted.record))
+        hosts = progress.start(str(wanted.record))
     sink = RankSink(wanted, comm, training) if comm.rank else RootSink(wanted, comm, training, part)
-    sink.start()
+    sink.start(hosts)
     return Journal(sink, comm.size, wanted.every, progress)

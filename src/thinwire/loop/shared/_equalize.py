@@ -63,9 +63,13 @@ def channel_of(control: Control, timed: bool = True) -> Channel:
     return Channel(comm.rank, control.share, broadcast, comm.now)
 
 
-def rounds_alike(control: Control, device: torch.device, warn: bool) -> bool:
-    """Whether the ranks' processors round alike. All ranks call. Blocks."""
-    roundings = control.share(rounding(device), "rounding")
+def start_rounding(control: Control, device: torch.device) -> Callable[[], list[Any]]:
+    """Begin to share how the ranks' processors round. All ranks call."""
+    return control.start_share(rounding(device), "rounding")
+
+
+def rounds_alike(roundings: list[Any], warn: bool) -> bool:
+    """Whether they round alike, by the values of `start_rounding`."""
     warning = rounding_warning(roundings)
     if warning and warn:
         warnings.warn(warning, Drift, stacklevel=6)
