@@ -82,13 +82,13 @@ def _seconds(timeout: timedelta | None) -> float:
 
 def _open_store(call: _Call, given: dict[str, Any]) -> Any:
     from thinwire.wire.process_group import reaching_store
-    from thinwire.wire.store import store_client
+    from thinwire.wire.store import invited_store, store_client
 
     place = given["hostname"], given["port"], given["rank"], given["world_size"]
     with reaching_store(*place, _seconds(given["timeout"])) as address:
         given["hostname"] = address
         try:
-            return call()
+            return invited_store(address, given["port"], given["timeout"]) or call()
         except RuntimeError as error:
             # torch asks for libuv whenever it calls a launcher's store, and Windows has none.
             if "without libuv" not in str(error) or given.get("use_libuv"):

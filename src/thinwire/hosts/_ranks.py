@@ -140,6 +140,7 @@ class Placement:
             "TORCHELASTIC_USE_AGENT_STORE": True,
             TOKEN: self.keys.sign("ranks"),
             "THINWIRE_HOSTS": 1,
+            "THINWIRE_STORE": f"{LOOPBACK}:{self.store_port}",
             "THINWIRE_HOST_ID": f"{run}/{start.host}",
             "THINWIRE_HOST_NAME": start.names[start.host],
             "THINWIRE_INTERFACE": self.address,

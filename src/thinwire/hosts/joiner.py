@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import ssl
 import threading
 import time
 from collections.abc import Sequence
@@ -81,8 +82,8 @@ def join_run(request: Joining) -> None:
                 )
             say(describe_start(start))
             keep_alive(channel.socket, lasting(start.silence))
-            call_store = partial(call, invitation, address, Purpose.STORE, start.silence)
-            tunnel = Tunnel(call_store, expected=2 * processes)  # torch's and thinwire's
+            call_store = partial(_call_store, invitation, address, start.silence)
+            tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
             # In a thread: on a link that is down, the tunnel may still be calling.
             stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
             placement = Placement(
@@ -122,6 +123,12 @@ def connect(invitation: Invitation) -> tuple[Channel, str]:
         ) from None
     keep_alive(sock, lasting(PATIENCE))
     return Channel(sock, "the first host", PATIENCE), address
+
+
+def _call_store(invitation: Invitation, address: str, silence: float) -> ssl.SSLSocket:
+    sock = call(invitation, address, Purpose.STORE, silence)
+    keep_alive(sock, lasting(silence))  # or a router may forget it while a rank loads its model
+    return sock
 
 
 def _await_start(channel: Channel) -> Start:

@@ -7,7 +7,7 @@ import math
 import socket
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 
 from thinwire.errors import RendezvousError
@@ -43,6 +43,7 @@ class Contact(Card, kw_only=True):
         chosen: whether somebody has asked for that address.
         settings: what must be equal.
         hosts: of a process that comes late: the host of each rank, as rank 0 knows them then.
+        note: what it brings to a conference.
     """
 
     address: str
@@ -50,6 +51,7 @@ class Contact(Card, kw_only=True):
     chosen: bool
     settings: dict[str, str]
     hosts: tuple[str, ...] = ()
+    note: bytes = b""
 
 
 def connect_all(
@@ -86,7 +88,7 @@ def connect_all(
     unreachable: dict[str, RendezvousError] = {}
 
     def call_twice(contact: Contact) -> None:
-        # Both are dialled at once, which saves two of their six round trips.
+        # Both are dialled at once, which saves three of their six round trips.
         dialled = partial(call, contact, own, until=until, dialling=_DIALLING)
         second = pool.submit(dialled, size)
         try:
@@ -114,13 +116,13 @@ def connect_all(
                 unreachable[contact.host] = error
                 notes.set(key(f"call/{contact.rank}/{rank}"), str(error).encode())
         while len(sockets) < 2 * (size - 1):
-            found = accept(listener, own.token)
-            if found is not None:
-                caller, sock = found
+            callers = _accept_together(listener, own.token, 2 * size)
+            for caller, sock in callers:
                 if caller < 2 * size and caller % size != rank and caller not in sockets:
                     sockets[caller] = sock
                 else:
                     sock.close()  # a stranger
+            if callers:
                 continue
             check()
             others = (c for c in contacts if c is not own)
@@ -180,11 +182,31 @@ def call(
 def accept(listener: socket.socket, ticket: bytes) -> tuple[int, socket.socket] | None:
     """Whoever calls next, with the number that it gives; None if nobody does for a moment, or one
     who does not know the token."""
-    listener.settimeout(_SLICE)
-    try:
-        sock, _ = listener.accept()
-    except TimeoutError:
-        return None
+    sock = _next_call(listener, _SLICE)
+    return sock and _admitted(sock, ticket)
+
+
+def _accept_together(
+    listener: socket.socket, ticket: bytes, most: int
+) -> list[tuple[int, socket.socket]]:
+    """As `accept`, with those who call meanwhile. One by one, each would add a round trip."""
+    if (sock := _next_call(listener, _SLICE)) is None:
+        return []
+    with ThreadPoolExecutor(most) as pool:
+        proofs = [pool.submit(_admitted, sock, ticket)]
+        while wait(proofs, timeout=0.002).not_done:
+            while len(proofs) < most and (sock := _next_call(listener, 0.001)):
+                proofs.append(pool.submit(_admitted, sock, ticket))
+    return [caller for proof in proofs if (caller := proof.result())]
+
+
+def _next_call(listener: socket.socket, timeout: float) -> socket.socket | None:
+    listener.settimeout(timeout)
+    with contextlib.suppress(TimeoutError):
+        return listener.accept()[0]
+
+
+def _admitted(sock: socket.socket, ticket: bytes) -> tuple[int, socket.socket] | None:
     number = admit(sock, ticket, _PROVING)
     if number is None:
         return None

@@ -20,7 +20,7 @@ import msgspec
 from thinwire._base.system.processes import birth_of
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import host_id
-from thinwire.wire._place import Place
+from thinwire.wire._place import Place, is_invited
 from thinwire.wire.keys import NO_SECRET, TOKEN, keys_from_environment
 
 _OWNER, _REFUSED = "thinwire/job", "thinwire/refused"
@@ -209,8 +209,17 @@ class Generation:
         self._name = name
         self._meeting = meeting
         self._fixed = bool(number) or place.rank == 0
-        notes.check_job()
-        self.number = number or notes.add(f"{name}/starts", int(place.rank == 0))
+        # Invited launchers restart nobody. If a script starts anew by itself, `moved` shows it.
+        self._assumed = is_invited() and not self._fixed
+        if place.rank == 0:
+            notes.check_job()
+        self.number = number or (1 if self._assumed else self._newest(draw=place.rank == 0))
+
+    def _newest(self, draw: bool = False) -> int:
+        number = self._notes.add(f"{self._name}/starts", int(draw))
+        if not number:  # a number under this job's prefix shows that its rank 0 has the store
+            self._notes.check_job()
+        return number
 
     def key(self, name: str) -> str:
         """Of a note that is this start's own."""
@@ -238,7 +247,11 @@ class Generation:
         Returns:
             Who has the place; empty where this process has it, or may get it in the next start.
         """
-        key, own = self.key(key), msgspec.json.decode(card, type=Card)
+        holder = self._take(self.key(key), card)
+        return self.come(key, card) if holder and self._assumed and self.moved() else holder
+
+    def _take(self, key: str, card: bytes) -> str:
+        own = msgspec.json.decode(card, type=Card)
         held = self._notes.replace(key, b"", card)
         while held != card:
             other = msgspec.json.decode(held, type=Card)
@@ -256,8 +269,7 @@ class Generation:
         Raises:
             RendezvousError: it has no place there.
         """
-        self._notes.check_job()
-        newest = self._notes.add(f"{self._name}/starts", 0)
+        newest = self._newest()
         if newest <= self.number:
             return False
         if self._fixed:

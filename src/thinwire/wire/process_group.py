@@ -106,7 +106,10 @@ def agree(
         choice, speaks = choose([offer]), rank == 0
         place = _place_at("127.0.0.1", 0, rank, size)
     else:
-        choice, speaks = confer(store, place, interface, deadline, partial(_talk, rank, offer))
+        note = msgspec.json.encode(offer)
+        choice, speaks = confer(store, place, interface, deadline, note, partial(_talk, rank))
+        # gloo then reads all addresses in two round trips, where it takes three for each rank.
+        os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
     if speaks and choice.backend and size > 1:
         taken = "thinwire's own connections" if choice.backend == WIRE else choice.backend
         tell(f"torch.distributed runs on {taken}, because {choice.reason}")
@@ -141,16 +144,18 @@ def _place_at(master: str, port: int, rank: int, size: int) -> Place:
     )
 
 
-def _talk(rank: int, offer: Offer, cards: list[Contact], share: Share) -> tuple[Choice, bool]:
+def _talk(rank: int, cards: list[Contact], share: Share) -> tuple[Choice, bool]:
     """The choice, and whether this is the first rank of its host."""
-    notes = share("offer", msgspec.json.encode(offer))
-    offers = [msgspec.json.decode(note, type=Offer) for note in notes]
-    choice = choose(offers)
-    if choice.backend != WIRE and any(card.host != cards[0].host for card in cards):
-        address = _choose_network(cards[rank], choice.backend or offer.backend)
+    offers = [msgspec.json.decode(card.note, type=Offer) for card in cards]
+    choice, speaks = choose(offers), rank in _first_ranks(cards)
+    if choice.backend == WIRE:
+        return choice, speaks
+    if any(card.host != cards[0].host for card in cards):
+        address = _choose_network(cards[rank], choice.backend or offers[rank].backend)
         if choose(offers, "blocked").backend == WIRE:  # otherwise the answer changes nothing
-            choice = choose(offers, _blocked_call(rank, address, cards, share))
-    return choice, rank in _first_ranks(cards)
+            return choose(offers, _blocked_call(rank, address, cards, share)), speaks
+    share("end", b"agreed")  # or rank 0 could begin the next conference before all are in this one
+    return choice, speaks
 
 
 def _first_ranks(cards: list[Contact]) -> list[int]:

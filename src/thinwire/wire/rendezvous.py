@@ -61,6 +61,10 @@ _CONNECTING = 30.0
 _VERDICT_EVERY = 0.3
 """Seconds of waiting between two looks for a verdict, each of which costs round trips."""
 
+_ADMITTED_SOON = 0.25
+"""Seconds in which a rank that has just come asks only whether it is admitted. They end before the
+first look for a verdict, which may be that of an earlier start."""
+
 _num_meetings = 0
 _number = 0
 """Of the start of the run to which this process belongs since it first met the others."""
@@ -148,6 +152,7 @@ def confer(
     place: Place,
     interface: str | None,
     deadline: float,
+    note: bytes,
     talk: Callable[[list[Contact], Share], T],
 ) -> T:
     """Meet as `meet` does, but in a given store, and talk there instead of connecting.
@@ -157,13 +162,14 @@ def confer(
         place: of this process.
         interface: as for `meet`.
         deadline: seconds until all must have come.
+        note: that the others find on this rank's card.
         talk: gets each rank's host and the address that `meet` would take. If it raises a
             RendezvousError on one rank, the ranks that wait for that one raise the same.
     """
     notes = Notes(store, place)
     generation = Generation(notes, place, "thinwire-conference", repeats=True)
     until = time.monotonic() + deadline
-    return _Rendezvous(place, notes, generation, until, 20.0, None).confer(interface, talk)
+    return _Rendezvous(place, notes, generation, until, 20.0, None).confer(interface, note, talk)
 
 
 class _Rendezvous:
@@ -235,13 +241,16 @@ class _Rendezvous:
             late_join=self._late_join,
         )
 
-    def confer(self, interface: str | None, talk: Callable[[list[Contact], Share], T]) -> T:
+    def confer(
+        self, interface: str | None, note: bytes, talk: Callable[[list[Contact], Share], T]
+    ) -> T:
         place = self._place
         interface = interface or os.environ.get("THINWIRE_INTERFACE") or None
         try:
             address = choose_address(interface, place.master)
             with listen(address, 1) as listener:
                 mine = self._card(address, listener, interface is not None, {})
+                mine.note = note
                 cards = self._follow(mine) if place.rank else self._lead(mine)
                 assert isinstance(cards, list)
                 self._until = time.monotonic() + 2 * _CONNECTING
@@ -325,12 +334,15 @@ class _Rendezvous:
         where that has begun without this process."""
         card = msgspec.json.encode(mine)
         self._come(card)
+        soon = time.monotonic() + _ADMITTED_SOON
 
         def admitted() -> list[Contact] | socket.socket | None:
             begun = self._late_join is not None and self._generation.begun()
             cards = self._generation.admitted(card)
             if cards is not None:
                 return msgspec.json.decode(cards, type=list[Contact])
+            if self._generation.number and time.monotonic() < soon:
+                return None
             if self._generation.moved():
                 self._come(card)
             elif begun and self._late_join is not None:
@@ -343,7 +355,7 @@ class _Rendezvous:
         """Ask again and again, until there is an answer, a verdict, or no time left."""
         # All ranks wait for rank 0, and the store is on its host.
         pause, longest = 0.005, 0.2 if self._place.rank else 0.02
-        checked = time.monotonic()
+        checked = looked = time.monotonic()
         while (found := look()) is None:
             elapsed = (now := time.monotonic()) - self._began
             if now > min(checked + _VERDICT_EVERY, self._until):
@@ -354,8 +366,8 @@ class _Rendezvous:
             if elapsed > self._warn_at:
                 self._warn_at = 2 * elapsed
                 self._warn(elapsed)
-            time.sleep(pause)
-            pause = min(longest, 2 * pause)
+            time.sleep(max(0.0, looked + pause - time.monotonic()))  # a far store is pause enough
+            pause, looked = min(longest, 2 * pause), time.monotonic()
         return found
 
     def _read(self, rank: int, cards: dict[int, Contact]) -> None:

@@ -16,7 +16,15 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._place import Place, torchrun_endpoint
 
-__all__ = ["NO_WAY", "await_store", "host_store", "open_store", "reachable_master", "store_client"]
+__all__ = [
+    "NO_WAY",
+    "await_store",
+    "host_store",
+    "invited_store",
+    "open_store",
+    "reachable_master",
+    "store_client",
+]
 
 logger = logging.getLogger("thinwire.wire")
 
@@ -39,6 +47,9 @@ _NAME_MASTER = (
 _hosted: dict[tuple[int, int], TCPStore] = {}
 """By process id and port. A store lives as long as its process: the other ranks may come for the
 script's next training before rank 0 does."""
+
+_invited: dict[int, TCPStore] = {}
+"""By process id."""
 
 
 def reachable_master(place: Place) -> str:
@@ -121,7 +132,10 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
             if key not in _hosted:
                 _hosted[key] = host_store(master, place.port, everywhere=_is_alias(place, master))
             return _hosted[key]
-        return store_client(master, place.port, timedelta(seconds=min(_TIMEOUT, left)))
+        timeout = timedelta(seconds=min(_TIMEOUT, left))
+        return invited_store(master, place.port, timeout) or store_client(
+            master, place.port, timeout
+        )
     except RuntimeError as error:
         reason = str(error).splitlines()[0]
         if hosts:
@@ -134,6 +148,18 @@ def open_store(place: Place, master: str, until: float) -> TCPStore:
             f"rank {place.rank}: what answers at {where} is not this run's rendezvous store "
             f"({reason})"
         ) from error
+
+
+def invited_store(master: str, port: int, timeout: timedelta) -> TCPStore | None:
+    """This process's one connection to the store of `run --hosts`; None for another store. Blocks.
+
+    That store outlives the ranks and doesn't count them, which saves a round trip.
+    """
+    if os.environ.get("THINWIRE_STORE") != f"{master}:{port}":
+        return None
+    if (pid := os.getpid()) not in _invited:
+        _invited[pid] = store_client(master, port, timeout)
+    return _invited[pid]
 
 
 def store_client(master: str, port: int, timeout: timedelta, size: int | None = None) -> TCPStore:
