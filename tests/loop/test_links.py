@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from thinwire.loop.core import _links
 from thinwire.loop.core._links import time_all_reduce
 from thinwire.planner import quick_cluster
 from thinwire.wire.virtual import World
@@ -32,6 +35,24 @@ def test_a_slow_link_is_not_probed_again_and_the_result_is_the_same(nbytes):
     assert took == 0
     assert third == pytest.approx(again, abs=0.06)
     assert again > 0.5
+
+
+@pytest.mark.parametrize(
+    ("delays", "count"),
+    [({}, 5), ({0: 1.0}, 5), ({4: 0.1}, 6), ({3: 0.09, 4: 0.02}, 6)],
+    ids=["steady", "a late rank", "a stall", "a growing window"],
+)
+def test_the_last_probe_is_repeated_unless_the_one_before_confirms_it(monkeypatch, delays, count):
+    times, rate = [], 640e3
+
+    def all_reduce(comm, x, algorithm, tag):
+        times.append(0.1 + x.nbytes / rate + delays.get(len(times), 0.0))
+
+    monkeypatch.setattr(_links.collectives, "all_reduce", all_reduce)
+    monkeypatch.setattr(_links.collectives, "all_gather", lambda comm, x: [x])
+    comm = Mock(size=2, hosts=(0, 1), now=lambda: sum(times))
+    assert time_all_reduce(comm, 4_000_000) == pytest.approx((0.1, 0.1 + 4e6 / rate), rel=0.01)
+    assert len(times) == count
 
 
 def test_on_a_faster_link_only_the_larger_probes_are_added():

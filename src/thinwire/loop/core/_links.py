@@ -37,6 +37,12 @@ class _Probes(NamedTuple):
         growth = math.ceil(enough / max(took - self.latency, enough / _PROBE_GROWTH))
         return min(most, size * max(growth, 2))
 
+    def confirm(self, size: int, took: float) -> bool:
+        """Whether a larger probe shows the last one's rate. A stall makes it slower, and a TCP
+        window that is still growing makes it faster."""
+        smaller, beyond = self.last[0], self.last[1] - self.latency
+        return 0.75 * beyond * size < (took - self.latency) * smaller < 1.1 * beyond * size
+
     def seconds(self, nbytes: int) -> float:
         """Of an all-reduce of any size."""
         (size, took), (smaller, sooner) = self.last, self.before
@@ -72,18 +78,23 @@ def time_all_reduce(comm: Comm, nbytes: int, *, keep: bool = False) -> tuple[flo
         collectives.all_reduce(comm, x, algorithm, tag="auto probe")
         return comm.now() - began
 
+    def extended(probes: _Probes, size: int, took: float) -> _Probes:
+        if (size == most or took >= probes.enough) and not probes.confirm(size, took):
+            took = min(took, slowest(comm, probe(size)))  # one stall must not count
+        return _Probes(probes.latency, probes.last, (size, took))
+
     first = min(nbytes, 16 << 10)
     most = max(first, min(nbytes // 4, _PROBE_BYTES))
     kept_hops, probes = _kept.pop(comm, ("", None))
     if probes is None or kept_hops != hops:
-        latency = slowest(comm, min(probe(4 * comm.size) for _ in range(3)))
-        probes = _Probes(latency, (0, latency), (0, latency))
-    while not probes.last[0] or (probes.last[0] < most and probes.last[1] < probes.enough):
-        size = probes.next_size(most) or first
-        took = slowest(comm, probe(size))
-        if size == most or took >= probes.enough:
-            took = min(took, slowest(comm, probe(size)))  # one stall must not count
-        probes = _Probes(probes.latency, probes.last, (size, took))
+        times = [probe(size) for size in (4 * comm.size, 4 * comm.size, first)]
+        latency, took = _slowest_of(comm, [min(times), times[-1]])
+        if latency < _PROBE_SECONDS / 2:  # a busy host weighs more there, and a probe costs less
+            latency = min(latency, slowest(comm, probe(4 * comm.size)))
+        probes = extended(_Probes(latency, (0, latency), (0, latency)), first, took)
+    while probes.last[0] < most and probes.last[1] < probes.enough:
+        size = probes.next_size(most)
+        probes = extended(probes, size, slowest(comm, probe(size)))
     if keep:
         _kept[comm] = hops, probes
     return probes.latency, probes.seconds(nbytes)
@@ -91,4 +102,9 @@ def time_all_reduce(comm: Comm, nbytes: int, *, keep: bool = False) -> tuple[flo
 
 def slowest(comm: Comm, seconds: float) -> float:
     """The largest of all ranks' values. All ranks call. Blocks."""
-    return max(map(float, collectives.all_gather(comm, torch.tensor([seconds], device="cpu"))))
+    return _slowest_of(comm, [seconds])[0]
+
+
+def _slowest_of(comm: Comm, times: list[float]) -> list[float]:
+    by_rank = collectives.all_gather(comm, torch.tensor(times, device="cpu"))
+    return torch.stack(list(by_rank)).amax(0).tolist()
