@@ -60,6 +60,13 @@ def test_a_damaged_word_is_never_taken_for_another():
             Invitation.parse(text)
 
 
+def test_the_first_letters_are_a_servers_name_only_for_one_who_has_a_token():
+    for start in (str(SAMPLE)[:end] for end in range(3, 23)):
+        assert is_invitation(start, has_token=False)
+        assert not is_invitation(start, has_token=True)
+    assert not any(is_invitation(x, has_token=False) for x in ("tw1:80", "tw1a.example", "tw12"))
+
+
 def test_each_run_has_a_fresh_secret_and_certificate():
     other = Invitation.to(Address("127.0.0.1", 1), make_keys())
     assert other.keys != SAMPLE.keys

@@ -1,5 +1,6 @@
 """`run --hosts` and `join` as commands. The ranks are plain scripts, so nothing imports torch."""
 
+import contextlib
 import json
 import os
 import signal
@@ -98,7 +99,8 @@ def knock(invitation, data):
     """What a stranger gets for these bytes, until the host hangs up."""
     with socket.create_connection(("127.0.0.1", invitation.port), 60) as sock:
         sock.sendall(data)
-        sock.shutdown(socket.SHUT_WR)
+        with contextlib.suppress(OSError):  # the host may have reset the connection already
+            sock.shutdown(socket.SHUT_WR)
         try:
             return b"".join(iter(lambda: sock.recv(4096), b""))
         except ConnectionResetError:
@@ -110,6 +112,7 @@ def test_whoever_is_refused_writes_nothing_and_leaves_the_run_unharmed(pc):
     a.write({"t.py": RANK})
     invitation = Invitation.parse(word := a.host("t.py", "wait"))
     idle = socket.create_connection(("127.0.0.1", invitation.port))
+    c.join(word[:12]).ends_with(2, "cut off or mistyped")
     c.join(word[:-9]).ends_with(2, "cut off or mistyped")
     c.join(replace(invitation, keys=Keys("0" * 32))).ends_with(1, "does not accept the invitation")
     c.join(replace(invitation, fingerprint=bytes(16))).ends_with(1, "has another certificate")

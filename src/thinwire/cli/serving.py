@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.serve.address import DEFAULT_PORT, Address, parse_addresses, parse_host
 from thinwire.serve.invitation import Invitation, Kind, is_invitation
 from thinwire.units import parse_size
+from thinwire.wire.keys import TOKEN, TOKEN_FILE
 
 __all__ = ["add_to"]
 
@@ -380,7 +382,8 @@ def join(
 
     A worker of `serve` may stop and start at any time. The options from --task on are for it.
     """
-    invitation = Invitation.parse(address) if is_invitation(address) else None
+    has_token = keys is not None or TOKEN in os.environ or TOKEN_FILE in os.environ
+    invitation = Invitation.parse(address) if is_invitation(address, has_token) else None
     if invitation is not None and invitation.kind is Kind.RUN:
         refuse_others(context, _FOR_RUNS, "with the invitation of thinwire run --hosts")
         from thinwire.hosts.joiner import Joining, join_run

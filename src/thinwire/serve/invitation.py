@@ -103,12 +103,16 @@ class Invitation:
         return _PREFIX + base64.b32encode(data + _checksum(data)).decode().rstrip("=").lower()
 
 
-def is_invitation(text: str) -> bool:
+def is_invitation(text: str, has_token: bool = True) -> bool:
     """Whether a word is meant as an invitation, though it may be damaged, and not as an address.
+
+    Its first few letters could be a server's name, which is of use only to one who has a token.
 
     >>> is_invitation("tw1" + "a" * 40), is_invitation("tw1"), is_invitation("tw1.example.org")
     (True, False, False)
     """
+    if not has_token and re.fullmatch(rf"{_PREFIX}(a[a-z0-9]*)?…?", _bare(text)):
+        return True
     return bool(re.match(rf"{_PREFIX}[a-z0-9]{{20}}", _bare(text)))
 
 
