@@ -17,7 +17,7 @@ from torch import nn
 from thinwire._base.observing import LastingStream, tell
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop.launch import current_launch
 from thinwire.methods import METHODS, Auto, Method
 from thinwire.wire.meter import Meter
@@ -228,18 +228,26 @@ class Journal:
         self._held: dict[str, Any] | None = None
         self._held_step = 0
         self._pending: dict[str, Any] = {}
-        self._unhook: Callable[[], None] | None = None
+        self._hooks = contextlib.ExitStack()
         self._left_out: list[str] = []
         self._logs_loss = False
 
     def count(self, model: nn.Module) -> None:
-        """From now on count the samples of its training forward passes."""
+        """From now on count the samples of its training forward passes. A pass inside another has
+        the same samples: under DDP, Lightning makes `training_step` the outer one."""
+        under_way: list[int] = []
 
-        def forward(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
-            if module.training and torch.is_grad_enabled():
-                self.add_samples(num_samples([*args, kwargs]))
+        def enter(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
+            counts = module.training and torch.is_grad_enabled() and not any(under_way)
+            under_way.append(num_samples([*args, kwargs]) if counts else 0)
+            if counts:
+                self.add_samples(under_way[-1])
 
-        self._unhook = add_forward_pre_hook(model, forward, with_kwargs=True)
+        def leave(*_: Any) -> None:
+            del under_way[-1:]
+
+        self._hooks.callback(add_forward_pre_hook(model, enter, with_kwargs=True))
+        self._hooks.callback(add_forward_hook(model, leave))
 
     def add_samples(self, samples: int, share: float = 1.0) -> None:
         """A training forward pass begins, of whose work this rank does a share."""
@@ -323,9 +331,7 @@ class Journal:
             self._sink.fail(error, self.steps)
 
     def _stop(self) -> None:
-        if self._unhook is not None:
-            self._unhook()
-            self._unhook = None
+        self._hooks.close()
         if self._progress is not None:
             self._progress.stop()
         self._write()
