@@ -64,6 +64,31 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
     assert "after step 8 the ranks' learning rates differ" in error
 
 
+def slowing(rank, size):
+    """Each round's steps, and whether it has waited for the speeds. Rank 1 slows in the fourth."""
+    seconds, waits, found = [0], [], []
+    pacing.Pacer._busy = lambda pacer: seconds[0]
+    model, optimizer = pair()
+    with tw.distribute(model, optimizer, method="localsgd", every=4, pace="speed"):
+        control = running_loop("the test").control
+        plain, control.share = control.share, lambda x, name: waits.append(name) or plain(x, name)
+        for number, steps in enumerate(tw.rounds(28)):
+            taken, waits[:] = 0, []
+            for _ in steps:
+                step(model, optimizer)
+                taken, seconds[0] = taken + 1, seconds[0] + (3 if rank and number >= 3 else 1)
+            found.append((taken, "pace" in waits))
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_steady_speeds_cost_no_wait_and_a_change_is_followed_a_round_later():
+    steps, waits = zip(*run_processes(slowing, 2)[0], strict=True)
+    assert steps == (4, 4, 4, 4, 4, 6, 6)
+    assert waits == (True, True, False, False, True, False, False)
+
+
 def streamed(rank, size):
     """By pace: the steps of each round, the final weight, and the fragments sent."""
     clock = itertools.count(step=1 + 2 * rank)

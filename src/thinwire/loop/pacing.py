@@ -42,7 +42,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
             for step in steps:  # this rank's share: one optimizer.step() each
                 ...
 
-    Speeds are measured in each round and used in the next. `step` is the global step, counted from
+    Speeds are measured in each round and used in the next. While they are steady, they are used one
+    round later, so that no rank waits for them. `step` is the global step, counted from
     0, so a slow rank skips numbers and a fast rank repeats them. A learning-rate scheduler that is
     stepped after each `optimizer.step()` follows the global step. After `tw.load` the rounds
     resume. With methods that don't follow the speeds, every rank gets every number once. With
@@ -116,6 +117,7 @@ class Pacer:
         self._planned: Sequence[float] = ()  # speeds that were fixed early for the next round
         self._seconds: list[float] = []
         self._posted: AbstractGather | None = None  # step times that are on their way
+        self._steady = False  # whether the last ones have brought no news
         self._loaded_for = 0.0  # seconds of this round's steps in which a loader was awaited
         self._loading = LoadingClock(self._first.comm.now)
         self._in_round = contextlib.ExitStack()
@@ -220,8 +222,8 @@ class Pacer:
             return
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
         own, self._seconds, self._loaded_for = [self._step_time(), rates], [], 0.0
-        if isinstance(first.method, DealsSteps):
-            # A fragment has just left, and these messages wait behind it: read them later.
+        if self._steady or isinstance(first.method, DealsSteps):
+            # Read them later: they would take a trip over the link, maybe behind a fragment.
             self._posted = first.control.gather(f"pace after {first.steps}")
             self._posted.post(own)
         else:
@@ -237,6 +239,7 @@ class Pacer:
             )
         speeds = [1 / max(each, 1e-9) for each, _ in told]
         if self._speeds and self._first.method.paced:
+            self._steady = all(map(_is_noise, self._speeds, speeds))
             speeds = list(map(_steadied, self._speeds, speeds))
         self._speeds = speeds
 
@@ -274,7 +277,11 @@ def _steadied(before: float, measured: float) -> float:
     >>> _steadied(10.0, 11.0), _steadied(10.0, 5.0)
     (10.5, 5.0)
     """
-    return (before + measured) / 2 if abs(measured / before - 1) < _NOISE else measured
+    return (before + measured) / 2 if _is_noise(before, measured) else measured
+
+
+def _is_noise(before: float, measured: float) -> bool:
+    return abs(measured / before - 1) < _NOISE
 
 
 def _own_steps(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterator[int]:
