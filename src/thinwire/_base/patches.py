@@ -83,7 +83,7 @@ WRITERS = {
 _DISTRIBUTED = (
     f"{COLLECTIVES} all_gather_coalesced all_reduce_coalesced batch_isend_irecv irecv isend recv "
     "recv_object_list send send_object_list init_process_group destroy_process_group "
-    "is_initialized get_backend get_rank get_world_size new_group"
+    "is_initialized get_backend get_backend_config get_rank get_world_size new_group"
 )
 
 register(

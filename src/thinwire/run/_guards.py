@@ -59,6 +59,9 @@ class _Engine:
         self._check(group)
         return "gloo"
 
+    def get_backend_config(self, group: Any = None) -> str:
+        return f"cpu:{self.get_backend(group)}"
+
     def get_rank(self, group: Any = None) -> int:
         self._check(group)
         return self._session.rank
