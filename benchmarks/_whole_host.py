@@ -26,7 +26,7 @@ def install() -> None:
     run, rank = json.loads(os.environ["WHOLE"]), int(os.environ.get("RANK", 0))
     if run["way"] != "alone" and "RANK" not in os.environ:
         return
-    if run["timed"]:
+    if run["timed"] and not run["paces"]:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[rank % len(cores)]})
     from thinwire._base.importing import when_imported
@@ -50,6 +50,15 @@ class _Host:
         _around(module.TrainingArguments, "__post_init__", self._meet)
         _around(module.Trainer, "train", self._train)
         _around(module.Trainer, "save_model", self._save)
+        if self._run["paces"]:
+            _around(module.Trainer, "training_step", self._paced)
+
+    def _paced(self, plain: Any, *args: Any, **kwargs: Any) -> Any:
+        """Sleeping for the rest of a fixed time lets more hosts run than there are cores."""
+        until = time.monotonic() + self._run["paces"][self._rank]
+        loss = plain(*args, **kwargs)
+        time.sleep(max(until - time.monotonic(), 0))
+        return loss
 
     def _now(self) -> float:
         return round(time.monotonic() - self._began, 4)

@@ -25,8 +25,12 @@ from typing import Any, NamedTuple
 from _stored_rows import Row, StoredRows
 from finetune import DELAY, FAST, OFFLINE, flags_of
 from netns import Lab, awake
+from thinwire.report import read_record
 
 HERE = Path(__file__).resolve().parent
+HOOKS = ("bf16", "powersgd")
+"""The peers whose period is a number of accumulated batches."""
+
 _DEADLINE = 3600.0
 """Seconds for one run."""
 
@@ -51,7 +55,9 @@ class Run(NamedTuple):
         rate: the peak learning rate.
         seed: of the adapters and the data's order.
         period: batches between a peer's exchanges.
-        own: further settings of a peer, for `_whole_host.py`.
+        own: further settings of a peer, for `_whole_host.py`. "auto" may have another `method`;
+            `paces`, the seconds of each host's step with commas between; and `flops`, with which a
+            step takes a second, if the run is to be simulated.
         link: as tc writes it. A run with a link is timed, and "alone" takes any.
         slowdown: of the second host.
         stop: the optimizer step after which the run is cut short; 0 for none.
@@ -65,7 +71,7 @@ class Run(NamedTuple):
     rate: float
     seed: int = 0
     period: int = 1
-    own: tuple[tuple[str, float], ...] = ()
+    own: tuple[tuple[str, Any], ...] = ()
     link: str = ""
     slowdown: float = 1.0
     stop: int = 0
@@ -74,7 +80,19 @@ class Run(NamedTuple):
 
     @property
     def accumulate(self) -> int:
-        return self.period if self.way in ("bf16", "powersgd") else 1
+        return self.period if self.way in HOOKS else 1
+
+    @property
+    def paces(self) -> list[float]:
+        return [float(pace) for pace in dict(self.own).get("paces", "").split(",") if pace]
+
+    @property
+    def simulated(self) -> bool:
+        return "flops" in dict(self.own)
+
+    @property
+    def method(self) -> str:
+        return dict(self.own).get("method", "auto")
 
 
 class NotYetError(Exception):
@@ -112,7 +130,8 @@ class Runs:
     def _make(self, run: Run) -> Row:
         if self.hours > self._options.hours:
             sys.exit(f"the runs in --out have taken {self.hours:.1f} CPU-hours: raise --hours")
-        base, waits = self._base(run.trained), bool(run.link) and not self._options.quick
+        base = self._base(run.trained)
+        waits = bool(run.link) and not (self._options.quick or run.simulated)
         if waits:
             _await_idle_cores()
         with tempfile.TemporaryDirectory() as name, awake() if waits else contextlib.nullcontext():
@@ -141,20 +160,23 @@ class Runs:
         return folder
 
     def _train(self, run: Run, folder: Path, text: bytes, base: Path) -> Row:
-        first, second = folder / "first", folder / "second"
+        first = folder / "first"
         shutil.copytree(base, first / "base")
         shutil.copy(HERE / "_whole_script.py", first / "train.py")
         (first / "book.txt").write_bytes(text)
         (folder / "sitecustomize.py").write_text("import _whole_host\n_whole_host.install()\n")
-        second.mkdir()
         script = ["train.py", "book.txt", "--base", "base", f"--held-out={self._size.held_out}"]
         script += flags_of(lora=run.lora, rate=run.rate, seed=run.seed, accumulate=run.accumulate)
         script += flags_of(steps=run.batches // run.accumulate)
+        if run.simulated:
+            return _simulate(run, script, first)
         told = run._asdict() | dict(run.own) | {"folder": str(folder), "timed": bool(run.link)}
+        told |= {"paces": run.paces}
         path = [str(folder), str(HERE), *filter(None, [os.environ.get("PYTHONPATH")])]
         env = os.environ | OFFLINE | _QUIET
         env |= {"WHOLE": json.dumps(told), "PYTHONPATH": os.pathsep.join(path)}
-        log, hosts, before = folder / "log", 1 if run.way == "alone" else 2, _cpu_seconds()
+        log, before = folder / "log", _cpu_seconds()
+        hosts = 1 if run.way == "alone" else len(run.paces) or 2
         delay = DELAY * (bool(run.link) and hosts > 1)
         with Lab(hosts, run.link or FAST, delay=delay) as lab, log.open("a") as output:
 
@@ -164,9 +186,11 @@ class Runs:
                 return lab.start_on(host, command, cwd=cwd, env=env | more, **streams)
 
             if run.way == "auto":
-                started = [start(0, ["-m", "thinwire", "run", "--hosts", "2", *script], first)]
+                flags = flags_of(hosts=hosts) + flags_of(method=run.method) * (run.method != "auto")
+                started = [start(0, ["-m", "thinwire", "run", *flags, *script], first)]
                 join = ["-m", "thinwire", "join", _invitation(log, started[0]), "--yes"]
-                started.append(start(1, join, second))
+                for host in range(1, hosts):
+                    started.append(start(host, join, Path(tempfile.mkdtemp(dir=folder))))
             elif run.way == "alone":
                 started = [start(0, script, first)]
             else:
@@ -176,13 +200,33 @@ class Runs:
             _await_end(started, log)
         result = json.loads((folder / "result.json").read_text())
         ends = result.pop("ends")
-        said = [line for line in log.read_text().splitlines() if line.startswith("thinwire: auto")]
+        said = [line for line in log.read_text().splitlines() if re.match(_CHOICE, line)]
         result |= {"ends": ends if run.stop else [ends[0]], "told": list(dict.fromkeys(said))}
         result |= _profile(ends) if run.link else {}
         return result | {"cpu": round(_cpu_seconds() - before, 1)}
 
 
 _QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "TORCHFT_USE_OTEL": "false"}
+_CHOICE = "(thinwire: )?(auto|after step|the ranks drift)"
+
+
+def _simulate(run: Run, script: Sequence[str], folder: Path) -> Row:
+    """By `thinwire compare`. Its clock runs from the first step to the last exchange."""
+    lines = ["schema = 1", 'name = "hosts"', f'latency = "{DELAY} s"']
+    for host, pace in enumerate(run.paces):
+        lines += ["[[nodes]]", f'name = "host{host}"', f'link = "{run.link}/s"']
+        lines += [f'flops = "{dict(run.own)["flops"] / pace:.0f} FLOP/s"', 'memory_rate = "8 GB/s"']
+    (folder / "hosts.toml").write_text("\n".join(lines))
+    command = [sys.executable, "-m", "thinwire", "compare", "hosts.toml", script[0]]
+    command += [*flags_of(methods=run.method, out="compared"), "--", *script[1:]]
+    before, env = _cpu_seconds(), os.environ | OFFLINE | _QUIET
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(f"a simulation has failed:\n{done.stdout}{done.stderr}")
+    (record,) = read_record(folder / "compared").runs
+    told = [note.text for note in record.notes if re.match(_CHOICE, note.text)]
+    last, cpu = record.evals[-1], round(_cpu_seconds() - before, 1)
+    return {"loss": last.loss, "seconds": last.time, "told": list(dict.fromkeys(told)), "cpu": cpu}
 
 
 def _profile(ends: Sequence[float]) -> Row:

@@ -15,15 +15,16 @@ after --hours of processor time. `--stages` chooses what may run, in this order:
     tune     any load. On seed 0 and a fast link: the script's rate, which is DDP's best; one host's
              rate; and each peer's longest period that ends within 2 % of DDP's loss at some rate.
     time     needs two idle cores, and waits for them. `auto` gets the script's rate and no setting.
-    losses   any load. DDP and the two fastest peers on the timed seeds, and shorter runs of one
+    losses   any load. DDP and the fastest peer on the timed seeds, and shorter runs of one
              host, until two of them enclose `auto`'s loss.
     start    not among the defaults, and needs no other stage: on idle cores, the time to `auto`'s
              first step, and its steps between rounds. Less than a minute for a scenario and seed.
 
 `auto`'s clock runs from the moment that both hosts have loaded the model and begin to connect,
-until the model is saved. A peer's clock starts only with its first step. A peer is timed over three
-periods after its first, with one evaluation and checkpoint, and extrapolated. The limit is the time
-of one host for the same samples, divided by the sum of the hosts' speeds.
+until the model is saved. A peer's clock starts only with its first step. A peer is timed over a few
+short periods or one long one, and one host over a quarter of its steps. Both are extrapolated, with
+one measured evaluation and checkpoint. The limit is the time of one host for the same samples,
+divided by the sum of the hosts' speeds.
 
 `--quick` takes every path with a tiny model and no search, on any load. Its figures mean nothing.
 """
@@ -44,7 +45,7 @@ from typing import NamedTuple
 from _spread import spread
 from _stored_rows import Row
 from _whole_host import FRAGMENTS
-from _whole_runs import NotYetError, Run, Runs, Size
+from _whole_runs import HOOKS, NotYetError, Run, Runs, Size
 from finetune import DELAY, FAST, climb
 from netns import why_not
 
@@ -54,6 +55,9 @@ STAGES = ("tune", "time", "losses", "start")
 TOLERANCE = 1.02
 PAUSES = 4
 """The script's evaluations, each with a checkpoint."""
+
+NEGLIGIBLE = 0.02
+"""A peer whose exchanges take less than this share of its time tries no longer period."""
 
 SHARES = (0.25, 0.375, 0.5, 0.75, 1.0, 1.5)
 """Of the two hosts' samples, on which one host may train."""
@@ -69,6 +73,10 @@ class Scenario(NamedTuple):
     targets: tuple[float, float]
     title: str
     stands_for: str
+
+    def link(self, step: float, nbytes: int) -> str:
+        """Its rate, for steps of so many seconds and trained weights of so many bytes."""
+        return f"{8e-3 * nbytes / max(self.exchange * step - 2 * DELAY, DELAY):.0f}kbit"
 
 
 _LARGE = "500 million trained weights at 100 Mbit/s, on GPUs that take 1.6 s"
@@ -98,8 +106,11 @@ class Peer(NamedTuple):
 _ACCUMULATED = (1, 2, 4, 8, 16, 32, 64)
 PEERS = {
     "bf16": Peer("DDP, bfloat16 hook", _ACCUMULATED, 8),
-    "powersgd": Peer("DDP, PowerSGD hook", _ACCUMULATED, 4),
-    "accelerate": Peer("Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), 160),
+    # Its three round trips a step leave it far behind with 4 batches, so fewer are not tried.
+    "powersgd": Peer("DDP, PowerSGD hook", _ACCUMULATED[2:], 4),
+    "accelerate": Peer(
+        "Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), (160, 320)
+    ),
     "torchft": Peer("torchft's streaming DiLoCo", (8, 20, 40, 80, 160, 320), 160),
 }
 
@@ -142,6 +153,7 @@ class Contest:
         """Its fastest setting that ends near DDP's loss, and whether it has one."""
         ddp, periods = self.ddp(), PEERS[way].periods
         limit, rate, momentum = TOLERANCE * self.runs.loss(ddp, "tune"), ddp.rate, 0.5
+        rate /= 2 if way in HOOKS else 1  # `_peer_run` scales it up by more than is best
         if self.options.quick:
             run = self._peer_run(way, 2 if 2 in periods else periods[0], rate, momentum)
             return run, self.runs.loss(run, "tune") <= limit
@@ -157,7 +169,9 @@ class Contest:
                     losses[rate, momentum] = self.runs.loss(run, "tune")
                 return losses.get((rate, momentum), math.inf)
 
-            rate = climb(lambda other: loss(other, momentum), rate)
+            # `climb` tries no lower rate once a higher one is better, however slightly.
+            lower, rate = rate / 2, climb(lambda other: loss(other, momentum), rate)
+            loss(lower, momentum)
             if way == "torchft":
                 loss(rate, 0.5 - momentum)
             rate, momentum = min(losses, key=losses.__getitem__)
@@ -167,6 +181,8 @@ class Contest:
         run, near = best_with(periods[index])
         if near:
             for period in periods[index + 1 :]:
+                if self.scenario.exchange < NEGLIGIBLE * run.period * self.scenario.slowdown:
+                    break
                 longer, still_near = best_with(period)
                 if not still_near:
                     break
@@ -187,25 +203,25 @@ class Contest:
         return _median_step(result), result["bytes"]
 
     def _on_the_link(self, run: Run, seed: int) -> Run:
-        step, nbytes = self.step_alone()
-        seconds = max(self.scenario.exchange * step - 2 * DELAY, DELAY)
-        link, label = f"{8e-3 * nbytes / seconds:.0f}kbit", self.options.label * (run.way == "auto")
+        link = self.scenario.link(*self.step_alone())
+        label = self.options.label * (run.way == "auto")
         return run._replace(seed=seed, link=link, slowdown=self.scenario.slowdown, label=label)
 
     def timed_auto(self, seed: int) -> Row:
         return self.runs.get(self._on_the_link(self.ddp()._replace(way="auto"), seed), "time")
 
     def timed_alone(self, seed: int) -> Row:
-        return self.runs.get(self.alone()._replace(seed=seed, link=FAST), "time")
+        """Up to its first evaluation and checkpoint."""
+        run = self.alone()._replace(seed=seed, link=FAST)
+        return self.runs.get(run._replace(stop=run.batches // PAUSES), "time")
 
     def timed_peer(self, way: str, seed: int) -> tuple[float, bool]:
         """Its seconds, and whether they are extrapolated."""
         run = self._on_the_link(self.peer(way)[0], seed)
         steps, period = run.batches // run.accumulate, run.period // run.accumulate
-        # PowerSGD begins with two whole exchanges. torchft's fragments are nearly alike.
-        period = period // FRAGMENTS if way == "torchft" else period
-        first = 3 if way == "powersgd" else period
-        stop = first + period * (FRAGMENTS if way == "torchft" else 3)
+        # PowerSGD begins with two whole exchanges. torchft connects for its first fragment.
+        first = {"powersgd": 3, "torchft": period // FRAGMENTS}.get(way, min(period, 10))
+        stop = first + period * (1 if run.period >= 100 else 3 if period > 1 else 6)
         result = self.runs.get(run._replace(stop=stop * (stop < steps)), "time")
         seconds = result["seconds"] - result["first_begin"]
         if stop >= steps:
@@ -214,9 +230,9 @@ class Contest:
         return seconds + (steps - stop) * step + (PAUSES - 1) * result["pause"], True
 
     def seeds_of(self, way: str) -> list[int]:
-        """Only the two fastest peers of the first seed run on the others."""
+        """Only the fastest peer of the first seed runs on the others."""
         order = sorted(self.peers, key=lambda other: self.timed_peer(other, self.seeds[0])[0])
-        return self.seeds if way in order[:2] else self.seeds[:1]
+        return self.seeds if way == order[0] else self.seeds[:1]
 
     # Losses.
 
@@ -236,15 +252,15 @@ class Contest:
                 return [on(seed) for seed in self.seeds]
         return [on(0)]
 
-    def share_alone(self, seed: int) -> float:
-        """The share of the samples with which one host ends at `auto`'s loss, interpolated between
-        whole trainings; infinite if the longest doesn't."""
-        target = self.timed_auto(seed)["loss"]
+    def loss_alone(self, seed: int, share: float = 1.0) -> float:
+        return self.runs.loss(self.alone(share)._replace(seed=seed), "losses")
+
+    def share_alone(self, seed: int, target: float) -> float:
+        """The share of the samples with which one host ends at a loss, interpolated between whole
+        trainings; infinite if the longest doesn't."""
 
         def loss(share: float) -> float:
-            if share == 1:
-                return self.timed_alone(seed)["loss"]
-            return self.runs.loss(self.alone(share)._replace(seed=seed), "losses")
+            return self.loss_alone(seed, share)
 
         index = SHARES.index(1.0)
         while loss(SHARES[index]) > target:
@@ -260,8 +276,7 @@ class Contest:
     def seconds_alone(self, seed: int, share: float = 1.0) -> float:
         """The evaluations and checkpoints last as long in a shorter training."""
         result = self.timed_alone(seed)
-        seconds, pauses = result["seconds"] - result["first_begin"], PAUSES * result["pause"]
-        return pauses + share * (seconds - pauses)
+        return PAUSES * (result["pause"] + share * (result["ends"][-1] - result["first_begin"]))
 
     # What is printed.
 
@@ -273,7 +288,7 @@ class Contest:
             jobs += [lambda x=seed: self.timed_auto(x), lambda x=seed: self.timed_alone(x)]
             for way in self.peers:
                 jobs.append(lambda w=way, x=seed: x in self.seeds_of(w) and self.timed_peer(w, x))
-            jobs.append(lambda x=seed: self.above_ddp(1.0, x))
+            jobs.append(lambda x=seed: self.above_ddp(self.loss_alone(x), x))
         for job in jobs:
             with contextlib.suppress(NotYetError):
                 job()
@@ -287,16 +302,16 @@ class Contest:
         def over_ours(seconds: Sequence[float]) -> list[float]:
             return [theirs / own for theirs, own in zip(seconds, ours, strict=False)]
 
-        def above(results: Sequence[Row]) -> list[float]:
-            return [self.above_ddp(x["loss"], seed) for x, seed in zip(results, seeds, strict=True)]
+        def above(losses: Sequence[float]) -> list[float]:
+            return list(map(self.above_ddp, losses, seeds))
 
         same = [self.seconds_alone(seed) for seed in seeds]
-        shares = [self.share_alone(seed) for seed in seeds]
+        shares = [self.share_alone(seed, self.timed_auto(seed)["loss"]) for seed in seeds]
         shortest = [self.seconds_alone(*pair) for pair in zip(seeds, shares, strict=True)]
-        alone, losses = f"rate {self.alone().rate:g}", above(autos)
+        alone, losses = f"rate {self.alone().rate:g}", above([x["loss"] for x in autos])
         rows = [
             ("**`auto`**", f"rate {rate:g}", ours, losses),
-            ("one host, the same samples", alone, same, above([*map(self.timed_alone, seeds)])),
+            ("one host, the same samples", alone, same, above([*map(self.loss_alone, seeds)])),
             ("one host, to `auto`'s loss", f"{spread(shares)} of the samples", shortest, losses),
         ]
         for way in self.peers:
@@ -368,19 +383,24 @@ def _summary_line(at: Scenario, name: str, values: Sequence[float], sign: str, g
     )
 
 
-def main() -> None:
+def parser_of(description: str | None) -> argparse.ArgumentParser:
     formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
+    parser = argparse.ArgumentParser(description=description, formatter_class=formatter)
     parser.add_argument("text", type=Path, help="of at least 400 kB")
     parser.add_argument("--out", type=Path, required=True, help="keeps the runs")
     parser.add_argument("--work", type=Path, default=Path("build/whole"), help="keeps the model")
     parser.add_argument("--stages", nargs="*", choices=STAGES, default=STAGES[:3])
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
-    parser.add_argument("--skip", nargs="+", choices=PEERS, default=[], help="peers to leave out")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--hours", type=float, default=5.0, help="of all runs in --out together")
-    parser.add_argument("--label", default="", help="a new one times `auto` again")
+    parser.add_argument("--hours", type=float, default=10.0, help="of all runs in --out together")
     parser.add_argument("--quick", action="store_true")
+    return parser
+
+
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("--skip", nargs="+", choices=PEERS, default=[], help="peers to leave out")
+    parser.add_argument("--label", default="", help="a new one times `auto` again")
     options = parser.parse_args()
     if options.seeds < 1 or not options.text.is_file() or options.text.stat().st_size < 400_000:
         parser.error("at least one seed and a text file of at least 400 kB are needed")
