@@ -43,8 +43,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.benchmark import Timer
 
 import thinwire as tw
-from _accelerator_frameworks import print_frameworks
-from _accelerator_split import print_split
+from devices._accelerator_frameworks import print_frameworks
+from devices._accelerator_split import print_split
 from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.printing import page

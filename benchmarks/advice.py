@@ -23,8 +23,8 @@ from typing import Any
 
 import torch
 
-from _advice_runs import Machines, Runs
-from _advice_workloads import WORKLOADS
+from choosing._advice_runs import Machines, Runs
+from choosing._advice_workloads import WORKLOADS
 from thinwire.planner.kinds import relative_rate, size_of_task
 from thinwire.run.experiment import resolve_auto
 

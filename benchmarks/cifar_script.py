@@ -39,8 +39,8 @@ from typing import Any
 
 import torch
 
-from _cifar_lab import Hosts, Run, tuned
-from _cifar_tables import draw, table
+from links._cifar_lab import Hosts, Run, tuned
+from links._cifar_tables import draw, table
 from netns import why_not
 from thinwire.tasks.data import CIFAR10
 

@@ -81,7 +81,11 @@ def wire(args: argparse.Namespace) -> Iterator[bool]:
         print(f"| wire: skipped, {reason} | | |")
         return
     trials = [(*trial, seed) for seed in range(args.rounds) for trial in TRIALS.values()]
-    command = sys.executable, str(Path(__file__).with_name("_coded_host.py")), json.dumps(trials)
+    command = (
+        sys.executable,
+        str(Path(__file__).parent / "published/_coded_host.py"),
+        json.dumps(trials),
+    )
     with Lab(7, args.rate) as lab:
         master = lab.start(command, stdout=subprocess.PIPE)[0]
         lines = master.communicate(timeout=120 * args.rounds)[0].splitlines()

@@ -42,7 +42,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from _wire_models import FORWARD, load_shapes, mlp
+from links._wire_models import FORWARD, load_shapes, mlp
 from netns import Lab, awake, why_not
 from thinwire.cluster import load_cluster
 from thinwire.models import describe, load_layer_times
@@ -152,7 +152,7 @@ def probe(lab: Lab, folder: Path, batch: int) -> Path:
     """The cluster file that `thinwire probe` writes of a lab, of the model that is predicted."""
     target = folder / "cluster.toml"
     command = [sys.executable, "-m", "thinwire", "probe", "-o", str(target)]
-    command += ["--model", f"_wire_models:{MODEL}", "--batch", str(batch)]
+    command += ["--model", f"links._wire_models:{MODEL}", "--batch", str(batch)]
     command += ["--threads", "1", "--seconds", "0.5", "--force"]
     with open(folder / "probe.log", "wb") as log:
         paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
@@ -281,7 +281,7 @@ def run_hosts(
     (folder / "rows.json").write_text(json.dumps(rows))
     threads = str(max(1, (os.cpu_count() or 1) // lab.num_hosts))
     with open(folder / "hosts.log", "wb") as log:
-        command = [sys.executable, str(HERE / "_fidelity_host.py"), str(folder / "rows.json")]
+        command = [sys.executable, str(HERE / "links/_fidelity_host.py"), str(folder / "rows.json")]
         processes = lab.start([*command, str(folder / "found")], port=29522,
                               env={"OMP_NUM_THREADS": threads}, stdout=log.fileno(),
                               stderr=log.fileno())  # fmt: skip

@@ -43,7 +43,7 @@ from typing import Any, NamedTuple
 from _spread import spread
 from netns import Lab, bytes_per_second, why_not
 
-HOST = Path(__file__).with_name("_finetune_host.py")
+HOST = Path(__file__).parent / "finetuning/_finetune_host.py"
 DILOCO = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
 RATES = (5e-4, 1e-3, 2e-3)
 """Times the root of the number of accumulated batches."""

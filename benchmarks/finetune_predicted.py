@@ -21,7 +21,7 @@ from finetune import DILOCO
 from netns import Lab, why_not
 from thinwire.report import read_record
 
-HOST = Path(__file__).with_name("_finetune_host.py")
+HOST = Path(__file__).parent / "finetuning/_finetune_host.py"
 EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
 THINWIRE = [sys.executable, "-m", "thinwire"]
 WAYS = {"localsgd": "example", "diloco": DILOCO, "ddp": "plain"}

@@ -28,9 +28,9 @@ from typing import Any
 import torch
 
 import netns
-from _serve_lab import FORK, KEYS, Lab
 from _spread import spread
 from serve_speed import count, rates
+from serving._serve_lab import FORK, KEYS, Lab
 from thinwire._base.flat import digest
 from thinwire._base.forks import load_compiler
 from thinwire.cli.main import main as thinwire

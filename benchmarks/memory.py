@@ -45,8 +45,8 @@ def program(rank: int, port: int, numel: int, names: list[str], density: float, 
 
     import torch
 
-    from _wire_host import plan_of
-    from _wire_models import Emulated, Shapes
+    from links._wire_host import plan_of
+    from links._wire_models import Emulated, Shapes
     from thinwire._base.flat import Layer
     from thinwire.seeds import generator_for
     from thinwire.wire.sockets import connect

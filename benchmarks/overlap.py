@@ -44,8 +44,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from _wire_models import FORWARD
 from fidelity import lasting, run_hosts
+from links._wire_models import FORWARD
 from netns import Lab, awake, why_not
 
 HOSTS, TARGET, WARMUP, TURNS = 4, 0.8, 2, 4

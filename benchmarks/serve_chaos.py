@@ -28,7 +28,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from _serve_lab import FORK, Lab, work
+from serving._serve_lab import FORK, Lab, work
 from thinwire.report import read_record
 from thinwire.serve.address import Address
 from thinwire.serve.center import ShardCenter

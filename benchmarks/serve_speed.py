@@ -23,8 +23,8 @@ from pathlib import Path
 import torch
 from torch.distributed import rpc
 
-from _serve_lab import FORK, KEYS, Lab, silent
 from _spread import spread
+from serving._serve_lab import FORK, KEYS, Lab, silent
 from thinwire._base.forks import load_compiler
 from thinwire.serve.client import ClientSettings
 from thinwire.serve.job import Setup, describe

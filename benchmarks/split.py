@@ -30,7 +30,7 @@ from unittest import mock
 from _spread import spread
 from netns import Lab, awake, bytes_per_second, why_not
 
-HOST = Path(__file__).with_name("_split_host.py")
+HOST = Path(__file__).parent / "splitting/_split_host.py"
 EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MARK = "RESULT "
@@ -237,7 +237,7 @@ def example(model: str, text: Path, flags: Sequence[str]) -> None:
 
 
 def quality(model: str, text: Path, out: Path) -> None:
-    import _split_quality
+    from splitting import _split_quality
 
     found = _split_quality.quality(model, text, out)
     print("| batch | cosine with the exact gradient, 8 bits | 4 bits |\n|---|---|---|")

@@ -42,9 +42,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from _wire_lab import Found, run_rows
-from _wire_rows import GROUPS, HALF, Row, rows_of
-from _wire_tables import crossover, predict_exchanges, simulate_exchanges, table
+from links._wire_lab import Found, run_rows
+from links._wire_rows import GROUPS, HALF, Row, rows_of
+from links._wire_tables import crossover, predict_exchanges, simulate_exchanges, table
 from netns import why_not
 
 TARGET = 0.15

@@ -237,6 +237,7 @@ def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
     allowed = requirements(INSTALLED)
     folders = [HOUSE / name for name in ("tests", "benchmarks", "tools", "examples")]
     own = [path.stem for folder in folders for path in folder.rglob("*.py")]
+    own += [path.parent.name for path in HOUSE.glob("benchmarks/*/*.py")]
     extra = set(imported(*folders)) - set(allowed) - set(own)
     assert sorted(extra) == []
 

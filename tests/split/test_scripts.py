@@ -77,7 +77,7 @@ def on_a_card_until_killed(rank, size, folder):
     from thinwire.split import split_pretrained
 
     sys.path.append(str(HOUSE / "benchmarks"))
-    from _accelerator_split import errors_of
+    from devices._accelerator_split import errors_of
 
     card = simulate_accelerator()
     found = errors_of(folder, card.device, ["float32", "4 bits at the cut"], use_kernels=False)

@@ -52,7 +52,7 @@ _EXPERIMENTS = (
     _Experiment(
         "isic2017", "segmentation", "lesion IoU", 128, 5, 4, 800, 70, _CAMERA, max_validation=200
     ),
-    # The defaults are tuned on these validation images, by benchmarks/federated_images.py.
+    # The defaults are tuned on these validation images, by benchmarks/images/federated_images.py.
     _Experiment(
         "aquarium",
         "detection",

@@ -2,7 +2,7 @@
 
 No loss is needed. Each rank tells at a review how a few sampled weights have changed in its last
 round. From that all ranks estimate, alike, how far above DDP's loss such rounds will end.
-`benchmarks/drift.py` measures the loss and the time with and without it.
+`benchmarks/choosing/drift.py` measures the loss and the time with and without it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The held-out loss of five unedited public scripts under `auto`, beside plain DDP.
 
-    python benchmarks/public_scripts.py --sources CLONES --text tinyshakespeare.txt \\
+    python benchmarks/choosing/public_scripts.py --sources CLONES --text tinyshakespeare.txt \\
         --cifar cifar10.npz --fashion FOLDER
 
 Each script runs under torchrun on two hosts, with three seeds. DDP has a fast link. On `auto`'s
@@ -52,6 +52,8 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import fmean, median
 from typing import Any, NamedTuple
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _stored_rows import Row, StoredRows
 from netns import Lab, why_not
@@ -407,7 +409,7 @@ def parse() -> argparse.Namespace:
     add("--ways", nargs="*", choices=["ddp", "auto"], default=["ddp", "auto"])
     add("--seeds", type=int, choices=[1, 2, 3], default=3, help="how many")
     add("--label", default="", help="tells runs of different versions of auto apart")
-    add("--out", type=Path, default=HERE / "results" / "public_scripts.jsonl")
+    add("--out", type=Path, default=HERE.parent / "results" / "public_scripts.jsonl")
     add("--work", type=Path, help="keeps prepared data and logs; by default a new temporary folder")
     add("--quick", action="store_true", help="only try whether auto gets through 20 steps")
     options = parser.parse_args()

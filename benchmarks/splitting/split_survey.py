@@ -1,7 +1,7 @@
 """Try a split on the default config of every causal language model in transformers.
 
-    python benchmarks/split_survey.py            about 15 minutes on one core; it resumes
-    python benchmarks/split_survey.py llama opt  only these, again
+    python benchmarks/splitting/split_survey.py            about 15 minutes on one core; it resumes
+    python benchmarks/splitting/split_survey.py llama opt  only these, again
 
 No weights are needed. For each full-size config, the script builds the miniature, proves a cut in
 the middle, saves the miniature, loads its two stages as a run does, and compares their loss with

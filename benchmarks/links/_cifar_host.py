@@ -26,6 +26,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import thinwire as tw
 from netns import on_the_wire
 from thinwire.compress._native import kernels

@@ -1,6 +1,6 @@
-"""The fine-tune of finetune_whole.py on 2, 4 and 8 unlike hosts: the gain, and the loss.
+"""The fine-tune of finetune_whole.py on 4 and 8 unlike hosts: the gain, and the loss.
 
-    sudo python benchmarks/more_hosts.py TEXT --out whole.jsonl
+    sudo python benchmarks/finetuning/more_hosts.py TEXT --out whole.jsonl
 
 The script, its rate and the number of samples are the same on any number of hosts, so more hosts
 take fewer steps. Every host has the scenario's link. `thinwire compare` simulates the trainings,
@@ -15,11 +15,14 @@ from __future__ import annotations
 
 import re
 import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _spread import spread
 from _stored_rows import Row
-from _whole_runs import NotYetError, Run, Runs
-from finetune_whole import QUICK, SCENARIOS, SIZE, Contest, parser_of
+from finetuning._whole_runs import NotYetError, Run, Runs
+from finetuning.finetune_whole import QUICK, SCENARIOS, SIZE, Contest, parser_of
 from netns import why_not
 
 STEP = 0.16
@@ -73,7 +76,7 @@ class Scaling:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("--hosts", nargs="+", type=int, choices=(2, 4, 8), default=[2, 4, 8])
+    parser.add_argument("--hosts", nargs="+", type=int, choices=(2, 4, 8), default=[4, 8])
     parser.set_defaults(scenarios=["lora", "full-unequal"], seeds=1, skip=[], label="")
     options = parser.parse_args()
     if options.stages and (reason := why_not()):
@@ -86,7 +89,7 @@ def main() -> None:
         print("|---" * 6 + "|")
         for hosts in options.hosts:
             rows = [("auto", False)] + [("auto", True)] * (hosts == CHECKED and scenario.lora > 0)
-            rows += [("ddp" if scenario.lora else STREAMING, False)] * (hosts > 2)
+            rows += [(STREAMING, False)] * (hosts > 2 and not scenario.lora)
             for method, shaped in rows:
                 try:
                     scaling.show(hosts, method, shaped)

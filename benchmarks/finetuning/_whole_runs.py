@@ -164,7 +164,9 @@ class Runs:
         shutil.copytree(base, first / "base")
         shutil.copy(HERE / "_whole_script.py", first / "train.py")
         (first / "book.txt").write_bytes(text)
-        (folder / "sitecustomize.py").write_text("import _whole_host\n_whole_host.install()\n")
+        (folder / "sitecustomize.py").write_text(
+            "from finetuning._whole_host import install\ninstall()\n"
+        )
         script = ["train.py", "book.txt", "--base", "base", f"--held-out={self._size.held_out}"]
         script += flags_of(lora=run.lora, rate=run.rate, seed=run.seed, accumulate=run.accumulate)
         script += flags_of(steps=run.batches // run.accumulate)
@@ -172,7 +174,7 @@ class Runs:
             return _simulate(run, script, first)
         told = run._asdict() | dict(run.own) | {"folder": str(folder), "timed": bool(run.link)}
         told |= {"paces": run.paces}
-        path = [str(folder), str(HERE), *filter(None, [os.environ.get("PYTHONPATH")])]
+        path = [str(folder), str(HERE.parent), *filter(None, [os.environ.get("PYTHONPATH")])]
         env = os.environ | OFFLINE | _QUIET
         env |= {"WHOLE": json.dumps(told), "PYTHONPATH": os.pathsep.join(path)}
         log, before = folder / "log", _cpu_seconds()

@@ -1,10 +1,10 @@
 """Federated detection, DETR, DeepLabV3+ and ASTW on real images.
 
-    python benchmarks/federated_images.py tuning FOLDER     # the detector's defaults, on validation
-    python benchmarks/federated_images.py aquarium FOLDER   # those defaults, on the test images
-    python benchmarks/federated_images.py detr FOLDER
-    python benchmarks/federated_images.py deeplab FOLDER
-    python benchmarks/federated_images.py astw FOLDER
+    python benchmarks/images/federated_images.py tuning FOLDER     # the defaults, on validation
+    python benchmarks/images/federated_images.py aquarium FOLDER   # those, on the test images
+    python benchmarks/images/federated_images.py detr FOLDER
+    python benchmarks/images/federated_images.py deeplab FOLDER
+    python benchmarks/images/federated_images.py astw FOLDER
 
 FOLDER is that of `thinwire reproduce fedcv`, and the same images are drawn from it. A run that is
 in --results is not trained again.
@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import functools
 import itertools
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,6 +23,8 @@ from typing import Any
 
 import numpy as np
 import torch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _stored_rows import Row, StoredRows
 from thinwire.federated import alone, central, simulate
@@ -140,7 +143,7 @@ if __name__ == "__main__":
     parser.add_argument("studies", choices=names, nargs="+")
     parser.add_argument("folder", type=Path)
     parser.add_argument(
-        "--results", type=Path, default=Path(__file__).parent / "results/federated_images.jsonl"
+        "--results", type=Path, default=Path(__file__).parents[1] / "results/federated_images.jsonl"
     )
     arguments = parser.parse_args()
     torch.set_num_threads(1)

@@ -1,6 +1,6 @@
 """Samples a second of OD-SGD beside asynchronous and synchronous SGD, on four shaped hosts.
 
-    sudo python benchmarks/odsgd_hosts.py [--repeats 3] [--steps 40]
+    sudo python benchmarks/published/odsgd_hosts.py [--repeats 3] [--steps 40]
 
 Each host runs `thinwire run` behind a link of 100 Mbit/s. The gradients are real, but the hosts
 share this machine's cores, so most of a step is slept. The first host is also the server, and an
@@ -22,6 +22,8 @@ from pathlib import Path
 
 import torch
 from torch import nn
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _spread import spread
 from netns import Lab, awake, why_not

@@ -1,6 +1,6 @@
 """The gain that `thinwire run --hosts` states, beside the gain over a separate run on one host.
 
-    python benchmarks/two_pcs.py [--repeats 3] [--steps 100] [--paced]
+    python benchmarks/finetuning/two_pcs.py [--repeats 3] [--steps 100] [--paced]
 
 Two hosts of one core each train an unedited Trainer script by the README's two commands. The fast
 host also trains on as many samples alone, without thinwire. The script's own clock times both runs.
@@ -21,6 +21,8 @@ import sys
 import tempfile
 from pathlib import Path
 from statistics import median
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _spread import spread
 from netns import Lab, awake, why_not

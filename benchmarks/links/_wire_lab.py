@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from _wire_rows import Row
+from links._wire_rows import Row
 from netns import Lab
 
 __all__ = ["Found", "run_rows"]

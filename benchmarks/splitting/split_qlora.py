@@ -1,6 +1,6 @@
 """Each rank's predicted and measured memory in QLoRA with activation checkpointing.
 
-    python benchmarks/split_qlora.py    about a minute, on Linux
+    python benchmarks/splitting/split_qlora.py    about a minute, on Linux
 
 Two processes train a random Llama in 4 bits under the Trainer. A rank's measured memory is that of
 its weights and optimizer state, and what its resident set grows by at the peak of the second step.

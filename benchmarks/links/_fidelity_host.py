@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import os
 import sys
+from pathlib import Path
 
 import torch
 
-from _wire_host import Host, rows_of, split
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from links._wire_host import Host, rows_of, split
 from thinwire.methods import METHODS
 from thinwire.wire.sockets import connect
 

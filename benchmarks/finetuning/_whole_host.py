@@ -65,7 +65,7 @@ class _Host:
 
     def _meet(self, plain: Any, args: Any) -> None:
         """The arguments open the process group. The hosts first wait for each other by files."""
-        import _finetune_host  # noqa: F401  (before the clock starts)
+        from finetuning import _finetune_host  # noqa: F401  (before the clock starts)
 
         folder, until = Path(self._run["folder"]), time.monotonic() + _PATIENCE
         (folder / f"loaded {self._rank}").touch()
@@ -78,7 +78,7 @@ class _Host:
     def _train(self, plain: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         from transformers import TrainerCallback
 
-        from _finetune_host import slow_down
+        from finetuning._finetune_host import slow_down
 
         run, callback = self._run, TrainerCallback()
         self._found["train"] = self._now()
@@ -125,7 +125,7 @@ def _be_peer(trainer: Any, run: dict[str, Any]) -> None:
     """Every peer is spared DDP's broadcasts, and each round trip that a setting can remove."""
     from transformers import TrainerCallback
 
-    from _finetune_host import AcceleratesLocalSGD, HalfHook
+    from finetuning._finetune_host import AcceleratesLocalSGD, HalfHook
 
     spared = {"init_sync": False, "broadcast_buffers": False, "bucket_cap_mb": 1000}
     trainer.accelerator.ddp_handler.to_kwargs = lambda: spared

@@ -1,6 +1,6 @@
 """Sparse ASHL beside ADSP on shaped hosts, to the loss of `thinwire reproduce ashl --data`.
 
-    sudo python benchmarks/ashl_hosts.py --data CIFAR10 [--seed 3]
+    sudo python benchmarks/published/ashl_hosts.py --data CIFAR10 [--seed 3]
 
 It is that command's cluster with slow links, run 40 times as fast, with the settings that were
 tuned in simulation. One host runs `thinwire serve`, and three run `thinwire join`. The gradients
@@ -21,6 +21,8 @@ from pathlib import Path
 
 import torch
 from torch import nn
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from netns import Lab, awake, why_not
 from thinwire.methods import ADSP

@@ -1,7 +1,7 @@
 """A whole fine-tune on two hosts by the README's commands, beside one host and tuned peers.
 
     pip install torchft==0.2.0 opentelemetry-sdk==1.39.0
-    sudo python benchmarks/finetune_whole.py TEXT --out whole.jsonl
+    sudo python benchmarks/finetuning/finetune_whole.py TEXT --out whole.jsonl
 
 The user's script is _whole_script.py, unedited: a Trainer with warm-up, cosine decay, and four
 evaluations and checkpoints. It fine-tunes a GPT-2 of 0.8 million weights on the bytes of TEXT. That
@@ -42,11 +42,13 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from _spread import spread
 from _stored_rows import Row
-from _whole_host import FRAGMENTS
-from _whole_runs import HOOKS, NotYetError, Run, Runs, Size
 from finetune import DELAY, FAST, climb
+from finetuning._whole_host import FRAGMENTS
+from finetuning._whole_runs import HOOKS, NotYetError, Run, Runs, Size
 from netns import why_not
 
 SIZE = Size(layers=4, width=128, pretraining=2000, steps=1280, held_out=512)

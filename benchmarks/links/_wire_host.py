@@ -26,7 +26,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
-from _wire_models import Emulated, RandomImages, Shapes, SleepingModel, load_shapes
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from links._wire_models import Emulated, RandomImages, Shapes, SleepingModel, load_shapes
 from netns import on_the_wire
 from thinwire import collectives as co
 from thinwire.compress import add_sets

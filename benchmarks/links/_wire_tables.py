@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from _wire_rows import EXCHANGES, KEPT, NUMEL
+from links._wire_rows import EXCHANGES, KEPT, NUMEL
 from thinwire._base.passes import coded_size
 from thinwire.collectives import (
     Plain,

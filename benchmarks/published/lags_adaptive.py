@@ -1,6 +1,6 @@
 """What LAGS's adaptive density sends, costs and gains, on links from too slow to fast enough.
 
-    python benchmarks/lags_adaptive.py --data CIFAR10 [--seeds 3]
+    python benchmarks/published/lags_adaptive.py --data CIFAR10 [--seeds 3]
 
 Four simulated workers of 1 GFLOP/s train a small CNN on 12,800 images of CIFAR-10 at 14×14 pixels.
 Adaptive LAGS sends as much more than its least density as hides behind the backward pass. The first
@@ -12,9 +12,12 @@ from __future__ import annotations
 
 import argparse
 import math
+import sys
 from pathlib import Path
 
 import torch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _spread import spread
 from thinwire.cluster import Cluster, Node

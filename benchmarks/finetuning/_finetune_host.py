@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import runpy
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,13 +22,15 @@ from accelerate.local_sgd import LocalSGD
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from transformers import Trainer, TrainerCallback
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import thinwire as tw
 from netns import on_the_wire
 from thinwire._base.allocator import keep_freed_memory
 from thinwire.integrations.transformers import ThinwireCallback
 from thinwire.run.settings import MethodSpec
 
-EXAMPLE = Path(__file__).parents[1] / "examples/finetune_lora.py"
+EXAMPLE = Path(__file__).parents[2] / "examples/finetune_lora.py"
 PEERS = ("plain", "bf16", "accelerate", "torchft")
 
 

@@ -1,6 +1,6 @@
 """What DDP takes on thinwire's backend of torch.distributed, over what it takes on gloo.
 
-    sudo python benchmarks/backend.py [--repeats 5] [--steps 30] [--rate 100mbit]
+    sudo python benchmarks/links/backend.py [--repeats 5] [--steps 30] [--rate 100mbit]
 
 Two hosts of `netns.py` train a small network. In each repeat, both backends are set up anew in the
 same processes, and they take turns at being first. Three things are timed on host 0:
@@ -20,7 +20,10 @@ import sys
 import time
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from statistics import median
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _spread import spread
 from netns import Lab

@@ -1,6 +1,6 @@
 """What `auto` gains by watching its ranks drift apart: the final loss, and the time that it costs.
 
-    python benchmarks/drift.py
+    python benchmarks/choosing/drift.py
 
 An own loop trains workloads of advice.py on two simulated machines, where a full exchange takes 80
 steps. With "unlike data" each machine has half of the classes. The watch's constants were fitted
@@ -22,9 +22,11 @@ from unittest import mock
 
 import torch
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import thinwire as tw
-from _advice_workloads import WORKLOADS
 from _spread import spread
+from choosing._advice_workloads import WORKLOADS
 from thinwire.cluster import Cluster, Node, cluster_to_toml
 from thinwire.loop.core._auto import Chooser
 from thinwire.loop.interface import running

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from _advice_workloads import WORKLOADS
+from choosing._advice_workloads import WORKLOADS
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import NonFiniteError, ThinwireError
 from thinwire.report.record import Eval, Line
