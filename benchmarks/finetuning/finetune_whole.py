@@ -110,9 +110,7 @@ PEERS = {
     "bf16": Peer("DDP, bfloat16 hook", _ACCUMULATED, 8),
     # Its three round trips a step leave it far behind with 4 batches, so fewer are not tried.
     "powersgd": Peer("DDP, PowerSGD hook", _ACCUMULATED[2:], 4),
-    "accelerate": Peer(
-        "Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), (160, 320)
-    ),
+    "accelerate": Peer("Accelerate's LocalSGD", (5, 10, 20, 40, 80, 160, 320, 640, 1280), 160),
     "torchft": Peer("torchft's streaming DiLoCo", (8, 20, 40, 80, 160, 320), 160),
 }
 
