@@ -167,6 +167,7 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
         "DistributedDataParallel.logger",
         "Optimizer.train",
         "Optimizer.eval",
+        "Trainer.gather_function",
     }
     missing = []
     for row in (row for rows in patches.REGISTRY.values() for row in rows):
