@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from _spread import spread
 from _stored_rows import Row
 from finetuning._whole_runs import NotYetError, Run, Runs
-from finetuning.finetune_whole import QUICK, SCENARIOS, SIZE, Contest, parser_of
+from finetuning.finetune_whole import QUICK, SCENARIOS, SHARES, SIZE, Contest, parser_of
 from netns import why_not
 
 STEP = 0.16
@@ -63,14 +63,17 @@ class Scaling:
     def show(self, hosts: int, method: str, shaped: bool = False) -> None:
         contest, seeds = self.contest, self.contest.seeds
         results = [self.shaped(x) if shaped else self.simulated(hosts, method, x) for x in seeds]
-        figures = []
+        figures, shares = [], []
         for seed, result in zip(seeds, results, strict=True):
             gain = 2 * contest.steps * STEP / result["seconds"]
             above = 100 * (result["loss"] / contest.loss_alone(seed) - 1)
-            figures.append((gain, above, gain * contest.share_alone(seed, result["loss"])))
+            shares.append(contest.share_alone(seed, result["loss"]))
+            figures.append((gain, above, gain * shares[-1]))
         chosen = re.findall(r"(?:chose|changes to) (.*?): a step", " ".join(results[0]["told"]))
         cells = [f"{hosts}{', shaped' * shaped}", f"{sum(1 / x for x in SLOWDOWNS[:hosts]):.2f}"]
         cells += [" → ".join([method, *chosen]), *map(spread, zip(*figures, strict=True))]
+        if SHARES[0] in shares:  # even one host's shortest training ends lower
+            cells[-1] = f"below {cells[-1]}"
         print(f"| {' | '.join(cells)} |", flush=True)
 
 
