@@ -397,15 +397,20 @@ def parser_of(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def main() -> None:
-    parser = parser_of(__doc__)
-    parser.add_argument("--skip", nargs="+", choices=PEERS, default=[], help="peers to leave out")
-    parser.add_argument("--label", default="", help="a new one times `auto` again")
+def checked_options(parser: argparse.ArgumentParser) -> argparse.Namespace:
     options = parser.parse_args()
     if options.seeds < 1 or not options.text.is_file() or options.text.stat().st_size < 400_000:
         parser.error("at least one seed and a text file of at least 400 kB are needed")
     if options.stages and (reason := why_not()):
         sys.exit(reason)
+    return options
+
+
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("--skip", nargs="+", choices=PEERS, default=[], help="peers to leave out")
+    parser.add_argument("--label", default="", help="a new one times `auto` again")
+    options = checked_options(parser)
     whole = set(options.stages) != {"start"}
     needs_torchft = options.stages and whole and "torchft" not in options.skip
     if needs_torchft and not importlib.util.find_spec("torchft"):

@@ -22,8 +22,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from _spread import spread
 from _stored_rows import Row
 from finetuning._whole_runs import NotYetError, Run, Runs
-from finetuning.finetune_whole import QUICK, SCENARIOS, SHARES, SIZE, Contest, parser_of
-from netns import why_not
+from finetuning.finetune_whole import (
+    QUICK,
+    SCENARIOS,
+    SHARES,
+    SIZE,
+    Contest,
+    checked_options,
+    parser_of,
+)
 
 STEP = 0.16
 """Seconds, of the fastest host. Four hosts then keep about one core busy."""
@@ -81,9 +88,7 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--hosts", nargs="+", type=int, choices=(2, 4, 8), default=[4, 8])
     parser.set_defaults(scenarios=["lora", "full-unequal"], seeds=1, skip=[], label="")
-    options = parser.parse_args()
-    if options.stages and (reason := why_not()):
-        sys.exit(reason)
+    options = checked_options(parser)
     runs = Runs(options, QUICK if options.quick else SIZE)
     for scenario in map(SCENARIOS.__getitem__, options.scenarios):
         scaling = Scaling(Contest(scenario, runs, options))
