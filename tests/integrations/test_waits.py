@@ -143,6 +143,18 @@ def test_an_evaluation_gathers_its_losses_once_and_scores_as_ever(rows, settings
     assert theirs[0] - ours[0] == max(batches - 2, 0)
 
 
+def test_a_last_batch_without_a_loss_drops_no_other():
+    from transformers import Trainer
+
+    class Skipping(Trainer):
+        def prediction_step(self, *args, **kwargs):
+            last = self.accelerator.gradient_state.end_of_dataloader
+            return None if last else torch.tensor(1.0 + tw.rank()), None, None
+
+    trainer = trainer_for(kind=Skipping, per_device_eval_batch_size=2)
+    assert trainer.evaluate(ROWS[:12])["eval_loss"] == 1.5
+
+
 def test_a_contrastive_loss_gets_the_others_rows():
     from transformers import Trainer
 

@@ -40,9 +40,11 @@ def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) 
 
     def step(plain: Any, *args: Any, **kwargs: Any) -> Any:
         nonlocal only_losses
-        _, logits, labels = outputs = plain(*args, **kwargs)
+        loss, logits, labels = plain(*args, **kwargs)
         only_losses &= logits is None and labels is None
-        return outputs
+        if loss is None and held:  # the Trainer would not gather, and this may be the last batch
+            loss = held[0][:0]
+        return loss, logits, labels
 
     def gather(plain: Any, losses: Any) -> Any:
         alike = only_losses and (not held or held[0].shape == losses.shape)
@@ -54,7 +56,8 @@ def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) 
         by_rank = accelerator.gather(torch.stack(held)[None])
         held.clear()
         # `plain` drops the samples that fill the last batch up.
-        return torch.cat([by_rank.transpose(0, 1).flatten(0, 2), plain(losses)])
+        last = plain(losses) if len(losses) else losses
+        return torch.cat([by_rank.transpose(0, 1).flatten(0, 2), last])
 
     with wrap(trainer, "prediction_step", step), wrap(trainer, "gather_function", gather):
         return loop(*args, **kwargs)
