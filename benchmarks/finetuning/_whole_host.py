@@ -6,6 +6,7 @@ settings as JSON. Rank 0 writes what it has measured to result.json in the run's
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import json
@@ -119,6 +120,8 @@ class _Host:
         self._found |= {"seconds": self._now(), "sent": on_the_wire()}
         if not self._rank:
             Path(self._run["folder"], "result.json").write_text(json.dumps(self._found))
+        if self._run["way"] != "auto" and not kwargs.get("_internal_call"):
+            atexit.register(os._exit, 0)  # gloo's threads may abort the interpreter's shutdown
 
 
 def _be_peer(trainer: Any, run: dict[str, Any]) -> None:

@@ -59,7 +59,8 @@ PAUSES = 4
 """The script's evaluations, each with a checkpoint."""
 
 NEGLIGIBLE = 0.02
-"""A peer whose exchanges take less than this share of its time tries no longer period."""
+"""A peer whose exchanges take less than this share of its time tries no longer period. That
+can't be told of Accelerate from its bytes, because it makes round trips for each tensor."""
 
 SHARES = (0.25, 0.375, 0.5, 0.75, 1.0, 1.5)
 """Of the two hosts' samples, on which one host may train."""
@@ -170,8 +171,9 @@ class Contest:
                 return losses.get((rate, momentum), math.inf)
 
             # `climb` tries no lower rate once a higher one is better, however slightly.
-            lower, rate = rate / 2, climb(lambda other: loss(other, momentum), rate)
-            loss(lower, momentum)
+            lower, rate = rate, climb(lambda other: loss(other, momentum), rate)
+            while loss(lower / 2, momentum) < loss(lower, momentum):
+                lower /= 2
             if way == "torchft":
                 loss(rate, 0.5 - momentum)
             rate, momentum = min(losses, key=losses.__getitem__)
@@ -181,7 +183,8 @@ class Contest:
         run, near = best_with(periods[index])
         if near:
             for period in periods[index + 1 :]:
-                if self.scenario.exchange < NEGLIGIBLE * run.period * self.scenario.slowdown:
+                share = self.scenario.exchange / (run.period * self.scenario.slowdown)
+                if share < NEGLIGIBLE and way != "accelerate":
                     break
                 longer, still_near = best_with(period)
                 if not still_near:
