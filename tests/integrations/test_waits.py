@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from unittest import mock
 from types import SimpleNamespace
 
 import pytest
@@ -113,6 +114,26 @@ def test_sums_keep_their_scale(pace):
 def test_logs_never_wait_under_streaming():
     with waits_of(trainer_for("streaming", logging_steps=1)) as (steps, costs):
         assert (steps, costs) == ([], [])
+
+
+def test_a_log_gathers_the_loss_and_the_operations_at_once():
+    from thinwire.integrations.transformers._steps import TrainerSteps
+
+    def trained():
+        trainer = trainer_for(
+            max_steps=10, logging_steps=EVERY, save_strategy="steps", save_steps=6
+        )
+        trainer.floating_point_ops = lambda _: 1 + tw.rank()
+        before = collectives_so_far()
+        trainer.train()
+        losses = [each["loss"] for each in trainer.state.log_history if "loss" in each]
+        return collectives_so_far() - before, losses, trainer.state.total_flos
+
+    ours = trained()
+    with mock.patch.object(TrainerSteps, "begin_log"):
+        theirs = trained()
+    assert ours[1:] == theirs[1:]
+    assert theirs[0] - ours[0] == len(ours[1]) == 2
 
 
 @pytest.mark.parametrize("rows", [3, 24, 25, 29])

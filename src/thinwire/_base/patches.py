@@ -149,7 +149,7 @@ register(
         "gather gather_for_metrics reduce pad_across_processes",
         "to keep metrics from being sent in the middle of a round",
     ),
-    Row("transformers.trainer", "nested_gather", "to log a rank's own loss inside a round", "warn"),
+    Row("transformers.trainer", "nested_gather", "to log with one collective, or none", "warn"),
     Row("transformers.Trainer", "store_flos", "to log inside a round without waiting", "warn"),
     Row("transformers.Trainer", "evaluation_loop", "to gather an evaluation's losses once"),
     Row("transformers.Trainer", "gather_function", "to hold losses back until then", "skip"),

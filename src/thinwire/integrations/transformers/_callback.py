@@ -165,8 +165,8 @@ class _RankEvents(TrainerCallback):
             if control.should_evaluate and hasattr(kwargs.get("optimizer"), "eval"):
                 kwargs["optimizer"].eval()  # a schedule-free one: its weights for evaluating count
             self._sharing.enter_context(self.hook.shared())
-        elif self._steps is not None and control.should_log:
-            self._steps.log_own_loss()
+        if self._steps is not None and control.should_log:
+            self._steps.begin_log(meeting=control.should_evaluate or control.should_save)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """As after a step."""

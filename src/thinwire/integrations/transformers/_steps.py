@@ -44,6 +44,8 @@ class TrainerSteps:
         self._trainer, self._hook, self._may_deal = trainer, hook, may_deal
         self._loss_factor: int | None = None
         self._only_metrics: bool | None = None
+        self._counted_at = -1  # the step up to which all ranks' operations are added up
+        hook.undo.callback(wrap(trainer, "store_flos", self._store_flos))
         self._logging = hook.undo.enter_context(contextlib.ExitStack())
         hook.undo.callback(wrap_step(trainer, self._step, lambda loss: hook.log({"loss": loss})))
 
@@ -115,22 +117,42 @@ class TrainerSteps:
         if self._only_metrics is not False:
             self._only_metrics = waits.entered - before == for_metrics
 
-    def log_own_loss(self) -> None:
+    def begin_log(self, meeting: bool) -> None:
         """Until `end_log`, have the Trainer log this rank's own loss if a round is under way,
-        as one always is under `streaming`.
+        as one always is under `streaming`, and the ranks aren't meeting to evaluate or save.
 
         A callback of the script's might stop the training for that loss, on one rank only. With
         such a callback the ranks' losses are gathered as ever.
         """
         hook, trainer = self._hook, self._trainer
-        streams = isinstance(hook.method, StreamingDiLoCo)
-        if hook.closed or not (streams or between_rounds(hook.method, trainer.state.global_step)):
+        if hook.closed or hook.comm.size == 1:
             return
+        self.end_log()
+        streams = isinstance(hook.method, StreamingDiLoCo)
+        apart = not meeting and (streams or between_rounds(hook.method, trainer.state.global_step))
         handlers = (type(callback).on_log for callback in trainer.callback_handler.callbacks)
-        if all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers):
+        if apart and all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers):
             self._logging.callback(patch("transformers.trainer.nested_gather", lambda _, x, *a: x))
             # Operations are counted on, and added up at the next log that gathers.
             self._logging.callback(wrap(trainer, "store_flos", lambda _: None))
+        else:
+            self._logging.callback(patch("transformers.trainer.nested_gather", self._gather_both))
+
+    def _gather_both(self, plain: Any, loss: Any, *args: Any, **kwargs: Any) -> Any:
+        """Gather the count of operations with the loss. The log and a checkpoint of this step
+        would each make a collective for it."""
+        trainer = self._trainer
+        if not (torch.is_tensor(loss) and loss.dim() == 0 and loss.dtype == torch.float32):
+            return plain(loss, *args, **kwargs)
+        own = torch.stack([loss, loss.new_tensor(float(trainer.current_flos))])
+        losses, operations = plain(own, *args, **kwargs).view(-1, 2).unbind(1)
+        trainer.state.total_flos += operations.sum().item()
+        trainer.current_flos, self._counted_at = 0, trainer.state.global_step
+        return losses
+
+    def _store_flos(self, plain: Any) -> None:
+        if self._counted_at != self._trainer.state.global_step:
+            plain()
 
     def end_log(self) -> None:
         """The Trainer has logged."""
