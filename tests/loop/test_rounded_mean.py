@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.loop.core._running import running_loop
 from thinwire.loop.shared import _mean
 from thinwire.testing.processes import run_processes
@@ -18,13 +19,17 @@ INT8 = {"method": "localsgd", "up": "int8", "down": "int8"}
 CASES = {
     "8 bits": (INT8, 1),
     "16 bits": ({"method": "diloco", "up": "bf16", "down": "bf16"}, 2),
-    "streaming": ({"method": "streaming", "fragments": 1, "merge": "keep"}, 1),
+    "streaming": ({"method": "streaming", "fragments": 1, "merge": "keep"}, 0.516),
     "sparseloco": ({"method": "sparseloco"}, 1),
     "32 bits": ({"method": "diloco"}, 4),
     "edited": (INT8, 4),
     "unlike global models": (INT8, 4),
 }
 """The method, and the bytes in which a value of the mean is to travel."""
+
+
+def in_4_bits(x):
+    return torch.cat([from_e3m0(*to_e3m0(part), len(part)) for part in x.tensor_split(RANKS)])
 
 
 def evaluated(model):
@@ -82,6 +87,8 @@ def test_the_mean_travels_in_the_methods_bits_and_is_equal_on_all_ranks(found, c
     assert sum(sent) / RANKS == pytest.approx(ring, rel=0.05, abs=15_000)
     assert shown[0][1] == shown[1][1] == shown[2][1]
     mean, change = torch.tensor(changes).mean(0).flatten()[1:], torch.tensor(shown[0][0])
+    if case == "streaming":  # each rank's change is rounded, and so is their sum
+        mean = in_4_bits(sum(in_4_bits(x.flatten() / RANKS) for x in torch.tensor(changes)))[1:]
     assert (change.flatten()[1:] - mean).norm() < 0.03 * mean.norm()
 
 

@@ -7,8 +7,10 @@ import torch
 
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.collectives import rounded
+from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.compress.rounding import Rounded
 from thinwire.methods import SSGD, build_method
+from thinwire.methods.background import sum_in_4_bits
 from thinwire.methods.base import predicted_bytes
 from thinwire.testing.toys import Moons
 from thinwire.wire.virtual import World
@@ -147,3 +149,16 @@ def test_rounded_sums_in_many_pieces_lose_no_memory_of_any_rank(monkeypatch, lay
     torch.testing.assert_close(totals[0] + memories.sum(0), wanted)
     sent = [point.meter.sent for point in world.endpoints]
     assert sent == rounded.sent_rounded(size, numel, form, form, world.hosts)
+
+
+@pytest.mark.parametrize("layout", ["abba", "abcb"])
+def test_a_sum_in_4_bits_rounds_each_hosts_sum(layout):
+    def coded(x):
+        return from_e3m0(*to_e3m0(x), len(x))
+
+    values = torch.randn(len(layout), 3 * 512, generator=torch.Generator().manual_seed(0))
+    hosts = [values[[host == name for host in layout]].sum(0) for name in sorted(set(layout))]
+    wanted = sum(map(coded, hosts))
+    world_of(layout).run(lambda comm: sum_in_4_bits(comm, values[comm.rank]))
+    for total in values:
+        torch.testing.assert_close(total, wanted if len(hosts) == 2 else coded(wanted))

@@ -14,7 +14,7 @@ from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
 from thinwire.errors import InputError, WorkerFailedError
 from thinwire.methods import StreamingDiLoCo
-from thinwire.methods.background import start_sum_in_pieces, start_sum_with_feedback
+from thinwire.methods.background import start_sum_in_pieces, start_sum_with_feedback, sum_in_4_bits
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.reproduce._rounds_bed import scene_of
@@ -89,7 +89,9 @@ def test_the_sum_in_four_bits_is_of_what_the_workers_read_as_sent(size, numel):
         w = SimpleNamespace(comm=comm, rank=comm.rank, size=size, phase=comm.phase)
         x = torch.randn(numel, generator=torch.Generator().manual_seed(comm.rank))
         wait, sent = start_sum_with_feedback(w, x, 4, "sum")
-        return x, sent(slice(0, numel)), wait()(slice(0, numel))
+        sum_in_4_bits(comm, in_place := x.clone())  # as an evaluation, beside a fragment
+        assert torch.equal(in_place, wait()(slice(0, numel)))
+        return x, sent(slice(0, numel)), in_place
 
     vectors, sent, sums = zip(*World(quick_cluster(size, 1e6)[0]).run(program), strict=True)
     assert all(torch.equal(each, sums[0]) for each in sums)

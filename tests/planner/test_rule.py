@@ -141,7 +141,7 @@ def test_rounds_end_where_the_script_evaluates_and_saves():
     at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1000)
     assert advise(at).best.method == "streaming"  # its models are never equal
     assert advise(replace(at, shown_every=(1000,))).best == advise(at).best
-    aligned = advise(replace(at, shown_every=(50, 100))).best
+    aligned = advise(replace(at, shown_every=(50, 100)), lambda x: x.method != "streaming").best
     assert (aligned.method, aligned.every) == ("localsgd", 50)
 
 
@@ -152,8 +152,8 @@ def test_rounds_end_where_the_script_evaluates_and_saves():
         ("localsgd:every=20:up=int8", {"shown_every": (30,)}, 17 * 10),
         ("localsgd:every=20:up=int8", {"shown_at_end": True, "shown_after_rounds": 0.1}, 0),
         ("localsgd:every=32:up=int8", {"shown_at_end": True, "shown_inside": 0.01}, 11 * 10),
-        ("streaming:every=40", {"shown_every": (200,), "shown_at_end": True}, 5 * 10),
-        ("streaming:every=40", {"shown_after_rounds": 0.025}, 25 * 10),
+        ("streaming:every=40", {"shown_every": (200,), "shown_at_end": True}, 5 * 5.16),
+        ("streaming:every=40", {"shown_after_rounds": 0.025}, 25 * 5.16),
     ],
 )
 def test_one_model_inside_a_round_costs_an_exchange_in_the_methods_bits(spec, shown, seconds):
@@ -167,12 +167,19 @@ def test_one_model_inside_a_round_costs_an_exchange_in_the_methods_bits(spec, sh
     assert 1000 * (option(**shown).step_time - option().step_time) == pytest.approx(seconds, 0.01)
 
 
+def test_real_machines_hide_a_short_exchange_once_the_evaluations_are_known():
+    at = replace(LORA, step_times=(1.0, 2.0), exchange=5.0, latency=2.0, steps=1280, varying=True)
+    assert advise(at).best.method == "localsgd"
+    assert advise(replace(at, shown_every=(320,))).best.method == "streaming"
+    assert advise(replace(at, shown_every=(20,))).best.method == "localsgd"
+
+
 def test_the_bits_of_an_evaluation_are_those_of_the_method():
     assert options._ROUNDED_FROM == _mean._ROUNDED_FROM
     for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):
         form = build_method(option.method, option.settings).mean_form
         nbytes = options._mean_bytes(SCRATCH, option.method, option.settings)
-        assert round(nbytes) == {"none": 4, "bf16": 2, "int8": 1}[form]
+        assert round(nbytes, 1) == {"none": 4, "bf16": 2, "int8": 1, "e3m0": 0.5}[form]
 
 
 def test_the_end_of_streaming_comes_on_top_of_what_its_steps_cannot_hide():
@@ -184,7 +191,7 @@ def test_the_end_of_streaming_comes_on_top_of_what_its_steps_cannot_hide():
 
 def test_rounds_fit_an_epoch_of_any_length():
     at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1020, shown_every=(51,))
-    assert advise(at).best.every == 51
+    assert advise(at, lambda x: x.method != "streaming").best.every == 51
 
 
 def test_the_range_of_the_loss_holds_for_all_published_trainings():

@@ -19,6 +19,7 @@ from thinwire.wire.staging import to_host
 
 Half: TypeAlias = Literal["none", "fp16", "bf16"]
 Narrow: TypeAlias = Literal["none", "int8", "fp16", "bf16"]
+MeanForm: TypeAlias = Narrow | Literal["e3m0"]
 
 _ITEMSIZES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1}
 

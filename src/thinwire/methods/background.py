@@ -63,12 +63,27 @@ def start_sum_with_feedback(
     task = w.comm.start(lambda comm: all_gather_buffers(comm, coded, tag="swap"), key)
 
     def wait() -> Reader:
-        first, second = task.wait()
+        both = task.wait()
         with w.phase("merge"):
             w.comm.spend(dequantise_work(2 * len(x)))
-        return lambda piece: _decode(first, piece).add_(_decode(second, piece)).to(x)
+        return _sum_reader(both, True, x)
 
     return wait, _reader([coded], [len(x)], x)
+
+
+def sum_in_4_bits(comm: Comm, x: torch.Tensor) -> None:
+    """Sum a float vector in host memory over two or more workers, in place, with the roundings of
+    `start_sum_with_feedback`. Blocks."""
+    num_hosts = len(ranks_by_host(comm.hosts))
+    swaps = (num_hosts or comm.size) == 2
+    if num_hosts:
+        sums, _ = _sum_by_hosts(comm, x, swaps, feedback=False)
+    else:
+        _, sums = _round_and_sum(comm, x, swaps)
+    comm.spend(dequantise_work((1 + swaps) * len(x)))
+    read = _sum_reader(sums, swaps, x)
+    for piece in pieces(x):
+        x[piece] = read(piece)
 
 
 def _start_sum(
@@ -114,11 +129,18 @@ def _start_sum_of_hosts(
         sums, error[:] = task.wait()
         with w.phase("merge"):
             w.comm.spend(dequantise_work((1 + swaps) * len(x)))
-        if swaps:
-            return lambda piece: _decode(sums[0], piece).add_(_decode(sums[1], piece)).to(x)
-        return _reader(sums, [len(part) for part in x.tensor_split(num_hosts)], x)
+        return _sum_reader(sums, swaps, x)
 
     return wait, lambda piece: x[piece] - error[0][piece].to(x)
+
+
+def _sum_reader(
+    sums: Sequence[Sequence[torch.Tensor]], swapped: bool, like: torch.Tensor
+) -> Reader:
+    """Of the sum of two swapped vectors, or else of one that is coded in equal parts."""
+    if swapped:
+        return lambda piece: _decode(sums[0], piece).add_(_decode(sums[1], piece)).to(like)
+    return _reader(sums, [len(part) for part in like.tensor_split(len(sums))], like)
 
 
 def _reader(
@@ -161,15 +183,8 @@ def _sum_by_hosts(
         came = [inside.wait(0, "sums").packet for _ in range(num_hosts + feedback)]
         buffers = [packet.buffers for packet in came if packet is not None]
         return buffers[:num_hosts], buffers[-1] if feedback else ()
-    parts = own.tensor_split(1 if swaps else num_hosts)
-    comm.spend(quantise_work(len(own)))
-    coded = [to_e3m0(part) for part in parts]
-    if swaps:
-        sums = all_gather_buffers(between, coded[0], tag="swap")
-    else:
-        sums = _sum_of_parts(between, coded, pieces(parts[between.rank]) or [slice(0, 0)])
+    sent, sums = _round_and_sum(between, own, swaps)
     if feedback:
-        sent = _reader(coded, [len(part) for part in parts], own)
         for piece in pieces(own):
             own[piece].sub_(sent(piece)).div_(inside.size)
         comm.spend(dequantise_work(len(own)))
@@ -177,6 +192,19 @@ def _sum_by_hosts(
         for buffers in [*sums, (own,)] if feedback else sums:
             inside.post(rank, Packet(buffers, "gradient"), "sums")
     return sums, (own,) if feedback else ()
+
+
+def _round_and_sum(
+    comm: Comm, own: torch.Tensor, swaps: bool
+) -> tuple[Reader, list[tuple[torch.Tensor, ...]]]:
+    """What reads `own` as it was sent, and the codes and scales for `_sum_reader`."""
+    parts = own.tensor_split(1 if swaps else comm.size)
+    comm.spend(quantise_work(len(own)))
+    coded = [to_e3m0(part) for part in parts]
+    sent = _reader(coded, [len(part) for part in parts], own)
+    if swaps:
+        return sent, all_gather_buffers(comm, coded[0], tag="swap")
+    return sent, _sum_of_parts(comm, coded, pieces(parts[comm.rank]) or [slice(0, 0)])
 
 
 def _sum_of_parts(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Literal, TypeAlias
 
-from thinwire.compress.rounding import Narrow
+from thinwire.compress.rounding import MeanForm
 from thinwire.errors import check_choices
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import ranks_by_host
@@ -208,7 +208,7 @@ class Method(ABC):
         return self.traits.agree_after_rounds
 
     @property
-    def mean_form(self) -> Narrow:
+    def mean_form(self) -> MeanForm:
         """The form in which the ranks' changes since the model of `Worker.remember_model` travel
         when a script evaluates or saves their mean. With "none" the weights travel whole."""
         return "none"

@@ -12,7 +12,7 @@ import torch
 
 from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
-from thinwire.compress.rounding import Narrow
+from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
 from thinwire.methods.background import Reader, start_sum_in_pieces, start_sum_with_feedback
 from thinwire.methods.base import (
@@ -144,9 +144,9 @@ class StreamingDiLoCo(Method):
         return self.every
 
     @property
-    def mean_form(self) -> Narrow:
+    def mean_form(self) -> MeanForm:
         """See `Method`."""
-        return "none" if self.bits == 32 else "int8"
+        return "none" if self.bits == 32 else "e3m0"
 
     @property
     def equal_steps(self) -> bool:

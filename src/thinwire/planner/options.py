@@ -37,6 +37,9 @@ _ROUNDED_FROM = 1 << 14
 _NOISE = 0.6
 """Percent by which a mean of three seeds may be off."""
 
+_FOUR_BITS = 0.516
+"""Bytes of a value under `streaming`, with its share of a scale."""
+
 _NARROW = {"bf16": (2.0, 3, 4), "int8": (1.002, 10, 5)}
 """Bytes of a value, and the passes of `compress.cost.ROUND_PASSES`, which would import torch."""
 
@@ -384,7 +387,9 @@ def _moments(at: Situation, every: int) -> float:
 
 def _mean_bytes(at: Situation, method: str, settings: Mapping[str, Any]) -> float:
     """Of a value in such an exchange; see `Method.mean_form`."""
-    form = "int8" if method in ("streaming", "sparseloco") else settings.get("up")
+    if method == "streaming" and at.num_params >= _ROUNDED_FROM:
+        return _FOUR_BITS
+    form = "int8" if method == "sparseloco" else settings.get("up")
     return _NARROW[form][0] if form and at.num_params >= _ROUNDED_FROM else max(4, at.value_bytes)
 
 
@@ -411,9 +416,10 @@ def _exchange(
     codec's passes over the parameters, which are those of `compress.cost`."""
     hosts, numel = len(ranks), at.num_params
     values, outer = 2 * (hosts - 1) / hosts * numel, 5 if method == "diloco" else 0
-    if method == "streaming":  # 4 bits and the scales
+    if method == "streaming":
         swapped = sum(ranks) == 2
-        return values * 0.516, _FRAGMENTS / (1 + swapped), 100 + (0 if swapped else 65 / hosts)
+        passes = 100 + (0 if swapped else 65 / hosts)
+        return values * _FOUR_BITS, _FRAGMENTS / (1 + swapped), passes
     if method == "sparseloco":
         size, kept = sum(ranks), max(1, int(settings["density"] * numel))
         moved = selection_bytes(numel) + code_bytes((size + 1) * kept) + merge_bytes(size * kept)

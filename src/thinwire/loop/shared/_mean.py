@@ -26,9 +26,10 @@ import torch
 
 from thinwire import collectives
 from thinwire.collectives.rounded import all_reduce_rounded
-from thinwire.compress.rounding import Narrow, Rounded
+from thinwire.compress.rounding import MeanForm, Rounded
 from thinwire.loop.core._control import Control
 from thinwire.loop.shared._equalize import digests_of, equalize, summary_of
+from thinwire.methods.background import sum_in_4_bits
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 
@@ -69,7 +70,7 @@ class Weights:
     buffers: dict[str, torch.Tensor]
     edited: float = 0.0
     bases: dict[str, torch.Tensor] = field(default_factory=dict)
-    form: Narrow = "none"
+    form: MeanForm = "none"
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -152,15 +153,20 @@ def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
 
 def _average_changes(comm: Comm, params: Mapping[str, torch.Tensor], mean: Mean) -> None:
     """Add to `mean` each parameter's base plus the mean of its rounded changes. Blocks."""
-    bases, form = mean.own.bases, Rounded(mean.own.form)
+    bases, form = mean.own.bases, mean.own.form
     change_P = _copy_into_one(params, mean.params)
     for name in params:
         mean.params[name].sub_(bases[name])
-    make, use = change_P.div_(comm.size).__getitem__, change_P.__setitem__
-    all_reduce_rounded(comm, change_P, make, use, form, form, tag="shared changes")
+    change_P.div_(comm.size)
+    if form == "e3m0":
+        sum_in_4_bits(comm, change_P)
+        mean.nbytes += len(change_P) // 2
+    else:
+        make, use, rounded = change_P.__getitem__, change_P.__setitem__, Rounded(form)
+        all_reduce_rounded(comm, change_P, make, use, rounded, rounded, tag="shared changes")
+        mean.nbytes += rounded.nbytes(len(change_P))
     for name in params:
         mean.params[name].add_(bases[name])
-    mean.nbytes += form.nbytes(len(change_P))
 
 
 def _copy_into_one(
