@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+import itertools
+
 import pytest
 import torch
 
@@ -75,6 +78,49 @@ def test_a_loop_steps_at_the_scaled_rates_and_its_scheduler_sees_the_plain_ones(
     for (scaled, seen), (higher, _) in run_processes(loops, 2):
         assert scaled == higher
         assert seen == [1 / 8, 1 / 16, 1 / 32, 1 / 64]
+
+
+RAMPED = [*METHODS[:3], "streaming:every=8", "streaming:every=8:delay=2:pace=speed"]
+
+
+def ramped_rates(rank, size):
+    """By method, the factor of each step, in a loop that is resumed after 8 steps."""
+
+    class Noting(torch.optim.SGD):
+        def step(self):
+            seen[text].append((step, self.param_groups[0]["lr"]))
+
+    seen = {text: [] for text in RAMPED}
+    for text in RAMPED:
+        state = None
+        for steps in 8, 16:
+            model = torch.nn.Linear(8, 2)
+            optimizer = Noting(model.parameters(), 1.0)
+            with tw.distribute(model, optimizer, method=method(f"{text}:lr_scale=2:lr_ramp=12")):
+                if state:
+                    tw.load_state_dict(state)
+                for step in itertools.chain.from_iterable(tw.rounds(steps)):  # noqa: B007
+                    optimizer.zero_grad()
+                    model(torch.ones(8)).sum().backward()
+                    optimizer.step()
+                state = copy.deepcopy(tw.state_dict())
+    return seen
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_ramp_follows_the_global_step_also_by_speed_and_after_a_resume():
+    for seen in run_processes(ramped_rates, 2):
+        for text in RAMPED:
+            steps, rates = zip(*seen[text], strict=True)
+            assert steps[-1] == 15
+            assert rates == pytest.approx([1 + min(step / 12, 1) for step in steps]), text
+
+
+@pytest.mark.parametrize("settings", ["lr_ramp=10", "lr_scale=2:lr_ramp=-1"])
+def test_a_ramp_needs_a_scale_and_a_length(settings):
+    with pytest.raises(InputError, match="lr_ramp"):
+        method(f"localsgd:{settings}")
 
 
 def test_an_optimizer_without_a_rate_is_refused():

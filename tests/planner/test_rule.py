@@ -111,11 +111,22 @@ def test_streaming_waits_longer_for_a_fragment_only_where_that_hides_more_of_the
 def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_round():
     def price(rate, every):
         found = options_for(replace(SCRATCH, rate=rate))
-        return next(x.price for x in found if x.spec == f"localsgd:every={every}:lr_scale=1.4")
+        return next(
+            x.price for x in found if (x.family, x.every) == ("localsgd:lr_scale=1.4", every)
+        )
 
     assert price(0.16, 8) == pytest.approx(price(0.08, 32))
     assert price(0.16, 8) > price(0.08, 8)
     assert price(0.001, 32) == price(0.05, 32)
+
+
+def test_only_a_high_rate_on_dense_weights_gets_a_ramp():
+    def ramps(**fields):
+        found = options_for(replace(SCRATCH, **{"steps": 300, "rate": 0.15} | fields))
+        return {x.settings.get("lr_ramp") for x in found if "lr_scale" in x.settings}
+
+    assert (ramps(), ramps(steps=10**5)) == ({100}, {500})
+    assert ramps(rate=0.05) == ramps(adapters=True) == ramps(embeddings=True) == {None}
 
 
 def test_a_low_learning_rate_lowers_no_price_on_more_than_two_machines():

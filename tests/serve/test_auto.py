@@ -81,6 +81,11 @@ def test_rounds_that_the_user_has_set_stay(lab):
     assert (told["every"], told["lr_scale"], told["up"]) == (5, 1, 0)
 
 
+def test_a_ramp_is_told_in_the_steps_of_all_workers(lab):
+    lab.server("localsgd:lr_scale=1.4:lr_ramp=50", ADAM)
+    assert rounds(lab, [lab.link(), lab.link()], 1, exchange=1.0)["lr_ramp"] == 100
+
+
 def test_a_folder_from_before_the_rule_keeps_its_rounds(lab):
     lab.server("auto", ADAM).close()
     state = read_file(path := lab.folder / "run/state.pt")
@@ -114,6 +119,10 @@ def test_a_worker_scales_its_rate_and_sends_what_8_bits_left_out(lab):
     (first,), (second,) = commits({"up": 0}, {"up": 0})
     ((scaled,),) = commits({"up": 0, "lr_scale": 1.4})
     torch.testing.assert_close(scaled, 1.4 * first)
+    ((early,),) = commits({"up": 0, "lr_scale": 1.4, "lr_ramp": 2})
+    torch.testing.assert_close(early, first)
+    _, (later,) = commits({"up": 0}, {"up": 0, "lr_scale": 1.4, "lr_ramp": 2})
+    torch.testing.assert_close(later, 1.2 * second)
     narrow, (rest,) = commits({"up": 1}, {"up": 0})
     rounded = UpdateCodec("int8").decode(narrow, lab.numel)
     torch.testing.assert_close(rounded + rest, first + second, atol=1e-7, rtol=0)

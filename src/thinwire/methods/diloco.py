@@ -53,6 +53,7 @@ class DiLoCo(Method):
         up: "int8", "fp16" or "bf16" rounds the change that a worker sends, with error feedback.
         down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        lr_ramp: steps in which that factor rises from 1.
 
     Example:
         >>> DiLoCo(every=100, site_every=5).period
@@ -68,6 +69,7 @@ class DiLoCo(Method):
     up: Narrow = "none"
     down: Narrow = "none"
     lr_scale: float = 1.0
+    lr_ramp: int = 0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard, Feng, Rusu, Chhaparia, Donchev, Kuncoro, Ranzato, Szlam and Shen",
@@ -80,7 +82,7 @@ class DiLoCo(Method):
     tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.5}}}
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace, self.lr_scale)
+        check_rounds(self.every, self.pace, self.lr_scale, self.lr_ramp)
         check_outer(self.outer_lr, self.outer_momentum)
         if self.site_every < 0 or self.every % (self.site_every or 1):
             raise InputError(
@@ -93,7 +95,7 @@ class DiLoCo(Method):
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "up", "down", "lr_scale")
+        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -159,14 +161,18 @@ class DiLoCo(Method):
 
     def _one_level(self, w: Worker) -> Iterator[tuple[int, float]]:
         """After each round, the steps done and this worker's share of its samples."""
-        for ended in local_rounds(w, self.every, self.pace, lr_scale=self.lr_scale):
+        for ended in local_rounds(
+            w, self.every, self.pace, lr_scale=self.lr_scale, lr_ramp=self.lr_ramp
+        ):
             yield ended.done, ended.shares[w.rank]
 
     def _two_levels(self, w: Worker, sites: Sequence[int]) -> Iterator[tuple[int, float]]:
         """The same, with the models of a site averaged in between."""
         share, new = 1 / w.size, not w.steps
         apart = bool(w.steps % self.every)
-        for ended in local_rounds(w, self.site_every, self.pace, lr_scale=self.lr_scale):
+        for ended in local_rounds(
+            w, self.site_every, self.pace, lr_scale=self.lr_scale, lr_ramp=self.lr_ramp
+        ):
             if new:  # not before the first step, since a script may yet load a checkpoint
                 self._check_sites(w)
             share = ended.shares[w.rank]

@@ -45,6 +45,8 @@ class LocalSGD(Method):
         lr_scale: multiplies the learning rate of the local steps, if there are several workers.
             Adam divides by the gradient's noise, which is √P times as large in one worker's batch
             as in DDP's. A factor of √P therefore gives local steps the pace of DDP's.
+        lr_ramp: steps in which that factor rises from 1. Early gradients are less noisy, so
+            the whole factor can then be too much for a rate that is already high.
 
     Example:
         >>> LocalSGD(every=16, pace="speed").every
@@ -56,6 +58,7 @@ class LocalSGD(Method):
     up: Narrow = "none"
     down: Narrow = "none"
     lr_scale: float = 1.0
+    lr_ramp: int = 0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Stich",
@@ -98,11 +101,11 @@ class LocalSGD(Method):
         return self.down if self.up == "none" else self.up
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace, self.lr_scale)
+        check_rounds(self.every, self.pace, self.lr_scale, self.lr_ramp)
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "up", "down", "lr_scale")
+        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp")
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
@@ -115,7 +118,9 @@ class LocalSGD(Method):
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
-        rounds = local_rounds(w, self.every, self.pace, lr_scale=self.lr_scale)
+        rounds = local_rounds(
+            w, self.every, self.pace, lr_scale=self.lr_scale, lr_ramp=self.lr_ramp
+        )
         if self.narrow and w.size > 1:
             theta = w.remember_model("theta", on_host=True)
             changes = NarrowChanges(w, theta, self.up, self.down)

@@ -55,6 +55,7 @@ def local_rounds(
     pace: Pace = "equal",
     stepped: Callable[[], object] | None = None,
     lr_scale: float = 1.0,
+    lr_ramp: int = 0,
 ) -> Iterator[Round]:
     """Take local steps, and stop after each round for the caller's exchange. The model is tested
     after the exchange. The last round may be shorter.
@@ -65,6 +66,7 @@ def local_rounds(
         pace: "speed" gives faster workers more of them.
         stepped: called after each step.
         lr_scale: multiplies the learning rate.
+        lr_ramp: see `ramped`.
     """
     speeds = w.plan.speeds if pace == "speed" else None
     done = w.steps
@@ -77,8 +79,9 @@ def local_rounds(
             # After no steps at all, a worker would take its own weights for the global model.
             w.keep_pace(done, max(own, done > 0), (length, steps[w.rank]))
         samples = [h * b for h, b in zip(steps, w.plan.shares, strict=True)]
-        for batch in w.batches(steps[w.rank]):
-            w.apply(w.gradient(batch), lr_scale)
+        for taken, batch in enumerate(w.batches(steps[w.rank]), start=1):
+            step = done + (taken * length - 1) // steps[w.rank]
+            w.apply(w.gradient(batch), ramped(lr_scale, lr_ramp, step))
             if stepped is not None:
                 stepped()
         if w.plan.steps == done and not done % every:  # a user's loop ended with the round before
@@ -86,6 +89,15 @@ def local_rounds(
         done, total = min(done + length, w.plan.steps), sum(samples)
         yield Round(done=done, shares=tuple(each / total for each in samples))
         w.evaluate(done)
+
+
+def ramped(lr_scale: float, lr_ramp: int, step: float) -> float:
+    """The factor on the rate after so many steps of the plan. It reaches `lr_scale` at `lr_ramp`.
+
+    >>> [ramped(1.5, 100, step) for step in (0, 50, 200)], ramped(1.5, 0, 0)
+    ([1.0, 1.25, 1.5], 1.5)
+    """
+    return lr_scale if step >= lr_ramp else 1 + (lr_scale - 1) * step / lr_ramp
 
 
 def average_models(w: Worker, ended: Round) -> None:
@@ -105,7 +117,7 @@ def long_look(wishes: Wishes) -> Look:
     return Look(settings={"every": LONGER * wishes.every, **pace}, longer=True)
 
 
-def check_rounds(every: int, pace: str = "equal", lr_scale: float = 1.0) -> None:
+def check_rounds(every: int, pace: str = "equal", lr_scale: float = 1.0, lr_ramp: int = 0) -> None:
     """Raise an InputError for settings that `local_rounds` doesn't take."""
     if every < 1:
         raise InputError(f"every = {every}: at least 1 is needed")
@@ -113,6 +125,12 @@ def check_rounds(every: int, pace: str = "equal", lr_scale: float = 1.0) -> None
         raise InputError(f"pace = {pace!r}; valid: equal, speed")
     if not 0 < lr_scale < math.inf:
         raise InputError(f"lr_scale = {lr_scale}: a finite number above 0 is needed")
+    if lr_ramp < 0:
+        raise InputError(f"lr_ramp = {lr_ramp}: a number of steps, 0 or more, is needed")
+    if lr_ramp and lr_scale == 1:
+        raise InputError(
+            "lr_ramp has no effect without lr_scale: add lr_scale=1.4, or leave it out"
+        )
 
 
 def check_outer(outer_lr: float, outer_momentum: float = 0.0) -> None:

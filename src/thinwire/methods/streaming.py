@@ -26,7 +26,7 @@ from thinwire.methods.base import (
     repr_without_defaults,
 )
 from thinwire.methods.outer import outside, within
-from thinwire.methods.rounds import LOCAL, Pace, check_outer, check_rounds
+from thinwire.methods.rounds import LOCAL, Pace, check_outer, check_rounds, ramped
 from thinwire.worker import Worker, step_work
 from thinwire.worker.batches import split_batch
 
@@ -66,6 +66,7 @@ class StreamingDiLoCo(Method):
         outer_lr: η, above 0.
         outer_momentum: μ, at least 0 and below 1.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        lr_ramp: steps in which that factor rises from 1.
         merge: how a worker takes in the new θ: "mix" by `mixing`, or "keep".
         pace: "equal": all workers take every step; "speed": in proportion to their speeds.
 
@@ -82,6 +83,7 @@ class StreamingDiLoCo(Method):
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
     lr_scale: float = 1.0
+    lr_ramp: int = 0
     merge: Literal["mix", "keep"] = "mix"
     pace: Pace = "equal"
 
@@ -101,7 +103,7 @@ class StreamingDiLoCo(Method):
     tuned: ClassVar[Tuned] = {"text": {"": {"method.outer_lr": 1.0, "method.outer_momentum": 0.55}}}
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace, self.lr_scale)
+        check_rounds(self.every, self.pace, self.lr_scale, self.lr_ramp)
         check_outer(self.outer_lr, self.outer_momentum)
         if not 1 <= self.fragments <= self.every:
             raise InputError(f"fragments = {self.fragments}; allowed: 1 to every = {self.every}")
@@ -125,7 +127,7 @@ class StreamingDiLoCo(Method):
             raise InputError('mixing has no effect with merge="keep": leave one of them out')
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale", "merge", "pace")
+        return repr_without_defaults(self, "lr_scale", "lr_ramp", "merge", "pace")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:
@@ -195,8 +197,8 @@ class StreamingDiLoCo(Method):
 
     def _equally(self, w: Worker) -> Iterator[tuple[int, Sequence[int]]]:
         """Take steps. After each, yield 1 and how the samples are divided among the workers."""
-        for batch in w.batches():
-            w.apply(w.gradient(batch), self.lr_scale)
+        for step, batch in enumerate(w.batches(), w.steps):
+            w.apply(w.gradient(batch), ramped(self.lr_scale, self.lr_ramp, step))
             yield 1, w.plan.shares
 
     def _by_speed(self, w: Worker) -> Iterator[tuple[int, Sequence[int]]]:
@@ -216,8 +218,9 @@ class StreamingDiLoCo(Method):
                 length = w.plan.steps - done
                 counts = split_batch(length * w.size, speeds, w.size)
             w.keep_pace(done, own, (length, counts[w.rank]))
-            for batch in w.batches(counts[w.rank]):
-                w.apply(w.gradient(batch), self.lr_scale)
+            for taken, batch in enumerate(w.batches(counts[w.rank]), start=1):
+                step = done + (taken * length - 1) // counts[w.rank]
+                w.apply(w.gradient(batch), ramped(self.lr_scale, self.lr_ramp, step))
             if w.plan.steps == done:  # a user's loop has ended before this stretch
                 return
             done, own = done + length, own + counts[w.rank]

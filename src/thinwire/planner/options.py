@@ -34,6 +34,9 @@ _PIECE = 1 << 18
 _ROUNDED_FROM = 1 << 14
 """Values from which an evaluation sends few bits, as in `loop/shared/_mean.py`."""
 
+_HIGH_RATE = 0.085
+"""A relative rate above those of the table's dense trainings on two machines."""
+
 _NOISE = 0.6
 """Percent by which a mean of three seeds may be off."""
 
@@ -235,6 +238,7 @@ def _rounds(
     for family in _tables(at, replicas)[0].prices:
         method, *pairs = family.split(":")
         own = {key: float(value) for key, value in (pair.split("=") for pair in pairs)}
+        own |= _ramp(at) if "lr_scale" in own else {}
         if levels and method == "localsgd":  # only diloco has two levels
             method, own = "diloco", {"outer_lr": 1.0, "outer_momentum": 0.0, **own}
         if not _suits(at, method, every, own) or (levels and method != "diloco"):
@@ -249,6 +253,14 @@ def _rounds(
             for bits in ({}, *({"up": form, "down": form} for form in forms)):
                 settings = {"every": every, **own, **levels, **bits, **pace}
                 yield replace(_timed(at, method, settings, step), **loss)
+
+
+def _ramp(at: Situation) -> dict[str, int]:
+    """At a high rate, `lr_scale` rises over the first third of the training. With lower rates,
+    adapters and embeddings that costs about half a point. No ramp above 500 steps is measured."""
+    if at.rate < _HIGH_RATE or at.adapters or at.embeddings:
+        return {}
+    return {"lr_ramp": min(at.steps // 3, 500) if at.steps else 100}
 
 
 def _streaming(

@@ -17,7 +17,7 @@ from thinwire.compress.topk import check_density
 from thinwire.errors import InputError, NonFiniteError, check_choices
 from thinwire.methods.averaging import ServerOptimizer, Tensors, UpdateCodec
 from thinwire.methods.ranges import check_at_least
-from thinwire.methods.rounds import Pace, check_outer, check_rounds
+from thinwire.methods.rounds import Pace, check_outer, check_rounds, ramped
 from thinwire.methods.serving import Center, Commit, Message, Replies, Rule, Served
 from thinwire.worker import Worker
 
@@ -51,6 +51,7 @@ class Rounds(Served):
         down: likewise the replies.
         density: of "topk".
         lr_scale: multiplies the learning rate while there are several workers, as in `LocalSGD`.
+        lr_ramp: steps in which that factor rises from 1.
     """
 
     every: int = 30
@@ -63,11 +64,12 @@ class Rounds(Served):
     down: _Codec = "none"
     density: float = 0.1
     lr_scale: float = 1.0
+    lr_ramp: int = 0
 
     local_steps: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        check_rounds(self.every, self.pace, self.lr_scale)
+        check_rounds(self.every, self.pace, self.lr_scale, self.lr_ramp)
         check_choices(self)
         check_outer(self.outer_lr, self.outer_momentum)
         check_at_least(0, deadline=self.deadline, stretch=self.stretch)
@@ -145,11 +147,13 @@ class Rounds(Served):
         """How many were taken, and whether the training's end has cut them short."""
         began, first, steps = w.comm.now(), w.replica.done, 0
         stride, every = told["stride"], told.get("every", self.every)
+        lr_scale, lr_ramp = told.get("lr_scale", 1.0), int(told.get("lr_ramp", 0))
         while True:
             before = steps
             for batch in w.batches(1):
+                scale = ramped(lr_scale, lr_ramp, first + steps * stride)
                 # Not `w.apply`, which scales no rate in a world of one.
-                w.replica.apply(w.gradient(batch), told.get("lr_scale", 1.0))
+                w.replica.apply(w.gradient(batch), scale)
                 steps += 1
             if steps == before:
                 return steps, True
@@ -243,6 +247,7 @@ class RoundsRule(Rule):
         left, method = self._opened + self._planned - now, self._method
         settings = {"every": method.every, "up": method.up != "none"}
         settings["lr_scale"] = method.lr_scale if len(self.workers) > 1 else 1.0
+        settings["lr_ramp"] = method.lr_ramp * len(self.workers)  # in steps of all together
         return {"round": self.round, "seconds": left, "stride": stride, **settings}
 
     def pending(self) -> int:
