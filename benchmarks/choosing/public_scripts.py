@@ -1,4 +1,4 @@
-"""The held-out loss of five unedited public scripts under `auto`, beside plain DDP.
+"""The held-out loss of six unedited public scripts under `auto`, beside plain DDP.
 
     python benchmarks/choosing/public_scripts.py --sources CLONES --text tinyshakespeare.txt \\
         --cifar cifar10.npz --fashion FOLDER
@@ -15,6 +15,7 @@ CLONES holds these repositories from GitHub, each in a folder of its name:
     huggingface/transformers, commit d6a6c82680, in examples/pytorch/
       clm          language-modeling/run_clm_no_trainer.py: own loop with Accelerate, Llama, AdamW
       images       image-classification/run_image_classification.py: Trainer, ResNet, SGD
+      mae          image-pretraining/run_mae.py: Trainer, masked autoencoder, AdamW
     huggingface/evaluate, tag v0.4.6
                    metrics/accuracy/accuracy.py, which `images` would download
     Lightning-AI/pytorch-lightning, tag 2.6.5, in examples/
@@ -27,7 +28,7 @@ in the place of MNIST. `clm` reads `DistributedType.TPU`, which Accelerate has r
 ways it is started by a few lines that restore that name.
 
 Needs root, iproute2, and the packages evaluate and jsonargparse[signatures]. The hosts have no
-route out. All runs take about 22 minutes of processor time. Runs in --out are not made again, and
+route out. All runs take about 27 minutes of processor time. Runs in --out are not made again, and
 `--ways` without a value only prints the table.
 """
 
@@ -159,12 +160,11 @@ def prepare_sft(options: argparse.Namespace, folder: Path) -> None:
     model.save_pretrained(folder / "model")
 
 
-def prepare_images(options: argparse.Namespace, folder: Path) -> None:
+def write_images(cifar: Path, folder: Path) -> None:
     import datasets
     import numpy as np
-    import transformers
 
-    arrays = dict(np.load(options.cifar))
+    arrays = dict(np.load(cifar))
     features = datasets.Features(image=datasets.Image(), label=datasets.ClassLabel(num_classes=10))
     for split, name, count in (("train", "train", 10_000), ("test", "validation", 4000)):
         jpeg, offset, label = (arrays[f"{split}_{key}"] for key in ("jpeg", "offset", "label"))
@@ -172,6 +172,12 @@ def prepare_images(options: argparse.Namespace, folder: Path) -> None:
         images = [{"bytes": jpeg[offset[i] : offset[i + 1]].tobytes()} for i in taken]
         table = datasets.Dataset.from_dict({"image": images, "label": label[taken]}, features)
         table.to_parquet(folder / "data" / f"{name}.parquet")
+
+
+def prepare_images(options: argparse.Namespace, folder: Path) -> None:
+    import transformers
+
+    write_images(options.cifar, folder)
     transformers.set_seed(0)
     shape = {"embedding_size": 16, "hidden_sizes": [16, 48], "depths": [1, 1]}
     config = transformers.ResNetConfig(**shape, layer_type="basic", num_labels=10)
@@ -179,6 +185,18 @@ def prepare_images(options: argparse.Namespace, folder: Path) -> None:
     processor = transformers.ConvNextImageProcessor(size={"shortest_edge": 32})
     processor.save_pretrained(folder / "model")
     shutil.copytree(options.sources / "evaluate/metrics/accuracy", folder / "accuracy")
+
+
+def prepare_mae(options: argparse.Namespace, folder: Path) -> None:
+    import transformers
+
+    write_images(options.cifar, folder)
+    transformers.set_seed(0)
+    names = "num_hidden_layers", "hidden_size", "intermediate_size", "num_attention_heads"
+    shape = {part + name: LLAMA[name] for part in ("", "decoder_") for name in names}
+    config = transformers.ViTMAEConfig(**shape, image_size=32, patch_size=8)
+    transformers.ViTMAEForPreTraining(config).save_pretrained(folder / "model")
+    transformers.ViTImageProcessor(size=32).save_pretrained(folder / "model")
 
 
 def write_mnist(source: Path, root: Path, num_train: int, num_test: int) -> None:
@@ -229,6 +247,16 @@ SCRIPTS = {
         f"{TRAINER} --do_train --do_eval --remove_unused_columns false --optim sgd "
         "--optim_args momentum=0.9 --learning_rate 0.1 --per_device_train_batch_size 16 "
         "--average_tokens_across_devices false",  # or else the Trainer doubles a ResNet's loss
+        300,
+        r"eval_loss += +",
+    ),
+    "mae": Script(
+        "transformers/examples/pytorch/image-pretraining/run_mae.py",
+        "cifar",
+        prepare_mae,
+        f"{TRAINER} --do_train --do_eval --remove_unused_columns false --label_names pixel_values "
+        "--base_learning_rate 0.016 --per_device_train_batch_size 16 --norm_pix_loss false "
+        "--average_tokens_across_devices false",
         300,
         r"eval_loss += +",
     ),

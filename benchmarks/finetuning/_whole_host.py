@@ -27,6 +27,7 @@ def install() -> None:
     run, rank = json.loads(os.environ["WHOLE"]), int(os.environ.get("RANK", 0))
     if run["way"] != "alone" and "RANK" not in os.environ:
         return
+    rank = int(os.environ.get("COPY", rank))
     if run["timed"] and not run["paces"]:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[rank % len(cores)]})
@@ -70,7 +71,8 @@ class _Host:
 
         folder, until = Path(self._run["folder"]), time.monotonic() + _PATIENCE
         (folder / f"loaded {self._rank}").touch()
-        while len(list(folder.glob("loaded *"))) < int(os.environ.get("WORLD_SIZE", 1)):
+        hosts = int(os.environ.get("WORLD_SIZE", self._run.get("copies", 1)))
+        while len(list(folder.glob("loaded *"))) < hosts:
             assert time.monotonic() < until, "the other host has not loaded its model"
             time.sleep(0.005)
         self._began = self._began or time.monotonic()

@@ -57,7 +57,8 @@ class Run(NamedTuple):
         period: batches between a peer's exchanges.
         own: further settings of a peer, for `_whole_host.py`. "auto" may have another `method`;
             `paces`, the seconds of each host's step with commas between; and `flops`, with which a
-            step takes a second, if the run is to be simulated.
+            step takes a second, if the run is to be simulated. "alone" may have 2 `copies`, which
+            train side by side and exchange nothing.
         link: as tc writes it. A run with a link is timed, and "alone" takes any.
         slowdown: of the second host.
         stop: the optimizer step after which the run is cut short; 0 for none.
@@ -194,6 +195,8 @@ class Runs:
                 for host in range(1, hosts):
                     started.append(start(host, join, Path(tempfile.mkdtemp(dir=folder))))
             elif run.way == "alone":
+                for copy in range(1, told.get("copies", 1)):  # these end with the lab
+                    start(0, script, shutil.copytree(first, folder / str(copy)), COPY=str(copy))
                 started = [start(0, script, first)]
             else:
                 place = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "GLOO_SOCKET_IFNAME": "e0"}

@@ -218,6 +218,15 @@ class Contest:
         run = self.alone()._replace(seed=seed, link=FAST)
         return self.runs.get(run._replace(stop=run.batches // PAUSES), "time")
 
+    def crowding(self, seed: int) -> float:
+        """By how much the fast host is slower beside a second one, with which it exchanges nothing.
+        Unlike real machines, the two share a processor."""
+        alone, run = self.timed_alone(seed)["ends"], self.alone()._replace(seed=seed, link=FAST)
+        stop, slowdown = len(alone) // 2, self.scenario.slowdown
+        run = run._replace(own=(("copies", 2),), slowdown=slowdown, stop=stop)
+        beside = self.runs.get(run, "time")["ends"]
+        return (beside[-1] - beside[0]) / (alone[stop - 1] - alone[0])
+
     def timed_peer(self, way: str, seed: int) -> tuple[float, bool]:
         """Its seconds, and whether they are extrapolated."""
         run = self._on_the_link(self.peer(way)[0], seed)
@@ -288,7 +297,7 @@ class Contest:
         jobs: list[Callable[[], object]] = [self.alone]
         jobs += [lambda way=way: self.peer(way) for way in self.peers]
         for seed in self.seeds:
-            jobs += [lambda x=seed: self.timed_auto(x), lambda x=seed: self.timed_alone(x)]
+            jobs += [lambda x=seed: self.timed_auto(x), lambda x=seed: self.crowding(x)]
             for way in self.peers:
                 jobs.append(lambda w=way, x=seed: x in self.seeds_of(w) and self.timed_peer(w, x))
             jobs.append(lambda x=seed: self.above_ddp(self.loss_alone(x), x))
@@ -342,8 +351,11 @@ class Contest:
             print(f"| {title} | {setting} | {' | '.join(cells)} |")
         print("", *(line for result in autos for line in result["told"]), sep="\n")
         speeds = 1 + 1 / scenario.slowdown
+        of_limit = [x / speeds for x in over_ours(same)]
+        crowded = [x * self.crowding(seed) for x, seed in zip(of_limit, seeds, strict=True)]
         figures = [
-            ("share of the limit", [x / speeds for x in over_ours(same)], "≥", scenario.targets[0]),
+            ("share of the limit", of_limit, "≥", scenario.targets[0]),
+            ("the same, by their speeds side by side", crowded, "≥", scenario.targets[0]),
             ("% above DDP's loss", losses, "≤", 2),
             ("times sooner than one host at that loss", over_ours(shortest), "≥", 1),
             ("exchanges", [round(result["exchanges"]) for result in autos], "≥", 20),
@@ -352,7 +364,7 @@ class Contest:
         if self.peers:
             title, _, seconds, _ = min(rows[3:], key=lambda row: median(row[2]))
             sooner = f"times sooner than {title}", over_ours(seconds), "≥", scenario.targets[1]
-            figures.insert(1, sooner)
+            figures.insert(2, sooner)
         return [_summary_line(scenario, *figure) for figure in figures]
 
     def start(self) -> list[str]:
@@ -372,10 +384,9 @@ def _median_step(result: Row) -> float:
 
 def _start_figures(autos: Sequence[Row]) -> list[tuple[str, list[float], str, float]]:
     ends = [result["ends"][0] for result in autos]
-    later = [end - result["train"] for end, result in zip(ends, autos, strict=True)]
     return [
         ("seconds from the meeting to the first step's end", ends, "≤", 4),
-        ("the same from `train()`, without torch's process group", later, "≤", 4),
+        ("the same to its beginning", [result["first_begin"] for result in autos], "≤", 4),
     ]
 
 

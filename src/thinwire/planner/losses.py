@@ -12,7 +12,7 @@ COMMAND = "python benchmarks/advice.py --losses"
 
 WORST_MISS = 2.3
 """The most points by which a mean of three seeds ended above its estimate, in benchmarks/advice.py.
-It was an LSTM's."""
+It was an LSTM's, without `lr_ramp`."""
 
 WORST_RUN = 7
 """Percent above DDP's loss at which the worst known run under the rule's advice ended: one seed of
