@@ -55,7 +55,7 @@ def command(*words: object) -> None:
 
 
 def audit(host: int) -> None:
-    rule: Any = rounds._Rule
+    rule: Any = rounds.RoundsRule
     add, exchange = rule.commit, Link.commit
 
     def noting(self: Any, worker: int, message: Any) -> Any:

@@ -45,7 +45,7 @@ def program(rank: int, port: int, numel: int, names: list[str], density: float, 
 
     import torch
 
-    from links._wire_host import plan_of
+    from links._wire_host import BATCH, plan_of
     from links._wire_models import Emulated, Shapes
     from thinwire._base.flat import Layer
     from thinwire.seeds import generator_for
@@ -63,7 +63,7 @@ def program(rank: int, port: int, numel: int, names: list[str], density: float, 
             settings = {} if name in ("ssgd", "powersgd") else {"density": str(density)}
             method = build_method(name, settings)
             for before in (True, False):  # the first time loads code, too
-                body = Emulated(shapes, grad, 0.0, plan_of(method, 2, WARMUP + STEPS), comm)
+                body = Emulated(shapes, grad, 0.0, plan_of(method, 2, WARMUP + STEPS, BATCH), comm)
                 body.apply(body.gradient(body.next_batch(0, None)))  # momentum exists
                 gc.collect()
                 Path("/proc/self/clear_refs").write_text("5")  # the highest so far begins here
