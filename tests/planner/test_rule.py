@@ -178,13 +178,6 @@ def test_one_model_inside_a_round_costs_an_exchange_in_the_methods_bits(spec, sh
     assert 1000 * (option(**shown).step_time - option().step_time) == pytest.approx(seconds, 0.01)
 
 
-def test_real_machines_hide_a_short_exchange_once_the_evaluations_are_known():
-    at = replace(LORA, step_times=(1.0, 2.0), exchange=5.0, latency=2.0, steps=1280, varying=True)
-    assert advise(at).best.method == "localsgd"
-    assert advise(replace(at, shown_every=(320,))).best.method == "streaming"
-    assert advise(replace(at, shown_every=(20,))).best.method == "localsgd"
-
-
 def test_the_bits_of_an_evaluation_are_those_of_the_method():
     assert options._ROUNDED_FROM == _mean._ROUNDED_FROM
     for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):

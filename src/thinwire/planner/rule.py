@@ -7,10 +7,8 @@ lossy or more intricate method must beat a simpler one by a margin.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from thinwire.errors import InputError
 from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, WORST_RUN, share_alone
@@ -36,8 +34,6 @@ AS_FAST = 1.1
 
 _LITTLE = 1.2
 """A speed-up over one machine that is within the error of its estimate."""
-
-_Score: TypeAlias = Callable[[Option], float]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -176,14 +172,13 @@ def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: T
     found = [each for each in options_for(situation) if allowed(each)] if len(times) > 1 else []
     if not (found or allowed(alone)):
         raise InputError(f"no method can be advised: none of alone, {', '.join(ADVISED)} fits")
-    score = functools.partial(_with_margin, situation)
-    options = _by_method(found, score) if found else (alone,)
+    options = _by_method(found) if found else (alone,)
     return Advice(
         situation=situation,
         options=options,
         alone=alone,
         one_machine=alone.cost <= options[0].cost and allowed(alone),
-        soonest=min(found, key=score, default=None),
+        soonest=min(found, key=_with_margin, default=None),
     )
 
 
@@ -200,35 +195,31 @@ def is_better(advised: Option, current: Option | None) -> bool:
     return current.step_time > 1.05 * advised.step_time or current.price > advised.price + 0.3
 
 
-def _by_method(options: Sequence[Option], score: _Score) -> tuple[Option, ...]:
+def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:
     """The best of all, then the best of each other method."""
     limit = min(each.risk for each in options)
     # Where exact steps aren't allowed, nothing may be near DDP's loss; then about the nearest.
     limit = TOLERANCE if limit <= TOLERANCE else AS_FAST * limit
-    best, others = _fastest([each for each in options if each.risk <= limit], score), []
+    best, others = _fastest([each for each in options if each.risk <= limit]), []
     for method in ADVISED:
         own = [each for each in options if each.method == method != best.method]
         if own:
             near = [each for each in own if each.risk <= limit]
-            others.append(_fastest(near, score) if near else min(own, key=score))
-    return best, *sorted(others, key=score)
+            others.append(_fastest(near) if near else min(own, key=_with_margin))
+    return best, *sorted(others, key=_with_margin)
 
 
-def _fastest(options: Sequence[Option], score: _Score) -> Option:
+def _fastest(options: Sequence[Option]) -> Option:
     fastest = min(each.step_time for each in options)
     quick = [each for each in options if each.step_time <= AS_FAST * fastest]
     if any("site_every" in each.settings for each in quick):  # these spare the slow link
         quick = [each for each in quick if "site_every" in each.settings or not each.family]
-    return min(quick, key=score)
+    return min(quick, key=_with_margin)
 
 
-def _with_margin(at: Situation, option: Option) -> float:
-    """Under `streaming` every evaluation takes an exchange, so it needs no margin over `localsgd`
-    once those are known and priced. On real machines its delay also takes up the ranks' jitter."""
-    priced = option.method == "streaming" and at.varying and at.shown_every
-    margin = ADVISED["localsgd" if priced else option.method]
+def _with_margin(option: Option) -> float:
     paced = 1.1 if "pace" in option.settings else 1.0
-    return option.cost * margin * paced * (1.02 if option.narrow else 1.0)
+    return option.cost * ADVISED[option.method] * paced * (1.02 if option.narrow else 1.0)
 
 
 def _one_host(at: Situation, host: int) -> Option:
