@@ -20,6 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import thinwire as tw
+from thinwire.collectives import all_reduce
+from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.errors import InputError
 from thinwire.loop.core import _auto
 from thinwire.loop.core._refuse import why_not_in_loops
@@ -254,8 +256,18 @@ def test_a_rounded_mean_is_evaluated_and_saved_and_the_resume_stays_exact(
     monkeypatch.setattr("thinwire.loop.shared._mean._ROUNDED_FROM", 1)
     model, saved = train("streaming", f"{tmp_path}/run", False)
     assert all_gathered(model.evaluated[0]) == [loaded(saved)] * 2
-    assert exact != loaded(saved) == pytest.approx(exact, abs=1e-3)
     assert weights(train("streaming", f"{tmp_path}/run", True)[0]) == plain_loop("streaming")
+
+    def mean_of(name, sent):
+        def total(comm, x):
+            all_reduce(comm, x.copy_(sent(x)), tag=name)
+
+        monkeypatch.setattr("thinwire.loop.shared._mean.sum_in_4_bits", total)
+        return loaded(train("streaming", f"{tmp_path}/{name}", False)[1])
+
+    # Rounding each rank's change once is all that sets it apart from the exact mean.
+    assert mean_of("whole", torch.clone) == pytest.approx(exact, abs=1e-6)
+    assert exact != loaded(saved) == mean_of("rounded", lambda x: from_e3m0(*to_e3m0(x), len(x)))
 
 
 def with_adam(folder, shown_every, resume):
