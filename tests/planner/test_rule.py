@@ -203,7 +203,7 @@ def test_the_range_of_the_loss_holds_for_all_published_trainings():
     rows = re.findall(r"\| (\d\.\d) \| \**(−?\d\.\d) \(", page)
     misses = [float(loss.replace("−", "-")) - float(expected) for expected, loss in rows]
     assert len(misses) == 64
-    assert max(misses) <= WORST_MISS
+    assert WORST_MISS >= max(misses) == pytest.approx(2.0)
 
 
 def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
