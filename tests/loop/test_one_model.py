@@ -106,6 +106,29 @@ def written(folder):
     return [str(x.message) for x in said if x.category is LocalModelWarning], told.getvalue()
 
 
+def saved_last(folder, steps, **settings):
+    """After 6 steps rank 1 ends, and the others save. Also counts this rank's copies."""
+    (model, optimizer), copies, on_host = pair(), [], _mean.Weights.on_host
+
+    def counting(weights, *args):
+        made = on_host(weights, *args)
+        copies.append(made.params["0.weight"].data_ptr() != model[0].weight.data_ptr())
+        return made
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_mean.Weights, "on_host", counting)
+        with tw.distribute(model, optimizer, method="streaming", fragments=1, **settings):
+            for numbers in tw.rounds(steps[tw.rank()]):
+                for number in numbers:
+                    step(model, optimizer, number)
+                if running_loop("the test").steps == 6:
+                    own = model[0].weight.tolist()
+                    if tw.rank() != 1:
+                        torch.save(model.state_dict(), folder / "at 6")
+    saved = torch.load(folder.parent / "0" / "at 6")["0.weight"].tolist()
+    return own, saved, sum(copies)
+
+
 def averaged_halves(method):
     model, optimizer = pair(torch.bfloat16, lr=0.0)
     before = model[0].weight.clone()
@@ -126,6 +149,9 @@ def everything(rank, size, folder):
         "loaded on one": [loaded(method, [0]) for method in ("ssgd", "diloco", "wfbp")],
         "loaded on all": [loaded(method, range(3)) for method in ("ps", "asgd", "adsp")],
         "written": written(own),
+        "equal": saved_last(own, (6, 6, 6), every=6, delay=2),
+        "by speed": saved_last(own, (6, 6, 6), every=6, delay=2, pace="speed"),
+        "one goes on": saved_last(own, (6, 6, 12), every=6, delay=2),
         "halves": {m: averaged_halves(m) for m in ("localsgd", "adacomm", "postlocal", "saps")},
     }
 
@@ -171,6 +197,14 @@ def test_a_file_holds_the_shared_model_or_is_named(found):
         assert "best, and" in text
     told = found[0]["written"][1]
     assert [f"checkpoint of step {number} " in told for number in (2, 3, 4)] == [True, True, False]
+
+
+@pytest.mark.parametrize(("case", "copies"), [("equal", 0), ("by speed", 0), ("one goes on", 1)])
+def test_a_rank_that_has_ended_copies_its_weights_only_if_others_go_on(found, case, copies):
+    own, saved, made = zip(*(each[case] for each in found), strict=True)
+    assert own[0] != own[1]
+    torch.testing.assert_close(torch.tensor(saved[0]), torch.tensor(own).mean(0))
+    assert made[1] == copies
 
 
 def test_the_mean_of_equal_bfloat16_models_is_that_model(found):

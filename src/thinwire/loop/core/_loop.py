@@ -159,6 +159,8 @@ class Loop:
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
         before_finish: called before the method is run to its end.
+        before_last_exchange: called after that, once it is known whether other ranks take further
+            steps, which it is told. Only for a loop that `ends_at_rest`.
         after_last_step: called when the method has ended and the ranks are still connected.
         stops: called in reverse order when the loop closes, also after an error.
     """
@@ -191,6 +193,7 @@ class Loop:
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
         self.before_finish: Callable[[], None] = lambda: None
+        self.before_last_exchange: Callable[[bool], None] | None = None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
         self.stops: list[Callable[[], object]] = []
 
@@ -622,6 +625,12 @@ class Loop:
 
     # The end.
 
+    @property
+    def ends_at_rest(self) -> bool:
+        """Whether `finish` would leave the weights alone until `before_last_exchange`."""
+        traits, resting = self.method.traits, self.state not in (State.EXCHANGED, State.CLOSED)
+        return resting and traits.synchronous and traits.kind == "at-step"
+
     def finish(self) -> None:
         """Run the program to its end, together with the other ranks. Blocks.
 
@@ -660,6 +669,9 @@ class Loop:
         self._first_batches.end()
         if self.join is not None:
             self._take_empty_steps(self.join)
+        elif self.before_last_exchange is not None:  # steps by speed end together
+            self.control.share(None, "last step")
+            self.before_last_exchange(False)
         self._end_program()
         if self.join is not None and self.method.traits.agree:
             self.decisions.equalize_replicas(own_steps)
@@ -684,6 +696,8 @@ class Loop:
         may have sent messages for it. All ranks complete that step, without an update.
         """
         join.leave(self.steps, self.steps + (self.state is State.COMPUTING))
+        if self.before_last_exchange is not None:
+            self.before_last_exchange(join.wait_for_step(self.steps)[0])
         while True:
             further, settings, begun = join.wait_for_step(self.steps)
             if len(settings) != len(self.optimizer.param_groups):

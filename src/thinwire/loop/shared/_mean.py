@@ -7,7 +7,8 @@ task beside the script answers with it:
     any rank ─ request ─► rank 0 ─ call ─► every rank: wait until it has published, or never will
                                            all have: compare digests, average what differs
 
-Rank 0 calls one meeting at a time. The tasks touch only the copies, never the model or a GPU.
+Rank 0 calls one meeting at a time. The tasks touch only the copies, never a GPU. A rank that has
+ended lends its weights instead of copying them, for as long as it only waits for the others.
 
 A method that rounds what it sends keeps a global model, which is equal on all ranks. The mean is
 then that model plus the mean of the ranks' rounded changes, and has the same bits on all ranks.
@@ -83,11 +84,16 @@ class Weights:
         groups = self.params, self.buffers, self.bases
         return sum(x.nbytes for group in groups for x in group.values())
 
-    def on_host(self) -> Weights:
-        """A copy in main memory."""
+    def on_host(self, lent: bool = False) -> Weights:
+        """A copy in main memory. If `lent`, parameters and bases that lie there aren't copied, and
+        must not change while it is used."""
         params, buffers, bases = (
-            {name: x.detach().to("cpu", copy=True) for name, x in group.items()}
-            for group in (self.params, self.buffers, self.bases)
+            {name: x.detach().to("cpu", copy=copy) for name, x in group.items()}
+            for group, copy in (
+                (self.params, not lent),
+                (self.buffers, True),
+                (self.bases, not lent),
+            )
         )
         return Weights(params, buffers, self.edited, bases, self.form)
 
@@ -201,7 +207,7 @@ class AveragingService:
         self._meeting: Moment | None = None
         self._requested: Moment | None = None
         self._answer: Mean | str | None = None
-        self._passed = -1
+        self._passed = self._averaged_at = -1
         self._ended = False
         self._patience = _OWN_LOOP_PATIENCE if own_loop else _PATIENCE
         self._seen, self._step_times = time.monotonic(), (0.0, math.inf)
@@ -232,6 +238,18 @@ class AveragingService:
     def end(self) -> None:
         """This rank publishes nothing further."""
         self._ended = True
+
+    def take_back(self, moment: Moment, copy: Weights | None) -> None:
+        """Replace weights that were lent, and wait until no meeting reads them. Blocks."""
+        if copy is None:
+            self._published = {}
+        else:
+            self.publish(moment, copy)
+        self._comm.until(lambda: self._meeting != moment)
+
+    def has_averaged(self, steps: int) -> bool:
+        """Whether the mean after so many steps, which are this rank's last, has been found."""
+        return self.last is not None or self._averaged_at == steps
 
     def request(self, moment: Moment) -> Mean | str:
         """The mean of all ranks' copies, this one's among them, or why there is none. Blocks."""
@@ -300,6 +318,7 @@ class AveragingService:
             if edited_unlike(edited):
                 rank = edited.index(max(edited))
                 return f"rank {rank} has put other weights into its model, and not all ranks have"
+            self._averaged_at = moment.steps
             mean = find_mean(Control(comm), own, self.last)
             if self._passed < moment.steps:
                 self.last = mean

@@ -410,14 +410,28 @@ class Sharing:
         self.hide()
         self._swap_out()
         if self.local and not failed and (self._hooked or self._service):
+            first = self._loops[0]
+            if lent := self._service is not None and first.ends_at_rest:
+                first.before_last_exchange = functools.partial(self._take_back, self._moment)
             with torch.inference_mode(False):
-                self._final = self.model.weights().on_host()
+                self._final = self.model.weights().on_host(lent)
             if self._service is not None:
                 self._service.publish(self._moment, self._final)
         self.saved = self.saved if self.saved[0] == self.loop.steps else (-1, {})
         self.state = View.ENDED
         if self._service is not None:
             self._service.end()
+
+    def _take_back(self, moment: Moment, others_go_on: bool) -> None:
+        """The lent weights are about to change. Copy them if a rank may still ask for them, or if
+        `settle` may need them. Blocks."""
+        service, lent = self._service, self._final
+        assert service is not None
+        assert lent is not None
+        needed = others_go_on or (self._hooked and service.has_averaged(moment.steps))
+        with torch.inference_mode(False):
+            self._final = lent.on_host() if needed else None
+        service.take_back(moment, self._final)
 
     def stop(self) -> None:
         """All ranks have the final model, so none can make a request any more. All ranks call."""
