@@ -64,6 +64,8 @@ def summed(row: Row, found: Found, alone: dict[str, Any] | None) -> dict[str, An
     if isinstance(found, str):
         return {**out, "failed": found}
     out["step_time"] = spread([max(at) for at in zip(*(f["step"] for f in found), strict=True)])
+    # Hosts that take turns at being late make each step's longest time exceed this.
+    out["mean_step"] = max(statistics.fmean(f["step"]) for f in found)
     if row.kind != "exchange":
         computed = row.accumulate * (alone["compute_time"]["median"] if row.real and alone else
                                      row.compute)  # fmt: skip
@@ -186,7 +188,8 @@ def half_against_others(some: list[dict[str, Any]]) -> Iterator[str]:
             if other is not ours and other["hosts"] == ours["hosts"]:
                 whose = "the hook's" if other["hook"] else "ddp's"
                 ratio = _times(other["step_time"], ours["step_time"], whose)
-                yield f"{HALF} on {ours['hosts']} hosts: {ratio}"
+                whole = other["mean_step"] / ours["mean_step"]
+                yield f"{HALF} on {ours['hosts']} hosts: {ratio}; over all steps {whole:.2f}"
 
 
 def _times(theirs: dict[str, float], own: dict[str, float], whose: str) -> str:

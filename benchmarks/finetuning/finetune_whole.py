@@ -424,13 +424,17 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--skip", nargs="+", choices=PEERS, default=[], help="peers to leave out")
     parser.add_argument("--label", default="", help="a new one times `auto` again")
-    options = checked_options(parser)
+    hold(Contest, checked_options(parser))
+
+
+def hold(kind: type[Contest], options: argparse.Namespace) -> None:
+    """Make the runs of each scenario, and print their tables."""
     whole = set(options.stages) != {"start"}
     needs_torchft = options.stages and whole and "torchft" not in options.skip
     if needs_torchft and not importlib.util.find_spec("torchft"):
         sys.exit("install torchft as --help says, or give --skip torchft")
     runs, summary = Runs(options, QUICK if options.quick else SIZE), []
-    contests = [Contest(SCENARIOS[name], runs, options) for name in options.scenarios]
+    contests = [kind(SCENARIOS[name], runs, options) for name in options.scenarios]
     for contest in contests if whole else ():
         contest.run_all()
     for contest in contests:

@@ -97,7 +97,8 @@ def main() -> None:
         print("|---" * 6 + "|")
         for hosts in options.hosts:
             rows = [("auto", False)] + [("auto", True)] * (hosts == CHECKED and scenario.lora > 0)
-            rows += [(STREAMING, False)] * (hosts > 2 and not scenario.lora)
+            ramp = 2 * scaling.contest.steps // hosts // 3
+            rows += [(f"{STREAMING}:lr_ramp={ramp}", False)] * (hosts > 2 and not scenario.lora)
             for method, shaped in rows:
                 try:
                     scaling.show(hosts, method, shaped)

@@ -140,7 +140,7 @@ def _half() -> Iterator[Row]:
     """Dense gradients in bfloat16 beside `ddp` and PyTorch's hook."""
     for hosts, model in ((2, "resnet50"), (4, "mlp")):
         base = Row(group="half", kind="ours", method="", hosts=hosts, rate="100mbit", model=model,
-                   compute=0.2, steps=3, warmup=1)  # fmt: skip
+                   compute=0.2, steps=3 if hosts == 2 else 20, warmup=1)  # fmt: skip
         for method in ("ddp", HALF):
             yield dataclasses.replace(base, method=method)
         yield dataclasses.replace(base, kind="ddp", hook="bf16")
