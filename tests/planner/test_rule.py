@@ -259,7 +259,7 @@ def test_the_line_says_when_a_second_machine_adds_little():
 def test_a_faster_setting_that_ends_higher_is_named_and_not_taken():
     advice = advise(replace(SCRATCH, step_times=(1.0,) * 4))
     assert advice.best.arguments == 'method="ssgd", compress="bf16"'
-    assert "One machine would be faster" in advice.announcement
+    assert "would be faster to the same loss, by a rough estimate" in advice.announcement
     assert f"{advice.soonest.arguments} would be" in advice.announcement
     assert advice.soonest.price > 2
 

@@ -149,7 +149,7 @@ class Advice:
             return ""
         advice = f"try {fastest or f'that of rank {rank}'} alone."
         if alone.cost <= best.cost:
-            return f"One machine would be faster to the same loss: {advice}"
+            return f"One machine would be faster to the same loss, by a rough estimate: {advice}"
         if best.step_time > 1.5 * best.compute:
             return f"One machine may be as fast: {advice}"
         others = "second machine adds" if len(at.ranks_of_hosts) == 2 else "other machines add"
