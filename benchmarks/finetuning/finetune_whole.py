@@ -343,7 +343,8 @@ class Contest:
         link = self._on_the_link(self.ddp(), 0).link
         print(f"\n## {scenario.title}\n\nIt stands for {scenario.stands_for} a step.")
         print(f"Here a step takes {1e3 * self.step_alone()[0]:.0f} ms, and the link has {link}/s.")
-        print(f"DDP ends at {fmean(ddp):.4f}; its seeds differ by {max(ddp) / min(ddp) - 1:.2%}.\n")
+        differ = f"; its seeds differ by {max(ddp) / min(ddp) - 1:.2%}" * (len(ddp) > 1)
+        print(f"DDP ends at {fmean(ddp):.4f}{differ}.\n")
         print("| training | setting | seconds | over `auto`'s | % above DDP's loss |")
         print("|---|---|---|---|---|")
         for title, setting, seconds, percents in rows:
