@@ -53,6 +53,7 @@ LAYERS = (
     "split",
     "run",
     "serve",
+    "share",
     "hosts",
     "federated",
     "skin",

@@ -248,6 +248,15 @@ register(
     Row("transformers.modeling_utils", "get_checkpoint_shard_files", "to fetch one stage's files"),
 )
 register(
+    "Under `thinwire share`",
+    Row("torch.nn.Module", "__call__", "to divide a model's call by rows"),
+    Row("torch.autograd", "backward grad", "to see which calls a loss comes from"),
+    Row("torch.GradScaler", "scale", "to know the factor of a scaled loss"),
+    Row("torch.nn.Module", "__init__ __setstate__", "to know the models that a joiner has built"),
+    Row("transformers.Trainer", "train get_batch_samples training_step", "to deal micro-batches"),
+    Row("transformers.Trainer", "log", "to log on the first host what a joiner's batches log"),
+)
+register(
     "In simulated ranks",
     Row("torch.distributed", _DISTRIBUTED, "to use the virtual network", "skip"),
     Row(_C10D, f"{_DISTRIBUTED} _get_default_group", "to use the virtual network", "skip"),

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import operator
 import pkgutil
+import sys
 import warnings
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -116,6 +117,61 @@ keep_versions: Callable[[tuple[torch.Tensor, ...]], Any] = _function(
 )
 """A context in which autograd doesn't count writes to these tensors."""
 
+next_node_number: Callable[[], int] = _function(
+    "autograd._get_sequence_nr", "a loss on a model's inner values isn't noticed", 0
+)
+"""The `node_number` of the next operation that this thread records."""
+
+
+def node_number(node: Any) -> int:
+    """The position of a node of autograd's graph in the order of recording."""
+    return getattr(node, "_sequence_nr", lambda: -1)()
+
+
+def view_base(tensor: torch.Tensor) -> torch.Tensor | None:
+    """The tensor of which this one is a view, if any."""
+    return getattr(tensor, "_base", None)
+
+
+def gradient_hooks(tensor: torch.Tensor) -> dict[int, Any]:
+    """The table that `register_hook` fills."""
+    return getattr(tensor, "_backward_hooks", None) or {}
+
+
+def accumulation_hooks(tensor: torch.Tensor) -> dict[int, Any]:
+    """The table that `register_post_accumulate_grad_hook` fills."""
+    return getattr(tensor, "_post_accumulate_grad_hooks", None) or {}
+
+
+# Compilers and transforms.
+
+_frame_callback = find("_C._dynamo.eval_frame.get_eval_frame_callback") or bool
+_in_functorch = find("_C._are_functorch_transforms_active") or bool
+_saving_hooks = find("_C._autograd._top_saved_tensors_default_hooks") or bool
+
+
+def is_transformed() -> bool:
+    """Whether the caller runs under `torch.compile`, a tracer, `torch.func` or a checkpoint."""
+    return bool(
+        _frame_callback()
+        or _in_functorch()
+        or _saving_hooks(False)
+        or torch.jit.is_tracing()
+        or torch.compiler.is_compiling()
+    )
+
+
+def never_compile_frame(function: Any) -> None:
+    """Have `torch.compile` begin at the functions that this one calls."""
+    frames = sys.modules.get("torch._dynamo.eval_frame")
+    getattr(frames, "skip_code", bool)(function.__code__)
+
+
+def has_compiled() -> bool:
+    """Whether `torch.compile` has compiled anything in this process, or that can't be told."""
+    counters = find("_dynamo.utils.counters")
+    return counters is None or bool(counters["frames"] or counters["stats"])
+
 
 # Modules and optimizers.
 
@@ -210,6 +266,11 @@ def operator_name(func: Any) -> str:
 def operator_packet(func: Any) -> Any:
     """All overloads of an operator: the key of torch's table of formulas."""
     return getattr(func, "overloadpacket", func)
+
+
+def operator_arguments(func: Any) -> list[Any]:
+    """The arguments of an operator's schema."""
+    return getattr(getattr(func, "_schema", None), "arguments", [])
 
 
 def storage_id(tensor: torch.Tensor) -> int:

@@ -1,0 +1,12 @@
+"""`thinwire share`: one script is in charge, and joiners only compute gradients for it.
+
+The launchers are in `hosts`. Nothing here imports torch or a framework before the script does.
+
+the two ends          _first _joiner _worker, with _settings and _watching
+a Trainer's step      _trainer _trainer_check _pieces _effects
+any other model       _calls _call_check _divided _forward _deferred
+both cuts             _model _rows _trees _check _still
+who computes what     _team _dealer _clock _report
+what joiners follow   _state _frozen _stream _codec _overlap
+the connection        _link _messages _peer
+"""

@@ -1,0 +1,61 @@
+"""The options of `thinwire share` that concern the training."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+
+from thinwire.errors import InputError
+
+BITS = (32, 16, 8, 4)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sharing:
+    """How a training is shared.
+
+    Args:
+        hosts: The number of machines to wait for, this one included.
+        parts: Each machine's fixed part, this one's first. None deals by measured speed.
+        bits: The bits of each weight and gradient that travels. None takes what the link hides.
+        out: The folder for the report. None makes one in `runs`.
+    """
+
+    hosts: int = 1
+    parts: tuple[float, ...] | None = None
+    bits: int | None = None
+    out: Path | None = None
+
+    def __post_init__(self) -> None:
+        if self.hosts < 1:
+            raise InputError(f"--hosts {self.hosts}: count this machine too, so give 1 or more")
+        if self.bits not in (None, *BITS):
+            raise InputError(f"--bits {self.bits}; allowed: {', '.join(map(str, BITS))}")
+        if self.parts and self.hosts not in (1, len(self.parts)):
+            raise InputError(
+                f"--parts has {len(self.parts)} numbers for --hosts {self.hosts}; give one number "
+                "for each machine, this one's first"
+            )
+
+    @property
+    def num_awaited(self) -> int:
+        """The number of joiners without which the training doesn't start."""
+        return (len(self.parts) if self.parts else self.hosts) - 1
+
+
+def parse_parts(text: str) -> tuple[float, ...]:
+    """Read the value of `--parts`.
+
+    >>> parse_parts("2:1")
+    (2.0, 1.0)
+    """
+    try:
+        parts = tuple(float(word) for word in text.split(":"))
+    except ValueError:
+        parts = ()
+    if len(parts) < 2 or min(parts) <= 0 or not math.isfinite(sum(parts)):
+        raise InputError(
+            f"--parts {text!r}: give a number above 0 for each machine, this one's first, as in 2:1"
+        )
+    return parts
