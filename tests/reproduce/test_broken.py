@@ -211,7 +211,7 @@ def test_streaming_and_sparseloco_that_send_whole_models(breaks):
 def test_a_decoder_that_is_slightly_off(monkeypatch):
     decode = Code.decode
     monkeypatch.setattr(Code, "decode", lambda *given: 1.01 * decode(*given))
-    assert "around a circle" in failed(sazd._errors_against_polynomials())
+    assert "sazd-rows, 256" in failed([next(sazd._wide_layers())])
 
 
 def test_ddto_that_places_at_random(monkeypatch):

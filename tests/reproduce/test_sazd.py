@@ -1,25 +1,49 @@
-"""The published code's cliff, and what has none."""
+"""The form of SAZD's public code, and the two claims of the abstract."""
 
 from __future__ import annotations
 
-import pytest
+import math
 
-from thinwire.reproduce import load_reproduction
+import pytest
+import torch
+
+from thinwire.coded import make_code
+from thinwire.reproduce import load_reproduction, sazd
 from thinwire.reproduce._sazd_bed import decode_error, iteration
+from thinwire.reproduce._sazd_public import trained_accuracy
+
+
+def test_the_public_form_keeps_plain_blocks_and_shifts_block_j_of_sum_i_by_i_times_j_rows():
+    code = make_code("sazd-rows", rows=6, k=3, s=2, max_overhead=math.inf)
+    held = code.encode(torch.tensor([1, 2, 10, 20, 100, 200]))
+    assert [block.tolist() for block in held] == [
+        [1, 2],
+        [10, 20],
+        [100, 200],
+        [1, 12, 120, 200],
+        [1, 2, 10, 20, 100, 200],
+    ]
 
 
 @pytest.mark.slow
-def test_the_published_form_is_no_better_than_a_polynomial_code_and_fails_at_width_1024():
+def test_sazd_errs_less_and_deu_is_faster_but_float64_shows_no_gain_in_accuracy(monkeypatch):
+    monkeypatch.setattr(sazd, "_STEPS", 10)
     result = load_reproduction("sazd").run()
-    names = [line.name for line in result.failed]
-    assert names == ["SAZD over the polynomial code", "published form", "published form"]
-    assert result.failed[-1].ours < 0.7  # chance has a say in how badly it fails
-    ours = {line.name: line.ours for line in result.lines}
-    assert ours["polynomial code with nodes 1, 2, 3, ..."] == 0.0
-    assert ours["SAZD, published form"] > 0.85
+    assert all(line.name.startswith("SAZD's gain") for line in result.failed)
+    assert [line.ours for line in result.failed if "float64" in line.section] == [0, 0]
 
 
-def test_errors_of_the_published_form_grow_with_the_width():
+@pytest.mark.slow
+def test_with_many_blocks_sazd_learns_as_without_a_code_and_the_polynomial_code_does_not():
+    plain, shifted, polynomial = (
+        trained_accuracy(code, 26, 24, torch.float32, 200)
+        for code in (None, "sazd-rows", "polynomial")
+    )
+    assert shifted == pytest.approx(plain, abs=0.006)
+    assert polynomial < plain - 0.1
+
+
+def test_errors_without_plain_blocks_grow_with_the_width():
     small, large = (decode_error("dense", width, 4, 2) for width in (128, 512))
     assert large > 20 * small
     assert decode_error("circular", 512, 4, 2) < 1e-5

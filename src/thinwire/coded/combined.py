@@ -42,6 +42,15 @@ def polynomial_layout(k: int, s: int, integer_nodes: bool = False) -> Layout:
     return _layout(name, k, s, np.vander(nodes, k, increasing=True))
 
 
+def drawn_polynomial_layout(k: int, s: int, rng: np.random.Generator) -> Layout:
+    """The baseline of SAZD's public code: machine j weights block i by (u · j / k)^i.
+
+    Each weight has a u of its own, drawn evenly from 0 to 1.
+    """
+    nodes = rng.random((k + s, k)) * np.arange(k + s)[:, None] / k
+    return _layout("drawn polynomial", k, s, nodes ** np.arange(k))
+
+
 @lru_cache(maxsize=64)
 def chebyshev_layout(k: int, s: int) -> Layout:
     """Chebyshev polynomials at Chebyshev points."""

@@ -17,7 +17,7 @@ from thinwire.coded.combined import (
     replicated_layout,
     rotation_layout,
 )
-from thinwire.coded.shifted import CHAIN, dense_layout, sazd_layout
+from thinwire.coded.shifted import CHAIN, dense_layout, rows_layout, sazd_layout
 from thinwire.errors import InputError, nearest
 
 MIN_BLOCK = 8
@@ -44,8 +44,9 @@ CODES: dict[str, Callable[[int, int, int], Layout]] = {
     "vandermonde": lambda rows, k, s: polynomial_layout(k, s, integer_nodes=True),
     "replicated": lambda rows, k, s: replicated_layout(k, s),
     "none": lambda rows, k, s: replicated_layout(k, 0),
+    "sazd-rows": lambda rows, k, s: rows_layout(k, s, -(-rows // k)),
 }
-"""From (rows, k, s) to a layout."""
+"""From (rows, k, s) to a layout. Workers know a code by its position, so append new ones."""
 
 
 def make_code(

@@ -127,31 +127,44 @@ def _train(
 
 
 def iteration(
-    update: Update, s: int, late: float = 0.0, *, width: int = 512, batch: int = 32, k: int = 4
+    update: Update,
+    s: int,
+    late: float = 0.0,
+    *,
+    width: int = 512,
+    batch: int = 32,
+    k: int = 4,
+    inputs: int | None = None,
+    code: str = "circular",
+    rate: float = 125e6,
 ) -> tuple[float, float]:
-    """Mean seconds of a step of one coded layer on 1 Gbit/s, and the bytes of all its messages.
+    """Mean seconds of a step of one coded layer, and the bytes of all its messages.
 
     Args:
         update: see `CodedLinear`.
         s: workers beyond k; with 0 all are waited for.
         late: probability that a worker pauses for 30 ms before a product.
-        width: of the square layer.
+        width: The layer's outputs.
         batch: samples.
         k: answers that are needed.
+        inputs: The layer's inputs; by default as many as its outputs.
+        code: The code, if s is above 0.
+        rate: Bytes per second of each machine's link.
     """
     steps = 100 if late else 2
+    columns = inputs or width
 
     def program(comm: Comm) -> tuple[float, float]:
         if comm.rank:
             serve_coded(comm, before_product=Pauses(probability=late, seconds=0.03).of(comm))
             return 0.0, 0.0
         with Master(comm, announce=_say_nothing) as master:
-            code = "circular" if s else "none"
-            layer = CodedLinear(master, width, width, k=k, s=s, code=code, update=update)
+            name = code if s else "none"
+            layer = CodedLinear(master, columns, width, k=k, s=s, code=name, update=update, **_ANY)
             own = list(layer.parameters())
             sgd: Any = CodedSGD(master, own, lr=0.1) if update == "workers" else None
             stepper = sgd or torch.optim.SGD(own, lr=0.1)
-            x = torch.ones(batch, width).requires_grad_()
+            x = torch.ones(batch, columns).requires_grad_()
             marks = []
             for _ in range(steps + 2):  # the first sends the weights
                 marks.append((comm.now(), comm.meter.sent + comm.meter.received))
@@ -161,7 +174,7 @@ def iteration(
             (begin, before), (end, after) = marks[1], marks[-1]
             return (end - begin) / steps, (after - before) / steps
 
-    nodes = Network(latency=1e-4, rate=125e6).cluster(k + s + 1, flops=1e10, memory_rate=1e10)
+    nodes = Network(latency=1e-4, rate=rate).cluster(k + s + 1, flops=1e10, memory_rate=1e10)
     return World(nodes, losses="elastic").run(program)[0]
 
 
