@@ -1,4 +1,4 @@
-"""Stores the folders that a version leaves under frameworks, a split, `serve`, `fed` and `skin`.
+"""Stores the folders that a version leaves under frameworks, a split, and its commands.
 
 Each training is stopped early and stored. A copy is then resumed, and where it ends is stored too.
 test_folders.py resumes with today's version. From the root of the version that is to be kept, here
@@ -12,6 +12,7 @@ test_folders.py resumes with today's version. From the root of the version that 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
 import itertools
 import json
@@ -326,6 +327,99 @@ def served_trainer(resume: bool):
     return served(TRAINER, resume)
 
 
+# `auto` on a simulated slow link, where its choice repeats exactly.
+
+AUTO = """
+import json, torch, thinwire as tw
+from thinwire.loop.core._running import running
+from thinwire.wire.base import Work
+
+torch.manual_seed(0)
+model, data = torch.nn.Linear(16, 16), torch.rand(96, 2, 4, 16)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
+with tw.distribute(model, optimizer, method="auto", steps=96, progress=False):
+    start = tw.load("checkpoints").steps
+    method = repr(running[0].method)
+    for step in range(start, 96 if start else 21):
+        model(data[step, tw.rank()]).square().mean().backward()
+        running[0].comm.spend(Work(elapsed=1.0))
+        optimizer.step()
+        optimizer.zero_grad()
+    if not start:
+        tw.save("checkpoints")
+    elif tw.rank() == 0:
+        end = {"start": start, "method": method, "weights": model.weight[0].tolist()}
+        with open("end.json", "w") as file:
+            json.dump(end, file)
+"""
+
+
+def auto(resume: bool):
+    """A checkpoint inside a round, after `auto` has chosen local steps."""
+    if not resume:
+        from thinwire.cluster import Cluster, Node, cluster_to_toml
+
+        rates = {"flops": 1e12, "memory_rate": 1e12, "egress": 200.0, "ingress": 200.0}
+        nodes = tuple(Node(name=name, **rates) for name in "ab")
+        cluster = Cluster(name="two", nodes=nodes, default_latency=0.025)
+        Path("two.toml").write_text(cluster_to_toml(cluster))
+    Path("train.py").write_text(AUTO)
+    with started("simulate two.toml train.py") as simulation:
+        assert simulation.wait(400) == 0
+    shutil.rmtree("runs", ignore_errors=True)
+    return json.loads(Path("end.json").read_text()) if resume else None
+
+
+# A joiner's folder.
+
+ON_HOSTS = """
+import pathlib, sys, torch, thinwire as tw
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
+with tw.distribute(model, optimizer, method="localsgd", every=4, pace="equal"):
+    start = tw.load("checkpoints").steps
+    for file in sorted(pathlib.Path(sys.argv[1]).iterdir()):
+        optimizer.zero_grad()
+        model(torch.tensor([float(file.read_text()) + tw.rank()])).backward()
+        optimizer.step()
+    tw.save("checkpoints")
+print("END", start, model.weight.item())
+"""
+
+
+def joiner_folder(resume: bool):
+    """The folders of both hosts. Before the second run, the first host's user deletes a file."""
+    from pcs import Pc
+
+    with tempfile.TemporaryDirectory() as root, contextlib.ExitStack() as stack:
+        first, joiner = (Pc(Path(root), name, torch=True) for name in ("first", "joiner"))
+        stack.callback(first.stop)
+        stack.callback(joiner.stop)
+        # The name that ddbe0dc0 would have given the folder on this machine.
+        mark = hashlib.sha256(f"{socket.gethostname()} {first.folder}".encode()).hexdigest()[:6]
+        places = {"first": first.folder, "joiner": joiner.folder / f"thinwire-work-{mark}"}
+        if resume:
+            Path("first/data/3").unlink()
+            for name, place in places.items():
+                shutil.copytree(name, place, dirs_exist_ok=True)
+        else:
+            first.write({"train.py": ON_HOSTS, "data/1": "1", "data/2": "2", "data/3": "3"})
+        joiner.join(first.host("train.py", "data")).ends_with(0)
+        first.ends_with(0)
+        if not resume:
+            for name, place in places.items():
+                shutil.copytree(place, name, ignore=shutil.ignore_patterns("runs"))
+            return None
+        return {
+            "end": list(map(float, joiner.wait_for(r"END (\S+) (\S+)").groups())),
+            "kept": int(joiner.wait_for(r"(\d+) of \d+ files were already here")[1]),
+            "data": " ".join(sorted(os.listdir(joiner.received / "data"))),
+        }
+
+
 # Images.
 
 
@@ -380,6 +474,30 @@ def fed_simulation(resume: bool):
         found = VisionTask.load(Path(name)).predict(files)
         ends[name] = torch.stack([each.probabilities for each in found]).flatten().tolist()
     return ends
+
+
+def findings(resume: bool):
+    """What a model of several findings an image predicts."""
+    from thinwire.federated.study import train_images
+    from thinwire.vision.task import VisionTask
+
+    if not resume:
+        draw_sites()
+        Path("scans").mkdir()
+        rows = ["image,Edema,Mass"]
+        for i, file in enumerate(sorted(Path("data").rglob("*.png"))):
+            rows.append(f"{i}.png,{file.parent.name in 'ab':d},{file.parent.name in 'bc':d}")
+            file.rename(f"scans/{i}.png")
+        Path("scans/labels.csv").write_text("\n".join(rows))
+        model = {"model": tiny_transformer(), "size": 32}
+        train_images("scans", model=model, rounds=1, baselines=()).task.save("model")
+        shutil.rmtree("dino")
+    task = VisionTask.load(Path("model"))
+    predictions = task.predict([Path(f"scans/{i}.png") for i in range(6)])
+    return {
+        "task": " ".join([task.settings.task, *task.settings.classes]),
+        "probabilities": [p for each in predictions for p in each.probabilities.tolist()],
+    }
 
 
 def known_key(number: int):
@@ -484,6 +602,42 @@ def ledger(resume: bool):
             ends["the last of the budget"] = total("abc", "first", 1)
             ends["beyond the budget"] = total("abc", "first", 2)
     return ends
+
+
+def ledger_by_image(resume: bool):
+    """The ε that a site has spent, as later sets of images see it, and the images of its run."""
+    from PIL import Image
+
+    from thinwire.federated.privacy.budget import Budget
+    from thinwire.federated.privacy.inventory import inventory_of
+    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.terms import Limits
+    from thinwire.vision.images import Record
+
+    def ledger_of(site: str, *records: Record) -> Ledger:
+        ledger = Ledger(ledger_file(site))
+        ledger.use(site, inventory_of(records, site))
+        return ledger
+
+    used = [Record("0.png", label="a", group="p0"), Record("1.png", findings=("a", "b"))]
+    with private_state():
+        if not resume:
+            for i, pixels in enumerate(np.random.default_rng(0).integers(0, 255, (3, 8, 8, 3))):
+                Image.fromarray(pixels.astype(np.uint8)).save(f"{i}.png")
+            north = ledger_of("north", *used)
+            north.begin("first")
+            north.spend(Budget(epsilon=3, delta=1e-5, releases=1, run="first"), Limits(), "sum")
+            return None
+        with Image.open("1.png") as image:
+            image.save("copy.bmp")
+        began_with = ledger_of("north").list_of("first")
+        return {
+            "the run's images": began_with == list(inventory_of(used, "north").entries),
+            "another name": ledger_of("south", *used).spent(1e-5),
+            "another format": ledger_of("south", Record("copy.bmp")).spent(1e-5),
+            "the same patient": ledger_of("north", Record("2.png", group="p0")).spent(1e-5),
+            "another patient": ledger_of("north", Record("2.png", group="p2")).spent(1e-5),
+        }
 
 
 def fed_private(resume: bool):
@@ -616,8 +770,9 @@ def skin_models(resume: bool):
 
 
 TRAININGS = (
-    *(frameworks, streaming_keep, split, served_loop, served_trainer),
-    *(fed_simulation, fed_deployed, fed_private, ledger, skin, skin_models),
+    *(frameworks, streaming_keep, split, served_loop, served_trainer, auto, joiner_folder),
+    *(fed_simulation, findings, fed_deployed, fed_private, ledger, ledger_by_image),
+    *(skin, skin_models),
 )
 
 

@@ -1,6 +1,6 @@
 """Stores what a version offers and writes; test_samples.py runs the same code on today's version.
 
-From the root of the version that is to be kept, here 9a843c7, 2bff574 or 7f12194:
+From the root of the version that is to be kept, here 9a843c7:
 
     PYTHONPATH=$PWD/src python .../tests/stored/samples.py .../tests/stored/9a843c7
 """

@@ -77,8 +77,9 @@ def test_a_private_run_resumes_and_its_sites_spend_what_was_left(resumed):
     assert (now["sums"], now["spent"]) == (1, pytest.approx([3, 3], rel=0.002))
 
 
-def test_a_ledger_repeats_its_noise_and_refuses_what_it_refused(resumed):
-    now, then = resumed(folders.ledger, "7f12194")
+@pytest.mark.parametrize("version", ["7f12194", "ddbe0dc0"])
+def test_a_ledger_repeats_its_noise_and_refuses_what_it_refused(resumed, version):
+    now, then = resumed(folders.ledger, version)
     assert now == close(then)
     refused = [name for name, outcome in now.items() if outcome == "refused"]
     assert refused == ["with fewer sites", "another run", "beyond the budget"]
@@ -98,4 +99,28 @@ def test_a_skin_model_predicts_the_same_and_a_stopped_fine_tuning_resumes(resume
 
 def test_a_plain_and_a_private_skin_model_predict_the_same(resumed):
     now, then = resumed(folders.skin_models, "7f12194")
+    assert now == close(then)
+
+
+@pytest.mark.distributed
+def test_a_checkpoint_of_auto_resumes_with_its_choice(resumed):
+    now, then = resumed(folders.auto, "ddbe0dc0")
+    assert now == close(then)
+
+
+@pytest.mark.distributed
+def test_a_joiners_folder_is_used_again_with_its_files_and_its_checkpoint(resumed):
+    now, then = resumed(folders.joiner_folder, "ddbe0dc0")
+    assert now.pop("kept") >= then.pop("kept") == 3
+    assert now == close(then)
+
+
+def test_a_ledger_knows_its_images_and_patients_again(resumed):
+    now, then = resumed(folders.ledger_by_image, "ddbe0dc0")
+    assert now == close(then)
+    assert list(now.values()) == pytest.approx([True, 3, 3, 3, 0], rel=0.002)
+
+
+def test_a_model_of_findings_predicts_the_same(resumed):
+    now, then = resumed(folders.findings, "ddbe0dc0")
     assert now == close(then)
