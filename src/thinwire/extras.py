@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from thinwire._base.system.shell import command_line
+from thinwire._base.installing import install_command
 from thinwire.errors import InputError
 
 __all__ = ["needs"]
@@ -22,5 +21,5 @@ def needs(package: str, purpose: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        command = command_line([sys.executable, "-m", "pip", "install", package])
+        command = install_command(package)
         raise InputError(f"{purpose} needs {package} ({error}). Install it: {command}") from error

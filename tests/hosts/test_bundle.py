@@ -2,14 +2,17 @@
 
 import json
 import os
+import random
+import re
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
 
 from thinwire.errors import InputError
-from thinwire.hosts import _selection
+from thinwire.hosts import _bundle, _selection
 from thinwire.hosts._bundle import make_bundle
 from thinwire.hosts._listing import listing
 from thinwire.hosts._messages import File
@@ -144,7 +147,10 @@ def test_a_yaml_file_names_files_and_gets_the_joiners_paths(project, encoding):
     assert sent(bundle) == ["a b.txt", "c/base.yml", "c/near.txt", "c/run.yaml", "net.py", "t.py"]
     changed = {"train": "a b.txt", "again": "a b.txt", "output_dir": "out"}
     assert yaml.safe_load(content(bundle, "c/run.yaml")) == yaml.safe_load(text) | changed
-    assert "not sent (the run's output): out, out/old.bin" in bundle.remarks
+    assert bundle.remarks == [
+        "not sent (the run's output): out",
+        "not sent (the run's output; --send adds it): out/old.bin",
+    ]
 
 
 def test_llama_factorys_data_sets_are_found_by_their_names(project):
@@ -197,19 +203,24 @@ NEVER = {
     "~/.ssh/key": "hidden",
     "data/.git/config": "hidden",
     "to_hidden": "hidden",
-    "to_outside": "a link that leads outside",
-    "to_outside_folder/private.txt": "a link that leads outside",
     "record": "the run's output",
     "~": "the home folder",
     "../..": "it holds the home folder",
     "venv": "a Python environment",
+    "venv/lib": "a Python environment",
 }
 
 
 @pytest.fixture
 def risky(project):
     names = ["t.py", ".env", "../.ssh/key", "data/.git/config", "data/a.txt", "../docs/private.txt"]
-    names += ["record/report.html", "venv/pyvenv.cfg", "old/record.jsonl", "old/token"]
+    names += [
+        "record/report.html",
+        "venv/pyvenv.cfg",
+        "venv/lib/a",
+        "old/record.jsonl",
+        "old/token",
+    ]
     folder = project(dict.fromkeys(names, ""))
     links = {"to_hidden": ".env", "to_outside": "../docs/private.txt", "data/up": ".."}
     links |= {"to_outside_folder": "../docs", "data/b.txt": "a.txt", "data/broken": "gone"}
@@ -277,3 +288,218 @@ def test_a_long_list_sums_up_its_fullest_folder_and_shows_names_as_text():
     names = ["t\x1b[2J\n.py", "lib/a.py", *(f"data/cats/{n}.jpg" for n in range(1000))]
     lines = [" ".join(line.split()) for line in listing([File(name, 2, "") for name in names])]
     assert lines == ["data/cats/ 1,000 files, 2 kB", "lib/a.py 2 B", "t?[2J?.py 2 B"]
+
+
+def listed(names):
+    return [" ".join(line.split()[:2]) for line in listing([File(name, 2, "") for name in names])]
+
+
+def test_an_odd_file_among_many_has_a_line_of_its_own():
+    names = [f"{folder}{n}.jpg" for n in range(500) for folder in ("", "data/a/", "data/b/")]
+    assert listed([*names, "t.py", "data/a/taxes.pdf"]) == [
+        *("*.jpg 500", "data/**/*.jpg 1,000", "data/a/taxes.pdf 2", "t.py 2")
+    ]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_list_is_short_and_counts_each_file_once(seed):
+    pick = random.Random(seed).randrange
+    folders, endings = 10 ** (seed % 4), 20 ** (seed % 3)
+    lines = listing([File(f"{pick(folders)}/{n}.{pick(endings)}", 2, "") for n in range(300)])
+    assert len(lines) <= 30
+    assert sum(int(line.split()[1]) if "files" in line else 1 for line in lines) == 300
+
+
+def test_a_name_that_is_not_sent_stays_on_its_line(project):
+    project({"t.py": "", "d/.a\nb": ""})
+    assert make_bundle(["t.py", "d"]).remarks == ["not sent (hidden): d/.a?b"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("c/vocab.json", '{"0": ".", "1": "..", "2": "letters", "3": "./", "4": "*.*", "5": ",."}'),
+        ("c/a.yaml", "decimal: .\nreport_to: [wandb]\nnames: [letters]"),
+        ("c/a.yaml", "root: ../project\ndata_dir: ~/project/"),
+        ("c/a.toml", 'data_dir = "."'),
+    ],
+)
+def test_a_value_that_names_a_folder_by_chance_sends_nothing(project, name, text):
+    project(dict.fromkeys(["t.py", "diary.txt", "c/other.txt", "letters/a", "wandb/a"], ""))
+    project({name: text})
+    assert sent(make_bundle(["t.py", name, "--sep", ".", "--report_to", "wandb"])) == [name, "t.py"]
+    assert sent(make_bundle(["t.py", "--data", "."]))[-3:] == ["diary.txt", "letters/a", "t.py"]
+
+
+TOKEN = "hf_" + "aB" * 17
+KEYS = {
+    **dict.fromkeys(["id_rsa", "credentials.json", "Kaggle.JSON", "prod.env", "hf_token.txt"], ""),
+    "any.pem": "-----BEGIN OPENSSH " + "PRIVATE KEY-----\n",
+    "kaggle (1).json": '{"username":"a","key":"b"}',
+    "notes.txt": f"mine is {TOKEN}",
+    "from_powershell.txt": TOKEN.encode("utf-16"),
+    "my_key.txt": "\ufeff" + "0f" * 20 + "\r\n",
+    "run.sh": "export WANDB_API_KEY=" + "0f" * 20,
+    "db.ini": "url = postgres://me:s3cr3t99@db/x",
+}
+NO_KEYS = {
+    "tokenizer_config.json": '{"pad_token": "reserved_special_token_250", "hub_token": null}',
+    "tokens.txt": "a\nb",
+    "secret_garden.txt": "The password: 'swordfish', said the task-" + "a" * 40,
+    "paper.key": "neural networks",
+    "sample.json": json.dumps({"key": "0f" * 16, "token": "0f" * 16}),
+    "monkey.jpg": b"\0" + TOKEN.encode(),
+    "ca.pem": "-----BEGIN CERTIFICATE-----",
+    "login.py": 'api_key = os.environ["OPENAI_API_KEY"]',
+}
+
+
+@pytest.mark.parametrize("name", KEYS)
+def test_a_key_stays_unless_send_names_that_very_file(project, name):
+    path = f"d/{name}"
+    project({"t.py": "", "d/0": "", path: KEYS[name], "a.yaml": f"key_file: {path}"})
+    for bundle in (
+        *(make_bundle(["t.py", word]) for word in ("d", f"--auth={path}", "a.yaml")),
+        *(make_bundle(["t.py"], [word]) for word in ("d", "d/*")),
+        make_bundle(["t.py"], read=[Path("d/0"), Path(path)]),
+    ):
+        assert path not in sent(bundle)
+        assert bundle.remarks == [f"not sent (a key or token; --send adds it): {path}"]
+    assert path in sent(make_bundle(["t.py"], [path]))
+
+
+def test_data_that_speak_of_keys_are_sent(project):
+    project({"t.py": ""} | NO_KEYS)
+    bundle = make_bundle(["t.py", ".", "--eos_token", "endoftext", "--hub_token", "${HF_TOKEN}"])
+    assert (sent(bundle), bundle.remarks) == (sorted([*NO_KEYS, "t.py"]), [])
+
+
+def test_tokens_in_the_program_are_pointed_out_and_not_repeated(project):
+    project({"t.py": "import lab.used", "a.yaml": "hub_token: made-up", "lab/__init__.py": ""})
+    project({"lab/used.py": repr(TOKEN), "lab/unused.py": repr(TOKEN), "lab/secrets.py": ""})
+    stays, warning = make_bundle(["t.py", "a.yaml", f"--login={TOKEN}"]).remarks
+    assert stays.endswith("--send adds it): lab/secrets.py, lab/unused.py")
+    assert "in a.yaml, the argument --login, lab/used.py, and each joiner gets it" in warning
+    assert TOKEN not in warning
+
+
+IMAGES = [f"data/images/{n} a.jpg" for n in range(5)]
+ROWS = "".join(f"{n} a.jpg;cat\r\n" for n in range(5))
+MISSED = {
+    "csv": ("", "data/t.csv", {"data/t.csv": ROWS.encode("utf-16")}, IMAGES),
+    "json": ("", "t.json", {"t.json": json.dumps([{"image": x} for x in IMAGES])}, IMAGES),
+    "list": ("", "t.txt", {"t.txt": "data\\a.png 3\n"}, ["data/a.png"]),
+    "glob": ("glob('data/*/*.jpg')", "", {}, IMAGES),
+    "join": ("join('data', 'val.txt')", "data/a", {"data/a": ""}, ["data/val.txt"]),
+    "f-string": ("f'data/{split}.txt'", "data/a", {"data/a": ""}, ["data/val.txt"]),
+    "a word": ("", "a.yaml", {"a.yaml": "novels: books"}, ["books/a"]),
+    "cache": ("", "~/.cache/set", {}, ["../.cache/set/a"]),
+    "output": ("", "--model out/stage1 --output_dir out", {}, ["out/stage1/a"]),
+    "outside": ("", "d", {"d/a.yaml": "path: ~/books"}, ["../books/a"]),
+}
+
+
+@pytest.mark.parametrize("kind", MISSED)
+def test_the_advised_send_adds_what_is_missing_and_no_more(project, kind):
+    code, arguments, files, needed = MISSED[kind]
+    project({"t.py": code, "diary.txt": "", "out/old": ""} | files | dict.fromkeys(needed, ""))
+    before = make_bundle(command := ["t.py", *arguments.split()])
+    [advised] = re.findall(r"--send adds it\): (.*)", "\n".join(before.remarks))
+    after = make_bundle(command, [advised])
+    names = sorted({*sent(after)} - {*sent(before)})
+    selection = _selection.Selection(Path.cwd())
+    assert list(map(selection.path_of, names)) == list(map(selection.absolute, needed))
+    assert "--send" not in "".join(after.remarks)
+    assert not any("/." in word for word in [*names, *after.command])
+
+
+@pytest.mark.parametrize(
+    "path", ["to_outside", "to_outside_folder/private.txt", "to_outside_folder"]
+)
+def test_a_link_to_another_disk_is_followed_only_if_send_names_it(risky, path):
+    bundle = make_bundle(["t.py", path])
+    assert sent(bundle) == ["t.py"]
+    assert bundle.remarks == [f"not sent (a link that leads outside; --send adds it): {path}"]
+    assert sent(make_bundle(["t.py", path], [path]))[1].startswith(path)
+
+
+def test_packages_come_with_their_data_and_compiled_modules(project, monkeypatch):
+    files = {
+        "t.py": "sys.path.append(join(dirname(__file__), 'third', 'party'))\nimport lab, extra",
+        "src/lab/__init__.py": "from . import fast\nPath(__file__).parent / 'vocab.txt'",
+        **dict.fromkeys(["src/lab/fast.so", "src/lab/vocab.txt", "third/party/extra.py"], ""),
+    }
+    monkeypatch.syspath_prepend(project(files | {"src/lab/notes.txt": ""}) / "src")
+    bundle = make_bundle(["t.py"])
+    assert (sent(bundle), bundle.import_folders, bundle.remarks) == (sorted(files), ["src"], [])
+
+
+def test_hydras_settings_bring_their_data_and_targets(project):
+    files = {
+        "code/t.py": "@hydra.main(config_path='../conf')\ndef main(): ...",
+        "conf/data/a.yaml": "_target_: sets.Books\npath: ${hydra:runtime.cwd}/books",
+        **dict.fromkeys(["code/sets.py", "books/a"], ""),
+    }
+    project(files)
+    assert sent(make_bundle(["code/t.py"])) == sorted(files)
+
+
+def test_a_toml_file_names_files_and_gets_the_joiners_paths(project):
+    folder = project({"t.py": "", "größe/a": "", "b.txt": ""})
+    project({"a.toml": f"[[sets]]\nimage_dir = '{folder}/größe'\nx = [\"{folder}/b.txt\", 1]"})
+    bundle = make_bundle(["t.py", "a.toml"])
+    assert sent(bundle) == ["a.toml", "b.txt", "größe/a", "t.py"]
+    [entry] = tomllib.loads(content(bundle, "a.toml").decode())["sets"]
+    assert entry == {"image_dir": "größe", "x": ["b.txt", 1]}
+
+
+def test_folders_that_the_script_writes_into_are_made_unless_it_makes_them(project):
+    code = "save(f'results/sample_{n}.png'); exists('data')"
+    project({"t.py": code, "ck/a": "", "results/a": "", "data/a": "", "u.py": f"{code}; mkdir(x)"})
+    assert make_bundle(["t.py", "--save_dir", "ck"]).folders == ["ck", "results"]
+    assert make_bundle(["u.py", "--save_dir", "ck"], read=[Path("u.py")]).folders == []
+
+
+def test_of_what_the_script_has_read_only_the_working_folders_files_go(risky, project):
+    project({"out/checkpoint-1/state": "", "late.py": "", "diary.txt": "", "t.py": "'diary.txt'"})
+    project({"a.yaml": f"data: {risky}/data/a.txt\nother_data: diary.txt"})
+    read = ["data/a.txt", "out/checkpoint-1/state", "__pycache__/late.cpython-311.pyc", "a.yaml"]
+    read += [".", "gone", "../docs/private.txt", "to_outside", ".env", "venv/lib/a", "data/pipe"]
+    bundle = make_bundle(["t.py", "--out", "out"], read=list(map(Path, read)))
+    assert sent(bundle) == ["a.yaml", "data/a.txt", "late.py", "out/checkpoint-1/state", "t.py"]
+    assert yaml.safe_load(content(bundle, "a.yaml"))["data"] == "data/a.txt"
+    assert "venv" not in "".join(bundle.remarks)
+
+
+def test_files_that_python_never_opened_come_with_those_that_it_did(project):
+    files = {"t.py": "'pets', 'rows.parquet'", "data/t.csv": ROWS}
+    needed = ["base/config.json", "base/model.safetensors", "pets/cat/1.png", "rows.parquet"]
+    others = ["base/notes.txt", "pets/cat/vet.pdf", "holiday/1.png", "data/images/me.jpg"]
+    project(files | dict.fromkeys([*needed, *IMAGES, *others], ""))
+    read = ["base/config.json", "pets", "pets/cat", "holiday", "data/t.csv"]
+    bundle = make_bundle(["t.py"], read=list(map(Path, read)))
+    assert sent(bundle) == sorted([*files, *needed, *IMAGES])
+
+
+def test_a_notebook_brings_its_imports_and_leaves_its_outputs_here(project):
+    cell = {"cell_type": "code", "source": ["!ls\n", "import near, yaml"], "outputs": ["private"]}
+    project({"t.ipynb": json.dumps({"nbformat": 4, "cells": [cell]}), "near.py": ""})
+    bundle = make_bundle(["t.ipynb"])
+    assert (sent(bundle), bundle.packages[0].module) == (["near.py", "t.ipynb"], "yaml")
+    assert json.loads(content(bundle, "t.ipynb"))["cells"] == [cell | {"outputs": []}]
+
+
+def test_a_quantized_model_needs_bitsandbytes(project):
+    project({"t.py": "", "q.py": "BitsAndBytesConfig()", "q.yaml": "quantization_bit: 4"})
+    bundles = map(make_bundle, (["t.py"], ["q.py"], ["t.py", "q.yaml"]))
+    assert [b.packages[0].name for b in bundles] == ["torch", "bitsandbytes", "bitsandbytes"]
+
+
+def test_a_digest_is_kept_until_its_file_changes(project, monkeypatch):
+    monkeypatch.setattr(_bundle, "_COARSEST_TICK", -1)
+    file = project({"a": "1"}) / "a"
+    first = _bundle.described("a", file)
+    assert _bundle.described("a", file).digest is first.digest
+    file.write_text("2")
+    os.utime(file, (1, 1))
+    assert _bundle.described("a", file) == _bundle.described("a", b"2")

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import glob
 import hashlib
 import json
 import os
 import re
+import sys
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import yaml
-
-from thinwire._base.files import read_text
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
+from thinwire.hosts._companions import OPENED_UNSEEN, with_companions
 from thinwire.hosts._imports import Imports
 from thinwire.hosts._listing import some
+from thinwire.hosts._mentions import named_in_code
 from thinwire.hosts._messages import File, Package
 from thinwire.hosts._packages import packages_of
-from thinwire.hosts._selection import Selection, is_text, is_written_by_training
+from thinwire.hosts._remarks import remarks_on
+from thinwire.hosts._secrets import holds_token, is_secret_setting, suggests_secret, text_of
+from thinwire.hosts._selection import MAX_FILES, Selection, is_data, is_text
+from thinwire.hosts._settings_files import is_settings, rewritten
 from thinwire.run.program import Program
 from thinwire.units import format_size
 
@@ -36,10 +41,27 @@ _LIKELY_OUTPUT = re.compile(
 )
 """Those that some scripts read from, so that `--send` may overrule the guess."""
 
+_OUTPUT_FOLDER = re.compile(r"out|(output|result|log|checkpoint|ckpt|save|sample|plot|figure)s?")
+
+_PLACE = re.compile(
+    r"dir|path|folder|root|file|data|model|tokenizer|adapter|weight|checkpoint|ckpt|resume|conf"
+    r"|train|val|test|dev$|image|img|mask|annot|audio|video|corpus|input|source|src|base|location",
+    re.I,
+)
+"""Keys whose value is meant as a path. Under another key, a word may name a folder by chance."""
+
+_TRACKER_KEY = re.compile(r"report[-_]to|log[-_]with|logger|tracker")
+
+_QUANTIZED = re.compile(r"BitsAndBytes|load_in_[48]bit|quantization_bit|bnb[-_]|adamw?_8bit|paged_")
+"""Transformers imports bitsandbytes for these, and the script doesn't."""
+
 _SLOW_BYTES, _SLOW_FILES = 10**9, 20_000
 
-_MAX_SETTINGS = {".yaml": 1 << 20, ".yml": 1 << 20, ".json": 1 << 16}
-"""Bytes up to which a file is read as settings. A larger one is data."""
+_COARSEST_TICK = 2.0
+"""Seconds between two times that FAT can store."""
+
+_MAX_MET_SETTINGS = 1 << 18
+"""Bytes of all settings files together that are read although no argument names them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +74,9 @@ class Bundle:
         files: what is sent.
         sources: for each file its path here, or its bytes if paths in it were rewritten.
         packages: what the program imports.
-        remarks: lines on what is not sent.
+        remarks: lines on what is not sent, and on tokens that are.
+        folders: those that the program expects to exist, although no file in them is sent.
+        import_folders: those of the working folder that this Python has on its path.
     """
 
     command: list[str]
@@ -61,6 +85,8 @@ class Bundle:
     sources: list[Path | bytes] = field(default_factory=list)
     packages: list[Package] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
+    folders: list[str] = field(default_factory=list)
+    import_folders: list[str] = field(default_factory=list)
 
 
 def make_bundle(
@@ -70,15 +96,18 @@ def make_bundle(
     *,
     options: Sequence[str] = (),
     files: bool = True,
+    read: Sequence[Path] = (),
 ) -> Bundle:
     """Find what a command needs in and around the working folder.
 
     Args:
-        command: a script, `-m` and a module, or a tool's name; then its arguments.
+        command: a script, a notebook, `-m` and a module, or a tool's name; then its arguments.
         send: further files, folders or patterns.
         out: the folder of thinwire's own record.
         options: for the joiner's `thinwire run`. A method among them may be a local module.
         files: False to find the packages only.
+        read: the files that the running program has opened, and the folders that it has listed.
+            Only those in the working folder count.
 
     Raises:
         InputError: the program or something of `send` may not be sent, a file can't be read, or
@@ -88,7 +117,7 @@ def make_bundle(
         raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
     try:
         collector = _Collector(Selection(Path.cwd()), files)
-        return collector.collect(command, options, send, out)
+        return collector.collect(command, options, send, out, read)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
@@ -97,49 +126,123 @@ class _Collector:
     def __init__(self, selection: Selection, with_files: bool):
         self._selection, self._root, self._with_files = selection, selection.root, with_files
         self._imports = Imports()
-        self._roots = [self._root]
+        self._on_path = [
+            folder
+            for folder in dict.fromkeys(map(selection.absolute, sys.path))
+            if self._root in folder.parents and folder.is_dir() and not selection.why_not(folder)
+        ]
+        self._roots = [self._root, *self._on_path]
         self._asked: dict[Path, str] = {}
         self._inputs: dict[Path, None] = {}
-        self._settings: dict[Path, bytes | None] = {}
+        self._rewritten: dict[Path, bytes | None] = {}
+        self._doubtful: dict[Path, None] = {}
+        self._written: list[Path] = []
+        self._tokens: dict[str, None] = {}
+        self._is_named = True  # whether the command leads to the values that are being read
 
     def collect(
-        self, command: Sequence[str], options: Sequence[str], send: Sequence[str], out: Path | None
+        self,
+        command: Sequence[str],
+        options: Sequence[str],
+        send: Sequence[str],
+        out: Path | None,
+        read: Sequence[Path],
     ) -> Bundle:
         selection = self._selection
         if out is not None:
             selection.add_output(selection.absolute(out))
         self._asked = {path: f"--send {text}" for text in send for path in self._demanded(text)}
+        selection.asked.update(self._asked)
+        selection.released.update(map(selection.absolute, [*send, command[0]]))
         program = self._program(command)
-        rewritten = [*program, *self._arguments(command[len(program) :])]
+        words = [*program, *self._arguments(command[len(program) :])]
         options = [self._method(word) if ":" in word else word for word in options]
         if not self._with_files:
-            return Bundle(command=[], options=options, packages=packages_of(self._imports.modules))
+            return Bundle(command=[], options=options, packages=self._packages(command))
+        self._add_demanded(command[0])
+        self._add_inputs()
+        self._is_named = False
+        self._add_hydras_settings()
+        # The JSON files of a folder are mostly its samples' labels.
+        self._follow([file for file in selection.files.values() if file.suffix != ".json"])
+        if read:
+            self._add_read(read)
+        named = named_in_code(self._imports.texts, selection)
+        self._add_package_data(named)
+        names = sorted(selection.files)
+        if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
+            tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
+        sources = [self._rewritten.get(selection.files[n]) or selection.files[n] for n in names]
+        return Bundle(
+            command=words,
+            options=options,
+            files=list(map(described, names, sources)),
+            sources=sources,
+            packages=self._packages(command),
+            remarks=[*remarks_on(selection, named, self._doubtful), *self._token_warning()],
+            folders=self._folders(named, has_run=bool(read)),
+            import_folders=list(map(selection.name_of, self._on_path)),
+        )
+
+    def _add_demanded(self, program: str) -> None:
+        selection = self._selection
         demanded = dict(self._asked)
-        if (script := selection.absolute(command[0])) in self._imports.files:
-            demanded[script] = command[0]
+        if (script := selection.absolute(program)) in self._imports.files:
+            demanded[script] = program
         for path, given in demanded.items():
-            if reason := selection.add(path):
+            if not (reason := selection.add(path)):
+                self._read_inside(path)
+            elif not selection.send_adds(path):
                 raise InputError(
                     f"{given}: this is never sent ({reason}). Copy what the other machines need "
                     f"to a visible place in {self._root}"
                 )
-            self._read_inside(path)
-        for path in self._inputs:
-            selection.add(path)
-        for path in self._imports.files:
-            selection.add(path)
-        names = sorted(selection.files)
-        if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
-            tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
-        sources = [self._settings.get(selection.files[n]) or selection.files[n] for n in names]
-        return Bundle(
-            command=rewritten,
-            options=options,
-            files=list(map(_described, names, sources)),
-            sources=sources,
-            packages=packages_of(self._imports.modules),
-            remarks=self._remarks(),
-        )
+            elif path == script:
+                raise InputError(f"{given} is not sent ({reason}), unless --send names it too")
+
+    def _add_inputs(self) -> None:
+        self._selection.program.update(self._imports.imported)
+        for path in [*self._inputs, *self._imports.files]:
+            self._selection.add(path)
+        self._inputs.clear()
+
+    def _add_read(self, read: Sequence[Path]) -> None:
+        selection = self._selection
+        files = with_companions(read, named_in_code(self._imports.texts, selection), selection)
+        selection.read.update(files)
+        selection.add_files(files)
+        files = [file for file in files if file not in selection.left_out]
+        for file in files:
+            if file.suffix == ".py":
+                self._read_inside(file)
+        self._follow(files)
+
+    def _add_hydras_settings(self) -> None:
+        for folder in self._imports.settings:
+            pattern = "*.y*ml" if folder == self._root else "**/*.y*ml"
+            self._selection.add_files(self._selection.matches(folder / pattern))
+
+    def _follow(self, files: Sequence[Path]) -> None:
+        """Take what the settings among these files name."""
+        met = filter(is_settings, files)
+        size = 0
+        for file in sorted(met, key=lambda file: (file.suffix == ".json", len(file.parts))):
+            size += file.stat().st_size
+            if size <= _MAX_MET_SETTINGS:
+                self._read_inside(file)
+        self._add_inputs()
+
+    def _add_package_data(self, named: Sequence[Path]) -> None:
+        packages = {file.parent for file in self._imports.files if file.name == "__init__.py"}
+        packages.difference_update(self._roots)
+        self._selection.add_files([p for p in named if p.parent in packages and p.is_file()])
+
+    def _packages(self, command: Sequence[str]) -> list[Package]:
+        imports = self._imports
+        words = [*command, *imports.names, *(text for text, _ in imports.texts)]
+        words += (text_of(file.read_bytes()) for file in self._rewritten if is_settings(file))
+        implied = {"bitsandbytes": False} if any(map(_QUANTIZED.search, words)) else {}
+        return packages_of(implied | imports.modules)
 
     def _program(self, command: Sequence[str]) -> list[str]:
         """Read the program's imports. Returns the words that start it on a joiner."""
@@ -153,7 +256,9 @@ class _Collector:
         script = self._selection.absolute(command[0])
         # Scripts put the folders above them on sys.path by hand, or rely on PYTHONPATH.
         above = [folder for folder in script.parents if folder.is_relative_to(self._root)]
-        self._roots = list(dict.fromkeys([script.parent, *above, self._root]))
+        self._roots = list(dict.fromkeys([script.parent, *above, *self._roots]))
+        if script.suffix.lower() == ".ipynb":
+            self._rewritten[script] = _without_outputs(script)
         self._imports.read(script, self._roots)
         return [self._selection.name_of(script)]
 
@@ -168,16 +273,16 @@ class _Collector:
 
     def _demanded(self, text: str) -> list[Path]:
         path = self._selection.absolute(text)
-        if paths := [path] if os.path.lexists(path) else self._matches(path):
+        if paths := [path] if os.path.lexists(path) else self._selection.matches(path):
             return paths
         raise InputError(f"--send {text}: there is no such file or folder in {self._root}")
 
     def _read_inside(self, path: Path) -> None:
         if path.suffix == ".py":
             self._imports.read(path, [*self._roots, path.parent], required=False)
-        elif path.suffix.lower() in _MAX_SETTINGS and path not in self._settings:
-            self._settings[path] = None
-            self._settings[path] = self._rewritten_settings(path)
+        elif path not in self._rewritten and is_settings(path):
+            self._rewritten[path] = None
+            self._rewritten[path] = rewritten(path, lambda key, text: self._value(key, text, path))
 
     def _arguments(self, words: Sequence[str]) -> Iterator[str]:
         key = ""
@@ -191,50 +296,74 @@ class _Collector:
                 yield self._value(key, word)
                 key = "" if _is_output(key) else key
 
-    def _value(self, key: str, text: str, beside: Path | None = None) -> str:
-        """Note what a value names, and return it as the joiner needs it."""
+    def _value(self, key: str, text: str, file: Path | None = None) -> str:
+        """Note what a value of an argument or a file names. Returns it as the joiner needs it."""
+        if is_secret_setting(key, text) and not os.path.exists(text):
+            place = (
+                self._selection.shown(file) if file else f"the argument {key.rstrip('=')}".strip()
+            )
+            self._tokens[place] = None
         if not text or len(text) > 1024 or re.search(r"[\0\n]|://", text):
+            return text
+        if _TRACKER_KEY.search(key) and text.isidentifier():
             return text
         selection = self._selection
         path = selection.absolute(text)
         if key.strip("-=") in ("dataset", "eval_dataset"):
             self._take(self._catalogued(text))
         if _is_output(key):
-            if _is_output(key, [_OUTPUT]) or not any(x.is_relative_to(path) for x in self._asked):
-                selection.add_output(path)
-            if _is_data(path) and selection.why_not(path):
-                self._inputs[path] = None  # only to be named among what is not sent
-            return (
-                self._translated(text, path) if not os.path.exists(path) or _is_data(path) else text
-            )
-        if paths := [path] if _is_data(path) else self._matches(path):
-            self._take(paths)
+            return self._output(key, text, path)
+        if paths := [path] if is_data(path) else selection.matches(path):
+            if file is None and is_settings(path) and not suggests_secret(key):
+                selection.program.add(path)
+            meant = self._take_meant(paths, key, text, file)
             # What is not sent, such as a model in ~/.cache, may be at the same place on the joiner.
-            return text if all(map(selection.is_private, paths)) else self._translated(text, path)
-        if beside is not None and _is_data(neighbour := selection.absolute(text, beside)):
-            self._take([neighbour])
+            stays = path != self._root and all(map(selection.is_private, meant))
+            return text if stays else self._translated(text, path)
+        if file is not None and is_data(neighbour := selection.absolute(text, file.parent)):
+            self._take_meant([neighbour], key, text, file)
+        elif below := re.fullmatch(r"\$\{[^}]*\}/(\w.*)", text):  # as in ${paths.root}/data
+            self._value(key, f"./{below[1]}", file)
         elif "," in text:
-            return ",".join(self._value(key, part, beside) for part in text.split(","))
+            return ",".join(self._value(key, part, file) for part in text.split(","))
         elif re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text):  # a class, as in Lightning's class_path
             self._imports.read_module(text.replace(":", "."), self._roots, required=False)
         elif re.match(r"(~|\.\.|\w:)?[/\\]", text) and _could_be_made(path):
             return self._translated(text, path)
         return text
 
-    def _matches(self, pattern: Path) -> list[Path]:
-        """The files of a pattern such as data/*.json."""
-        fixed = next(
-            path for path in (pattern, *pattern.parents) if not re.search("[*?]", str(path))
-        )
-        rest = pattern.relative_to(fixed)
-        if fixed == pattern or not os.path.isdir(fixed):
+    def _output(self, key: str, text: str, path: Path) -> str:
+        selection = self._selection
+        self._written.append(path if os.path.isdir(path) else path.parent)
+        is_asked = any(asked.is_relative_to(path) for asked in self._asked)
+        if self._is_named and (_is_output(key, [_OUTPUT]) or not is_asked):
+            selection.add_output(path)
+        if is_data(path) and selection.why_not(path):
+            self._inputs[path] = None  # only to be named among what is not sent
+        return self._translated(text, path) if not os.path.exists(path) or is_data(path) else text
+
+    def _take_meant(self, paths: list[Path], key: str, text: str, file: Path | None) -> list[Path]:
+        """Take and return those of a value's paths that it doesn't name by chance."""
+        is_place = _PLACE.search(key) is not None
+        if file is not None and not is_place and not re.search(r"\w", text):  # punctuation
             return []
-        if fixed == self._root and not re.search(r"\w", str(rest)):  # a setting's "all"
-            return []
-        if len(rest.parts) > 1 and self._selection.why_not(fixed):  # as long as a disk is large
-            return []
-        names = glob.glob(str(rest), root_dir=fixed, recursive=True)
-        return [fixed / name for name in sorted(names) if _is_data(fixed / name)]
+
+        def is_meant(path: Path) -> bool:
+            if not self._selection.asked.isdisjoint([path, *path.parents]):
+                return True
+            if file is None:
+                return path != self._root or is_place or len(key.strip("-=")) <= 1
+            if path == self._root or not (self._is_named or path.is_relative_to(self._root)):
+                return False
+            return is_place or re.search(r"[/\\.]", text) is not None
+
+        meant = list(filter(is_meant, paths))
+        if file in self._selection.read:  # the script has shown which of them it opens
+            self._take([path for path in meant if OPENED_UNSEEN.fullmatch(path.name)])
+        else:
+            self._take(meant)
+            self._doubtful.update({} if meant else dict.fromkeys(paths))
+        return meant
 
     def _catalogued(self, names: str) -> list[Path]:
         """LLaMA-Factory finds the files of its data sets in a catalogue, by their names."""
@@ -246,8 +375,8 @@ class _Collector:
                 self._selection.absolute(x.get("file_name", catalogue.name), catalogue.parent)
                 for x in named
             ]
-            self._settings.setdefault(catalogue, None)  # it also names all other data sets
-            return [catalogue, *filter(_is_data, files)] if named else []
+            self._rewritten.setdefault(catalogue, None)  # it also names all other data sets
+            return [catalogue, *filter(is_data, files)] if named else []
         return []
 
     def _take(self, paths: Sequence[Path]) -> None:
@@ -266,65 +395,38 @@ class _Collector:
             return text
         return self._selection.name_of(path) + "/" * text.endswith(("/", os.sep))
 
-    def _rewritten_settings(self, path: Path) -> bytes | None:
-        """Note what a file of settings names. Returns its new text, if a path in it has changed."""
-        with contextlib.suppress(InputError, yaml.YAMLError, RecursionError):
-            if path.stat().st_size > _MAX_SETTINGS[path.suffix.lower()]:
-                return None
-            text = read_text(path)
-            tree = yaml.compose(text.replace("\t", " "), yaml.SafeLoader)
-            if not isinstance(tree, yaml.MappingNode):  # a list of records is data
-                return None
-            changes: dict[tuple[int, int], str] = {}
-            for key, node in _scalars(tree, "", set()):
-                if (value := self._value(key, node.value, path.parent)) != node.value:
-                    old = text[(start := node.start_mark.index) : node.end_mark.index]
-                    anchor = re.match(r"([&!]\S*\s+)*", old)
-                    start += anchor.end() if anchor else 0
-                    line_end = old[len(old.rstrip()) :]
-                    quoted = json.dumps(value, ensure_ascii=False)
-                    changes[start, node.end_mark.index] = quoted + line_end
-            for (start, end), value in sorted(changes.items(), reverse=True):
-                text = text[:start] + value + text[end:]
-            return text.encode() if changes else None
-        return None
+    def _folders(self, named: Sequence[Path], *, has_run: bool) -> list[str]:
+        # A script's own `mkdir` may fail if the folder is there.
+        makes_its_own = not self._imports.names.isdisjoint(["mkdir", "makedirs"])
+        folders = [] if makes_its_own and has_run else list(self._written)
+        if not makes_its_own:
+            heads = (re.match(r"(\./)?(\w[\w/-]*)/", text) for text, _ in self._imports.texts)
+            for path in [*named, *(self._root / head[2] for head in heads if head)]:
+                if self._root in path.parents and os.path.isdir(path):
+                    is_output = _OUTPUT_FOLDER.fullmatch(path.name) or not glob.glob(
+                        "*", root_dir=path
+                    )
+                    folders += [path] if is_output else []
+        names = {self._selection.name_of(folder) for folder in folders if os.path.isdir(folder)}
+        return sorted(name for name in names if is_text(name) and not re.search(r"(^|/)\.", name))
 
-    def _remarks(self) -> list[str]:
+    def _token_warning(self) -> list[str]:
         selection = self._selection
-        by_reason: dict[str, list[str]] = {}
-        for path, reason in selection.left_out.items():
-            by_reason.setdefault(reason, []).append(self._shown(path))
-        remarks = [f"not sent ({reason}): {some(paths)}" for reason, paths in by_reason.items()]
-        folders = {name.rpartition("/")[0] for name in selection.files}
-        sent = {*selection.files, *folders}
-        sent |= {parent.as_posix() for folder in folders for parent in Path(folder).parents}
-        mentioned = [
-            text
-            for text in self._imports.texts
-            if re.fullmatch(r"[^\0\n]*\w[^\0\n]*", text)
-            and _is_data(path := selection.absolute(text))
-            and selection.name_of(path) not in sent
-            and not selection.why_not(path)
-            and not is_written_by_training(path)
+        for file in [*self._imports.files, *self._rewritten]:
+            is_sent = selection.name_of(file) in selection.files
+            if is_sent and holds_token(text_of(self._rewritten.get(file) or file.read_bytes())):
+                self._tokens[self._selection.shown(file)] = None
+        if not self._tokens:
+            return []
+        return [
+            f"warning: a token or password seems to stand in {some(list(self._tokens), 12)}, and "
+            "each joiner gets it. To keep it here, use an environment variable such as HF_TOKEN"
         ]
-        if mentioned:
-            remarks.append(
-                f"not sent (named only inside the code; --send adds it): {some(mentioned)}"
-            )
-        return remarks
-
-    def _shown(self, path: Path) -> str:
-        return str(path.relative_to(self._root) if path.is_relative_to(self._root) else path)
 
 
 def _is_output(key: str, patterns: Sequence[re.Pattern[str]] = (_OUTPUT, _LIKELY_OUTPUT)) -> bool:
     name = key.strip("-+=").rpartition(".")[2].lower().replace("-", "_")
     return any(pattern.fullmatch(name) for pattern in patterns)
-
-
-def _is_data(path: Path) -> bool:
-    """Whether it is a file or a folder, and no device. Any text may be asked about."""
-    return os.path.isfile(path) or os.path.isdir(path)
 
 
 def _could_be_made(path: Path) -> bool:
@@ -333,24 +435,32 @@ def _could_be_made(path: Path) -> bool:
     return known and not os.path.lexists(path)
 
 
-def _scalars(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.ScalarNode]]:
-    """Each text in a document once, with its key. Aliases would otherwise multiply them."""
-    if id(node) in seen:
-        return
-    seen.add(id(node))
-    if isinstance(node, yaml.MappingNode):
-        for name, value in node.value:
-            yield from _scalars(value, name.value if isinstance(name.value, str) else "", seen)
-    elif isinstance(node, yaml.SequenceNode):
-        for value in node.value:
-            yield from _scalars(value, key, seen)
-    elif isinstance(node, yaml.ScalarNode) and node.tag.endswith(":str"):
-        yield key, node
+def _without_outputs(notebook: Path) -> bytes | None:
+    """What a notebook's cells have printed may be private, and no joiner needs it."""
+    with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
+        content = json.loads(notebook.read_bytes())
+        content.get("metadata", {}).pop("widgets", None)
+        for cell in content["cells"]:
+            cell.pop("attachments", None)
+            if "outputs" in cell:
+                cell["outputs"] = []
+        return json.dumps(content).encode()
+    return None
 
 
-def _described(name: str, source: Path | bytes) -> File:
+def described(name: str, source: Path | bytes) -> File:
+    """A file with its digest. One that hasn't changed since the last call is not read again."""
     if isinstance(source, bytes):
         return File(name, len(source), hashlib.sha256(source).hexdigest())
-    with source.open("rb") as stream:
+    status = source.stat()
+    # A second change within one tick of the file system's clock would leave these times equal.
+    is_settled = time.time() - max(status.st_mtime, status.st_ctime) > _COARSEST_TICK
+    state = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return File(name, *(_digest if is_settled else _digest.__wrapped__)(str(source), state))
+
+
+@functools.lru_cache(maxsize=2 * MAX_FILES)
+def _digest(path: str, _state: tuple[int, ...]) -> tuple[int, str]:
+    with open(path, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
-        return File(name, stream.tell(), digest)
+        return stream.tell(), digest

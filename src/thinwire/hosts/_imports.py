@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import os
 import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
+
+from thinwire.errors import InputError
 
 _MAX_SOURCE = 4 << 20
 
@@ -20,12 +24,18 @@ class Imports:
         files: the user's own Python files, in the order in which they were found.
         modules: all other top-level modules, each with whether it is imported in any case. An
             import inside a function, an `if` or a `try` may never happen.
-        texts: the short strings in those files, each with the first file that has it.
+        texts: the short strings in those files, each with its file.
+        names: the functions that those files call, and the keywords that they give.
+        imported: the files that an import names. The others only lie in an imported package.
+        settings: the folders of Hydra's `config_path`.
     """
 
     files: dict[Path, bool] = field(default_factory=dict)
     modules: dict[str, bool] = field(default_factory=dict)
-    texts: dict[str, Path] = field(default_factory=dict)
+    texts: dict[tuple[str, Path], None] = field(default_factory=dict)
+    names: set[str] = field(default_factory=set)
+    imported: set[Path] = field(default_factory=set)
+    settings: list[Path] = field(default_factory=list)
 
     def read(self, script: Path, roots: Sequence[Path], *, required: bool = True) -> None:
         """Add a file, and all that it imports from these folders."""
@@ -34,6 +44,7 @@ class Imports:
     def read_module(self, name: str, roots: Sequence[Path], *, required: bool = True) -> bool:
         """Add a module by its dotted name. Returns whether it lies in one of these folders."""
         files = _module_files([*name.split("."), "__main__"], roots)
+        self.imported.update(files)
         self._follow([(file, required) for file in files], roots)
         return bool(files)
 
@@ -43,12 +54,14 @@ class Imports:
             if file in self.files and self.files[file] >= required:
                 continue
             self.files[file], tree = required, _parsed(file)
+            roots = list(dict.fromkeys([*roots, *self._read_calls(tree, file)]))
             if file.name == "__init__.py":  # packages load their modules by name, too
                 siblings = [*file.parent.glob("*.py"), *file.parent.glob("*/__init__.py")]
                 pending += [(sibling, False) for sibling in sorted(siblings)]
             for parts, level, certain in _imported(tree):
                 folders = [*file.parents[level - 1 : level]] if level else [*roots, file.parent]
                 if files := _module_files(parts, folders):
+                    self.imported.update(files)
                     pending += [(module, required and certain) for module in files]
                 elif not level:
                     known = self.modules.get(parts[0], False)
@@ -56,13 +69,41 @@ class Imports:
             for node in ast.walk(tree):
                 value = node.value if isinstance(node, ast.Constant) else None
                 if isinstance(value, str) and 0 < len(value) < 256:
-                    self.texts.setdefault(value, file)
+                    self.texts[value, file] = None
+
+    def _read_calls(self, tree: ast.Module, file: Path) -> list[Path]:
+        """Note what a file calls. Returns the folders that it seems to put on `sys.path`."""
+        folders = []
+        for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
+            function = ast.unparse(call.func)
+            self.names.add(function.rpartition(".")[2])
+            self.names.update(keyword.arg for keyword in call.keywords if keyword.arg)
+            if function in ("sys.path.insert", "sys.path.append"):
+                folders += _folders_named(call, [Path.cwd(), *file.parents[:2]])[:1]
+            elif function in ("hydra.main", "hydra.initialize"):
+                paths = [keyword for keyword in call.keywords if keyword.arg == "config_path"]
+                for path in [*call.args[:1], *paths]:
+                    self.settings += _folders_named(path, [file.parent])
+        return folders
+
+
+def _folders_named(expression: ast.AST, bases: Sequence[Path]) -> list[Path]:
+    """The existing folders that an expression's strings name, joined in their order."""
+    constants = [node for node in ast.walk(expression) if isinstance(node, ast.Constant)]
+    constants.sort(key=lambda node: (node.lineno, node.col_offset))
+    parts = [node.value.strip("/") for node in constants if isinstance(node.value, str)]
+    folders = [base.joinpath(*parts) for base in bases if parts]
+    return [Path(os.path.abspath(folder)) for folder in folders if os.path.isdir(folder)]
 
 
 def _parsed(file: Path) -> ast.Module:
     """A file that Python can't read has no imports. Its rank will say what is wrong with it."""
-    failures = OSError, SyntaxError, ValueError, RecursionError, MemoryError
+    failures = OSError, SyntaxError, ValueError, RecursionError, MemoryError, InputError
     with contextlib.suppress(*failures), warnings.catch_warnings(action="ignore"):
+        if file.suffix.lower() == ".ipynb":
+            from thinwire.run._notebook import read_notebook
+
+            return ast.parse(read_notebook(file).source)
         if file.stat().st_size <= _MAX_SOURCE:
             return ast.parse(file.read_bytes())
     return ast.Module([], [])
@@ -93,8 +134,17 @@ def _module_files(parts: Sequence[str], roots: Sequence[Path]) -> list[Path]:
             elif (module := folder / f"{part}.py").is_file():
                 files.append(module)
                 break
+            elif compiled := _compiled(folder, part):
+                files += compiled
+                break
             if not (folder := folder / part).is_dir():
                 break
         if files:
             return files
     return []
+
+
+def _compiled(folder: Path, name: str) -> list[Path]:
+    """A module's builds for this Python."""
+    files = (folder / f"{name}{suffix}" for suffix in EXTENSION_SUFFIXES)
+    return [file for file in files if os.path.isfile(file)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Sequence
 
 from thinwire._base.printing import printable
@@ -26,30 +27,41 @@ def total(files: Sequence[File]) -> str:
 
 
 def listing(files: Sequence[File]) -> list[str]:
-    """A line for each file. In a long list the fullest folders get one line each."""
-    groups = {file.name: [file] for file in files}
-    folders: dict[str, list[File]] = {}
-    for file in files:
-        parts = file.name.split("/")
-        for depth in range(1, len(parts)):
-            folders.setdefault("/".join(parts[:depth]) + "/", []).append(file)
-    # Of two folders with the same files, the inner one says more.
-    for folder in sorted(folders, key=lambda name: (-len(folders[name]), -len(name))):
-        if len(groups) <= _MAX_LINES:
-            break
-        if len(folders[folder]) > 1 and all(file.name in groups for file in folders[folder]):
-            for file in folders[folder]:
-                del groups[file.name]
-            groups[folder] = folders[folder]
-    names = {name: printable(name, lines=False) for name in sorted(groups)}
-    width = min(60, max(map(len, names.values()), default=0))
-    return [
-        f"  {shown:<{width}}  "
-        + (total(groups[name]) if name.endswith("/") else format_size(groups[name][0].size))
-        for name, shown in names.items()
-    ]
+    """A line for each file. A long list sums up files of one kind, so that an odd one shows."""
+    groups = [[file] for file in files]
+    for by_folder, by_ending in ((True, True), (False, True), (True, False), (False, False)):
+        alike: dict[tuple[str, str], list[list[File]]] = {}
+        for group in groups:
+            name = group[0].name
+            folder = name[: name.find("/") + 1] if by_folder else ""
+            alike.setdefault((folder, _ending(name) if by_ending else ""), []).append(group)
+        excess = len(groups) - _MAX_LINES
+        groups = []
+        for members in sorted(alike.values(), key=len, reverse=True):
+            groups += [[file for group in members for file in group]] if excess > 0 else members
+            excess -= len(members) - 1
+    rows = sorted(_row(group, files) for group in groups)
+    width = min(60, max((len(name) for name, _ in rows), default=0))
+    return [f"  {name:<{width}}  {size}" for name, size in rows]
 
 
-def some(names: Sequence[str]) -> str:
-    """The first few names, and the number of the others."""
-    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")
+def _row(group: Sequence[File], files: Sequence[File]) -> tuple[str, str]:
+    if len(group) == 1:
+        return printable(group[0].name, lines=False), format_size(group[0].size)
+    common = posixpath.commonprefix([file.name for file in group])
+    name = common[: common.rfind("/") + 1]
+    if not name or sum(file.name.startswith(name) for file in files) > len(group):
+        endings = {_ending(file.name) for file in group}
+        name += "**/*" if any("/" in file.name[len(name) :] for file in group) else "*"
+        name += endings.pop() if len(endings) == 1 else ""
+    return printable(name, lines=False), total(group)
+
+
+def _ending(name: str) -> str:
+    return posixpath.splitext(name)[1]
+
+
+def some(names: Sequence[str], limit: int = 5) -> str:
+    """The first few names on one line, and the number of the others."""
+    others = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return printable(", ".join(names[:limit]), lines=False) + others

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 
-from thinwire._base.system.shell import command_line
+from thinwire._base.installing import BUILT_FOR_TORCH, install_command
 from thinwire.errors import InputError
 from thinwire.hosts._messages import Package
 
@@ -79,17 +79,21 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
             differences.append(f"{package.name} is {version}, not {package.version}")
         else:
             continue
-        if package.from_source:
+        if package.name.lower() in BUILT_FOR_TORCH:  # this host's torch decides their versions
+            pins += [] if version else [package.name.lower()]
+        elif package.from_source:
             sources.append(f"install {package.name} from the same source as on {first}")
         else:
             pins.append(f"{package.name}=={package.version}")
     if not differences:
         return ""
-    commands = [command_line([sys.executable, "-m", "pip", "install", *pins])] if pins else []
+    commands = [install_command(*pins)] if pins else []
     steps = "".join(f"\n  {step}" for step in (*commands, *sources))
     text = f"{own}'s packages differ from {first}'s: {'; '.join(differences)}."
     if fatal:
         raise InputError(f"{text} Run this on {own}, and join again:{steps}")
+    if not steps:
+        return f"{text} The run starts all the same: each host keeps the torch that suits its card."
     return f"{text} The run starts all the same. To match them, run this on {own}:{steps}"
 
 

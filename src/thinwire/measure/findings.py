@@ -147,12 +147,16 @@ def _differing(key: str, found: dict[str, list[Facts]]) -> Finding:
     }
     if len(dict.fromkeys(value.partition("+")[0] for value in found)) == 1:
         why = {}  # builds of one version, for CPU and for GPU
+    todo = f"pip install {key}=={usual} there" if key in ("thinwire", "numpy") else ""
+    if key == "torch" and why:  # pip's own choice for Windows can't use a card
+        release = usual.partition("+")[0]
+        todo = f"install torch {release} there, in the build for its card: see pytorch.org"
     return _finding(
         "fix" if key in why else "look",
         "versions",
         f"{key} differs: {listed}",
         why=why.get(key, "what works on one may fail on another"),
-        todo=f"pip install {key}=={usual} there" if key in ("thinwire", "torch", "numpy") else "",
+        todo=todo,
     )
 
 

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from thinwire._base.importing import import_user_module
+from thinwire._base.installing import install_command
 from thinwire._base.operations import Inputs, without_data
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.errors import InputError, nearest
@@ -261,7 +262,7 @@ def _torchvision(name: str, make: Make) -> tuple[nn.Module, int]:
         raise InputError(
             f"model = {name!r}; {nearest(name, ours)}; module:function for one of your own; "
             "a Hugging Face owner/name or folder; "
-            "torchvision's others when torchvision is installed (pip install torchvision)"
+            f"torchvision's others when torchvision is installed ({install_command('torchvision')})"
         ) from None
     known = name.replace("-", "_")
     if known not in models.list_models():

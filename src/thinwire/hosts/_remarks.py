@@ -1,0 +1,75 @@
+"""The lines that say what a joiner doesn't get, and whether `--send` would add it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from thinwire.hosts._listing import some
+from thinwire.hosts._mentions import named_in_tables
+from thinwire.hosts._selection import LINK, Selection, is_written_by_training
+
+_MAX_NAMES = 12
+
+
+def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[Path]) -> list[str]:
+    """A line for each reason.
+
+    Args:
+        selection: complete.
+        named: the paths that strings in the code name.
+        doubtful: the paths that a setting may name by chance.
+    """
+    known = set(selection.files.values())
+    by_reason: dict[str, list[Path]] = {}
+    for path, reason in selection.left_out.items():
+        if path not in known:
+            by_reason.setdefault(reason, []).append(path)
+            known.add(path)
+    # Of a folder and a path in it, the second says more.
+    outer = {path.parent for path in named if path not in known}
+    hints = {
+        "named only inside the code": [path for path in named if path not in outer],
+        "named in a table or list": named_in_tables(selection.files.values(), selection),
+        "a setting may mean it": doubtful,
+    }
+    for reason, paths in hints.items():
+        for path in _summed_up([path for path in paths if path not in known], selection.root):
+            if path not in known and selection.send_adds(path) and _may_be_missed(path, known):
+                by_reason.setdefault(selection.why_not(path) or reason, []).append(path)
+                known.add(path)
+    if LINK in by_reason:
+        links = [path for path in by_reason[LINK] if path.is_symlink()]
+        behind = [path for path in by_reason[LINK] if not path.is_symlink()]
+        by_reason[LINK] = links + _summed_up(behind, selection.root)
+    lines: dict[str, list[str]] = {}
+    for reason, paths in by_reason.items():
+        for path in paths:
+            remedy = "; --send adds it" if selection.send_adds(path) else ""
+            lines.setdefault(reason + remedy, []).append(selection.shown(path))
+    return [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
+
+
+def _summed_up(paths: Sequence[Path], root: Path) -> list[Path]:
+    """The paths, with their common folder in place of more than three in one place."""
+    groups: dict[tuple[str, ...], list[Path]] = {}
+    for path in dict.fromkeys(paths):
+        groups.setdefault(path.parts[:-1][: len(root.parts) + 1], []).append(path)
+    summed = []
+    for group in groups.values():
+        common = Path(os.path.commonpath(group))
+        summed += [common] if len(group) > 3 and not root.is_relative_to(common) else group
+    return summed
+
+
+def _may_be_missed(path: Path, known: set[Path]) -> bool:
+    """Whether it is or holds a file that no line has named, and is no training's output."""
+    if is_written_by_training(path):
+        return False
+    for parent, folders, names in os.walk(path):
+        visible = (name for name in folders if not name.startswith((".", "__")))
+        folders[:] = [name for name in visible if Path(parent, name) not in known]
+        if any(name[0] != "." and Path(parent, name) not in known for name in names):
+            return True
+    return path.is_file()

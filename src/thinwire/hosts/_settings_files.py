@@ -1,0 +1,88 @@
+"""The texts in a YAML, JSON or TOML file, replaced in place so that all else stays as it is."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import tomllib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import yaml
+
+from thinwire._base.files import quoted, read_text
+from thinwire.errors import InputError
+
+_MAX_SETTINGS = {".yaml": 1 << 20, ".yml": 1 << 20, ".toml": 1 << 20, ".json": 1 << 16}
+"""Bytes up to which a file is read as settings. A larger one is data."""
+
+Replace = Callable[[str, str], str]
+"""Takes a key and its text, and returns the text that is to stand there."""
+
+
+def is_settings(path: Path) -> bool:
+    """Whether a file has the ending and the size of settings."""
+    limit = _MAX_SETTINGS.get(path.suffix.lower())
+    return limit is not None and path.is_file() and path.stat().st_size <= limit
+
+
+def rewritten(path: Path, replace: Replace) -> bytes | None:
+    """The file with its texts replaced. None if none has changed, or if it can't be parsed."""
+    with contextlib.suppress(InputError, yaml.YAMLError, tomllib.TOMLDecodeError, RecursionError):
+        text = read_text(path)
+        changed = (_toml if path.suffix.lower() == ".toml" else _yaml)(text, replace)
+        return None if changed == text else changed.encode()
+    return None
+
+
+def _yaml(text: str, replace: Replace) -> str:
+    tree = yaml.compose(text.replace("\t", " "), yaml.SafeLoader)
+    if not isinstance(tree, yaml.MappingNode):  # a list of records is data
+        return text
+    changes: dict[tuple[int, int], str] = {}
+    for key, node in _scalars(tree, "", set()):
+        if (value := replace(key, node.value)) != node.value:
+            old = text[(start := node.start_mark.index) : node.end_mark.index]
+            anchor = re.match(r"([&!]\S*\s+)*", old)
+            start += anchor.end() if anchor else 0
+            line_end = old[len(old.rstrip()) :]
+            changes[start, node.end_mark.index] = json.dumps(value, ensure_ascii=False) + line_end
+    for (start, end), value in sorted(changes.items(), reverse=True):
+        text = text[:start] + value + text[end:]
+    return text
+
+
+def _scalars(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.ScalarNode]]:
+    """Each text in a document once, with its key. Aliases would otherwise multiply them."""
+    if id(node) in seen:
+        return
+    seen.add(id(node))
+    if isinstance(node, yaml.MappingNode):
+        for name, value in node.value:
+            yield from _scalars(value, name.value if isinstance(name.value, str) else "", seen)
+    elif isinstance(node, yaml.SequenceNode):
+        for value in node.value:
+            yield from _scalars(value, key, seen)
+    elif isinstance(node, yaml.ScalarNode) and node.tag.endswith(":str"):
+        yield key, node
+
+
+def _toml(text: str, replace: Replace) -> str:
+    # tomllib gives no positions, so a value is found again by its spellings.
+    for key, old in _strings(tomllib.loads(text), ""):
+        if (new := replace(key, old)) != old:
+            for spelling in (f"'''{old}'''", f"'{old}'", quoted(old), json.dumps(old)):
+                text = text.replace(spelling, quoted(new))
+    return text
+
+
+def _strings(value: object, key: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, dict):
+        for name, entry in value.items():
+            yield from _strings(entry, name)
+    elif isinstance(value, list):
+        for entry in value:
+            yield from _strings(entry, key)
+    elif isinstance(value, str):
+        yield key, value
