@@ -175,6 +175,26 @@ LOCAL = ("diloco", "localsgd", "sparseloco", "slowmo", "fedavg")
 WAYS = ("by hand", "scaler", "norm", "skip")
 
 
+def unlike_precision(rank: int) -> tuple[list[float], int]:
+    """Only rank 0 has a scaler. It overflows in an unclipped step and in a clipped one."""
+    model, optimizer = pair()
+    scaler, calls = torch.amp.GradScaler("cpu", enabled=rank == 0), []
+    with tw.distribute(model, optimizer):
+        plain_step = optimizer.step
+        optimizer.step = lambda: calls.append(plain_step())
+        for step in range(4):
+            x, y = samples(2 * step + rank)
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(model(x), y)
+            scaler.scale(loss * (1.0 if rank or step % 2 else math.inf)).backward()
+            if step >= 2:
+                scaler.unscale_(optimizer)
+                clip_grad_norm_(model.parameters(), 0.1)
+            scaler.step(optimizer)
+            scaler.update()
+    return flat(model), len(calls)
+
+
 def one_scaler(rank: int, method: str = "ssgd") -> str:
     model, optimizer = pair()
     scaler = torch.amp.GradScaler("cpu", enabled=rank == 0)
@@ -200,7 +220,7 @@ def everything(rank: int, size: int) -> dict[str, Any]:
         "counted": counted(rank),
         "local": {m: [local_overflow(rank, m, way) for way in WAYS] for m in LOCAL},
         "uneven": uneven_scaled(rank),
-        "one scaler": one_scaler(rank),
+        "one scaler": unlike_precision(rank),
         "one scaler, ddp": one_scaler(rank, "ddp"),
     }
 
@@ -274,9 +294,23 @@ def test_what_was_sent_is_what_the_method_foresees_and_can_be_read_after_the_end
 
 
 @distributed
-def test_a_scaler_on_one_rank_only_is_refused_by_name(found):
+def test_beside_a_rank_without_a_scaler_an_overflow_counts_as_a_gradient_of_zero(found):
+    model, optimizer = pair()
+    for step in range(4):
+        optimizer.zero_grad()
+        for rank in (0, 1) if step % 2 else (1,):
+            x, y = samples(2 * step + rank)
+            (nn.functional.cross_entropy(model(x), y) / 2).backward()
+        if step >= 2:
+            clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+    for results in found:
+        assert results["one scaler"] == (pytest.approx(flat(model), abs=1e-6), 4)
+
+
+@distributed
+def test_a_method_that_sums_scaled_gradients_refuses_a_scaler_on_one_rank_only(found):
     for each in found:
-        assert "only rank 0 has an enabled GradScaler" in each["one scaler"]
         assert "only rank 0 has an enabled GradScaler" in each["one scaler, ddp"]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import math
 
 import pytest
 import torch
@@ -46,6 +47,8 @@ def train(rank, size, folder):
     model, optimizer = pair()
     with tw.distribute(model, optimizer, method="diloco", every=4, pace="speed"):
         try:
+            # Another system's cosine: neither the start nor the first round may object to it.
+            optimizer.param_groups[0]["lr"] = math.nextafter(1.0, rank)
             for _ in itertools.chain.from_iterable(tw.rounds(8)):
                 step(model, optimizer)
                 optimizer.param_groups[0]["lr"] *= 0.9

@@ -253,6 +253,17 @@ class Flat:
             self._bind(index, pull)
         return [self.layers[i].name for i in moved if i in self._apart and i not in before]
 
+    def sample(self, stride: int) -> torch.Tensor:
+        """A copy of every `stride`-th weight. A parameter that is apart is read where it lies."""
+        values = self.params_P.data[::stride].clone()
+        for index in self._apart:
+            layer = self.layers[index]
+            first = -layer.start % stride
+            if layer.start + first < layer.stop:
+                weights = self._params[index].data.reshape(-1)[first::stride]
+                values.narrow(0, (layer.start + first) // stride, len(weights)).copy_(weights)
+        return values
+
     def pull(self) -> None:
         """Copy the parameters that are apart into the vector."""
         for index, place in self._apart.items():

@@ -201,6 +201,8 @@ class HookSettings:
                 (hook,) = fall_back(problem, self.method, models, True, self.options)
             else:
                 hook.begin(plain)
+        else:
+            hook.check_optimizers(list(map(unwrapped, optimizers)))
         current_launch().on_start(wrapped)
         return hook
 

@@ -3,10 +3,11 @@
 Under DistributedDataParallel `grad` holds the ranks' mean after the backward pass. Here the
 exchange comes later, so clipping triggers it. Every clipping function groups the gradients by
 device first, however a script has imported it, and that grouping is patched. A scaler's overflow is
-handled in one of three ways:
+handled in one of four ways:
 
 * Exact methods that send during backward sum the scaled gradients, so all scalers see it.
 * With local steps, the rank leaves out its own update and the step counts.
+* Where some rank has no scaler, the rank gives a gradient of zero and the step counts.
 * Otherwise the ranks tell each other before the exchange, and all skip the step.
 """
 
@@ -154,7 +155,7 @@ def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: 
     if overlap is not None and overlap.exact:
         overlap.overflowed = overflow
         loop.decisions.skipped += overflow
-    elif loop.decisions.overflow(overflow):
+    elif loop.decisions.overflow(overflow, scaler.get_scale):
         for each in found.values():
             each.fill_(1.0)
     return found

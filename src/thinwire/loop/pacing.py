@@ -15,7 +15,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._control import AbstractGather
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
-from thinwire.loop.core._settings import settings_of
+from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.hooks._wrappers import alive, unwrapped
@@ -231,7 +231,7 @@ class Pacer:
 
     def _learn(self, told: Sequence[Any]) -> None:
         """Take in every rank's step time and learning rates."""
-        if any(rates != told[0][1] for _, rates in told):
+        if not all(same_setting(rates, told[0][1]) for _, rates in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
                 "different numbers of steps: step a torch scheduler after every optimizer.step(), "

@@ -121,6 +121,8 @@ def _free_memory(device: torch.device) -> float:
     if device.type == "cpu":
         return memory_facts()[1] or math.inf
     with contextlib.suppress(RuntimeError, AttributeError):  # not every kind of device tells
+        if device.type == "mps":
+            return torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
         return torch.get_device_module(device).mem_get_info(device)[0]
     return math.inf
 

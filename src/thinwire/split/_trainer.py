@@ -142,6 +142,8 @@ class _SplitTrainer:
             )
         arguments = vars(trainer.args).items()
         self._channel.compare("Trainer.train", {k: v for k, v in arguments if _EQUAL.fullmatch(k)})
+        if trainer.args.fp16:
+            self._check_scalers(trainer.accelerator.scaler is not None)
         source = self._checkpoint(asked) if asked and self._channel.rank == 0 else None
         source = self._channel.of_rank_0("the start of training", source)
         with self._local_copy(source) if source else contextlib.nullcontext() as folder:
@@ -149,6 +151,15 @@ class _SplitTrainer:
                 self._keep_bits(Path(folder) / FACTS)
             out = train(folder)
         return out._replace(training_loss=out.metrics["train_loss"])
+
+    def _check_scalers(self, has_scaler: bool) -> None:
+        """The stages pass scaled gradients on, so all of them must know the scale. Blocks."""
+        scaled = [message.facts for message in self._channel.share("scalers", has_scaler)]
+        if any(scaled) and not all(scaled):
+            raise InputError(
+                f"fp16=True has no effect on the device of rank {scaled.index(False)}, and a split "
+                "model needs it on all ranks or on none. Take bf16=True, or neither"
+            )
 
     def training_step(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         split, stage, step = self._split, self._split.stage, self._trainer.state.global_step

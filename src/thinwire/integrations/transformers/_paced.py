@@ -101,7 +101,12 @@ class PacedTrainer:
         sampler = "accelerate.data_loader.BatchSamplerShard.batch_sampler"
         hook.undo.callback(substitute(sampler, self._sampler, on=shard))
         hook.undo.callback(wrap(trainer, "get_batch_samples", self._fetch))
+        hook.undo.callback(wrap_step(trainer, on_loss=self._note_loss))
         self.take_over()
+
+    def _note_loss(self, loss: torch.Tensor) -> None:
+        """A slow rank reports its last loss until it is dealt its first batch."""
+        self._loss = loss
 
     def take_over(self) -> None:
         """Start between two steps, if the method goes by speed by now."""

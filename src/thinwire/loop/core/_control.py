@@ -14,7 +14,7 @@ import torch
 
 from thinwire import collectives
 from thinwire.errors import InputError
-from thinwire.loop.core._settings import settings_of
+from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.methods import Method
 from thinwire.runtime.control import packed, share, start_share, unpacked
 from thinwire.wire.base import Comm
@@ -224,7 +224,7 @@ class Control:
         for rank, other in enumerate(others, start=1):
             for what in {**first, **other}:
                 a, b = first.get(what), other.get(what)
-                if a != b:
+                if not same_setting(a, b):
                     raise InputError(
                         DIFFER.format(key=what, a=repr(a), b=repr(b), rank_a=0, rank_b=rank)
                     )

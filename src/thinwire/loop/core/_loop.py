@@ -274,6 +274,7 @@ class Loop:
         if not isinstance(self.method, Auto):
             self.cautions.begin(self.model)
             self.cautions.unknown_links()
+            self.cautions.optimizers([self.optimizer])
 
     def _share_data_sizes(self) -> None:
         """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""

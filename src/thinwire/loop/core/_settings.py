@@ -7,6 +7,7 @@ script's are compared with those that the saved training started with.
 from __future__ import annotations
 
 import inspect
+import math
 import weakref
 from collections.abc import Mapping
 from typing import Any, TypeAlias
@@ -41,6 +42,22 @@ def _plain(value: Any) -> Any:
     if isinstance(value, tuple):
         return list(value) if all(isinstance(v, (int, float)) for v in value) else None
     return value if isinstance(value, (bool, int, float, str)) else None
+
+
+def same_setting(first: Any, second: Any) -> bool:
+    """Whether two ranks' values of a setting, or lists of them, differ at most by rounding.
+
+    Each system has its own `cos`, `exp` and `pow`. Their last bit is a share of the peak rate, so
+    it can be a large share of a rate that has fallen almost to zero.
+
+    >>> same_setting([0.1 + 0.2, 1e-20], [0.3, 2e-20]), same_setting(1e-7, 1.001e-7)
+    (True, False)
+    """
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(map(same_setting, first, second))
+    if isinstance(first, float) and isinstance(second, float):
+        return math.isclose(first, second, rel_tol=1e-6, abs_tol=1e-15)
+    return first == second
 
 
 def adopt(optimizer: Optimizer, settings: Settings) -> None:

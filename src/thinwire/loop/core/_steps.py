@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
 
-from thinwire._base.advice import worded
+from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError, nearest
 from thinwire.loop.core._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
 
-_ON_ALL_RANKS = {"overflow": "has an enabled GradScaler", "weight": "calls tw.weigh()"}
+_ON_ALL_RANKS = {
+    "weight": "calls tw.weigh()",
+    "overflow": "has an enabled GradScaler",
+    "scale": "has an enabled GradScaler",
+}
 """What a script must do on all ranks or on none, by the kind of value that it makes them share."""
 
 
@@ -73,7 +77,7 @@ class StepAgreement:
 
     Attributes:
         skipping: whether no rank takes the step that is under way.
-        own_overflow: whether this rank's scaler leaves out the update of a local step.
+        own_overflow: whether this rank's scaler leaves out its gradient, while the step counts.
         skipped: updates that this rank has left out for gradients that weren't finite.
         savers: the gather of `tw.save`, which this rank leaves when its loop ends.
         round_alike: whether equal steps keep the replicas equal on these processors.
@@ -98,7 +102,8 @@ class StepAgreement:
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
-        self._synchronized = self._scales_compared = False
+        self._synchronized = False
+        self._scales: list[float | None] | None = None
         self._gather: AbstractGather = OwnGather()
         self.follow(method)
         self._pending = False
@@ -113,6 +118,7 @@ class StepAgreement:
         several, before = self._comm.size > 1, self._synchronized
         self._synchronized = method.traits.synchronous and not method.paced and several
         self._local = self._synchronized and _steps_locally(method)
+        self._sums_scaled = method.exact and method.traits.kind == "overlapped"
         self._lockstep = method.traits.lockstep and several
         if self._synchronized != before:
             self._gather = (
@@ -201,6 +207,11 @@ class StepAgreement:
             if not finite or self.own_overflow:
                 flat.discard_grad()
             return True  # it counts, so that all ranks end the round together
+        if self._synchronized and not self._comm.simulated:  # simulated ranks have one device
+            self.compare_scales(lambda: None)
+        if self.own_overflow:
+            flat.grad_P.zero_()
+            finite = True
         if self._skip:
             finite = all(self._share("step", finite))
         if not finite:
@@ -246,23 +257,29 @@ class StepAgreement:
                 stacklevel=6,
             )
 
-    def overflow(self, overflowed: bool) -> bool:
+    def overflow(self, overflowed: bool, scale: Callable[[], float]) -> bool:
         """Whether this rank's GradScaler is to skip the update. Blocks unless steps are local."""
         self.compare()
-        if self._local:
+        # A rank without a scaler can't skip a step: its framework would advance the schedule.
+        if self._local or (self._synchronized and None in self.compare_scales(scale)):
             self.own_overflow = overflowed
         else:
             self.skipping = overflowed = any(self._share("overflow", overflowed))
         self.skipped += overflowed
         return overflowed
 
-    def compare_scales(self, scale: Callable[[], float]) -> None:
-        """Before scaled gradients are first summed, refuse unequal scales. Blocks once."""
-        if not self._scales_compared:
-            self._scales_compared = True
+    def compare_scales(self, scale: Callable[[], float | None]) -> list[float | None]:
+        """Each rank's first scale, or None for a rank without a GradScaler. Blocks once.
+
+        Raises:
+            InputError: they differ, and the method sums gradients that are still scaled.
+        """
+        if self._scales is None:
             self.compare()
-            if len(set(scales := self._share("overflow", scale()))) > 1:
-                raise InputError(f"the ranks' GradScalers need equal scales, but have {scales}")
+            self._scales = self._share("scale", scale())
+            if self._sums_scaled:
+                check_scales(self._scales)
+        return self._scales
 
     def stepped(self) -> None:
         """The loop has called the optimizer."""
@@ -308,3 +325,16 @@ def _steps_locally(method: Method) -> bool:
     """Whether each rank updates its own model between exchanges, as in rounds and gossip."""
     own_models = not method.traits.lockstep and method.traits.evaluate_at == "call"
     return own_models and (method.period > 1 or not method.num_servers)
+
+
+def check_scales(scales: Sequence[float | None]) -> None:
+    """Raise an InputError unless gradients with these scales can be summed. None is no scaler."""
+    ranks = [str(rank) for rank, scale in enumerate(scales) if scale is not None]
+    if 0 < len(ranks) < len(scales):
+        raise InputError(
+            f"only rank {', '.join(ranks)} has an enabled GradScaler, as fp16 gives it on a GPU, "
+            f"and this method sums scaled gradients. Take {method_words('auto')}, or the same "
+            "precision on all ranks"
+        )
+    if len(set(scales)) > 1:
+        raise InputError(f"the ranks' GradScalers need equal scales, but have {scales}")

@@ -80,6 +80,11 @@ class AbstractHook(ABC):
         """The method at work; under `auto` it can change during the training."""
         return self.loops[0].method if self.loops else self._method
 
+    def check_optimizers(self, optimizers: Sequence[Any]) -> None:
+        """Warn where a method on buckets doesn't suit them. A loop checks its own optimizer."""
+        if not self.loops:
+            Cautions(self.method, self.comm.rank, self.comm.size).optimizers(optimizers)
+
     def expect(
         self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
     ) -> None:

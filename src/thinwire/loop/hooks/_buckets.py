@@ -15,6 +15,7 @@ import math
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, TypeAlias
 
 import torch
@@ -34,6 +35,7 @@ from thinwire.loop import public
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._steps import check_scales
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
@@ -62,7 +64,8 @@ _ONE_HOOK = (
 
 def by_buckets(method: Method) -> bool:
     """Whether a method exchanges DDP's buckets, and doesn't run its own program."""
-    return isinstance(method, SSGD | TopK | GTopK) and getattr(method, "accumulate", 1) == 1
+    each_gradient = method.traits.lockstep and getattr(method, "accumulate", 1) == 1
+    return isinstance(method, SSGD | TopK | GTopK) and each_gradient
 
 
 def has_other_hook(ddp: DistributedDataParallel) -> bool:
@@ -196,11 +199,32 @@ class DDPHook(AbstractHook):
         self._sent: list[tuple[torch.Tensor, Sequence[Sparse]]] = []
         self._overflowed = False
         self._frozen = [param for param in self.model.parameters() if not param.requires_grad]
-        if not method.exact:
-            self.undo.callback(scalers.add(self._note_scale))
+        # The ranks of one host have one kind of device, and so one precision.
+        self._scales_compared = comm.simulated or len(set(comm.hosts or range(comm.size))) == 1
+        self.undo.callback(scalers.add(self._note_scale))
 
     def _note_scale(self, scaler: torch.GradScaler) -> None:
-        self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0
+        if not (self.method.exact and self._scales_compared):  # reading it waits for the device
+            self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0
+
+    def _compare_scales(self, trains: bool) -> None:
+        """Refuse to add scaled gradients to unscaled ones. All ranks call. Blocks."""
+        self._scales_compared = True
+        own = [self._scale or None] if trains else []
+        # In a task, because the script's own endpoint may not wait inside a backward pass.
+        future: torch.futures.Future[None] = torch.futures.Future()
+
+        def compare(comm: Comm) -> None:
+            try:
+                check_scales(list(chain.from_iterable(Control(comm).share(own, "scales"))))
+            except ThinwireError as error:
+                self._error = error
+            finally:
+                future.set_result(None)
+
+        self.comm.start(compare, "scales")
+        with self.comm.phase("wait"):
+            future.wait()
 
     def _settle_step(self) -> None:
         """Give the memories back what a step that was skipped has sent."""
@@ -220,6 +244,8 @@ class DDPHook(AbstractHook):
         Returns:
             A future of the bucket's mean gradient.
         """
+        if not self._scales_compared:
+            self._compare_scales(trains=inside_backward())
         if self._error is not None:
             raise self._error
         # A rank without data left, inside DDP's join(), exchanges and waits outside such a pass.

@@ -54,6 +54,7 @@ def carry_state(hook: AbstractHook, wrapped: nn.Module, optimizers: Sequence[Opt
         for optimizer in optimizers:
             optimizer.param_groups[0].pop(KEY, None)
 
+    hook.check_optimizers(optimizers)
     hook.before_training = drop_state
     if optimizers and hook.stateful:
         hook.before_training = ScriptCheckpoints(hook, wrapped, optimizers).before_training

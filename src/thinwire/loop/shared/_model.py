@@ -133,12 +133,14 @@ class SharedModel:
         return Weights({name: p.data for name, p in params.items()}, buffers, edited, bases, form)
 
     def _sample(self) -> torch.Tensor:
-        params_P = self._loops[-1].flat.params_P.data
-        return params_P[:: params_P.numel() // _SAMPLE | 1]
+        flat = self._loops[-1].flat
+        stride = flat.params_P.numel() // _SAMPLE | 1
+        with self.own():
+            return flat.sample(stride)
 
     def note_step(self) -> None:
         """The weights are what the training has made them. Doesn't wait for an accelerator."""
-        self._after_step = self._sample().clone()
+        self._after_step = self._sample()
 
     def edited(self) -> float:
         """The share of the trained weights that the script has changed since `note_step`."""

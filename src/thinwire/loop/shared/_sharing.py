@@ -134,6 +134,8 @@ class Sharing:
     @property
     def _same_steps(self) -> bool:
         """Whether all ranks pass the same step numbers."""
+        if self.loop.body.in_step:
+            return True
         method = self.loop.method
         return method.traits.synchronous and (not method.paced or self.loop.stride is None)
 
