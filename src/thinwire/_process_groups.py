@@ -99,7 +99,11 @@ def _open_store(call: _Call, given: dict[str, Any]) -> Any:
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:
     from thinwire._backend.group import use_wire
     from thinwire.wire.process_group import agree
+    from thinwire.wire.store import lasting_timeout
 
+    if given["timeout"] and (timeout := lasting_timeout(given["timeout"])) > given["timeout"]:
+        given["timeout"] = timeout
+        given["store"].set_timeout(timeout)
     backend = str(given["backend"])
     if not sys.modules["torch.distributed.distributed_c10d"].is_initialized():
         place = given["store"], given["group_rank"], given["group_size"]

@@ -13,6 +13,13 @@ from thinwire.errors import ThinwireError
 
 ERROR_FILE = "THINWIRE_ERROR_FILE"
 
+STARTED_FILE = "THINWIRE_STARTED_FILE"
+"""Names a file that a rank makes once it trains. From then on, the first host's launcher doesn't
+end its ranks for a lost joiner."""
+
+LOST_FILE = "THINWIRE_LOST_FILE"
+"""Names a file in which that launcher says what has happened to a joiner."""
+
 _HEAD_START = 0.5
 """Seconds that a rank waits first. If its error only follows from another rank's end, the
 launchers learn of that cause meanwhile."""

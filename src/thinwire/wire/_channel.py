@@ -101,6 +101,11 @@ def allowed_silence() -> float:
     raise InputError(f"{SILENCE} = {text!r}: must be a number of seconds from 1 to 86400")
 
 
+def outlasting_silence(deadline: float) -> float:
+    """A deadline in seconds, raised to the silence that THINWIRE_SILENCE allows."""
+    return max(deadline, allowed_silence()) if os.environ.get(SILENCE) else deadline
+
+
 class Channel:
     """A connection; every method is called with the loop's lock held.
 

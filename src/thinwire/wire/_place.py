@@ -93,6 +93,12 @@ def is_invited() -> bool:
     return "THINWIRE_HOSTS" in os.environ
 
 
+def outlasting_downloads(deadline: float) -> float:
+    """The seconds for which a rank waits for one that hasn't come yet. The launchers of `run
+    --hosts` notice a lost host, so there a late rank is only slow, and gets a day."""
+    return max(deadline, 86400.0) if is_invited() else deadline
+
+
 def torchrun_endpoint() -> tuple[str, int] | None:
     """Host and port of the `--rdzv-endpoint` of the torchrun that started this process, if it has
     one. torchrun doesn't pass it on, so it is read from torchrun's command line."""

@@ -25,10 +25,10 @@ from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.observing import one_line
 from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError
-from thinwire.wire._channel import Channel, encode_packet, head_of
+from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
-from thinwire.wire._place import is_invited
+from thinwire.wire._place import is_invited, outlasting_downloads
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
 from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Losses, Posted, Tag, Work
@@ -103,11 +103,12 @@ def connect(
         raise InputError(f"num_servers = {num_servers}; valid: 0 or more")
     if os.environ.get("THINWIRE_KEEP_MEMORY") == "1":
         keep_freed_memory()
+    deadline = outlasting_silence(deadline)
     common = {"losses": losses, "number of servers": str(num_servers)}
     meeting = meet(
         {**common, **(expected or {})},
         interface=interface,
-        deadline=meeting_deadline,
+        deadline=outlasting_downloads(meeting_deadline),
         warn_after=warn_after,
         watch=watch,
         allow_late=capacity > 0,
@@ -128,7 +129,7 @@ def open_for_tasks(meeting: Meeting, meter: Meter, warn_after: float) -> SocketC
 
     It leaves SIGTERM to the script's own run, and it adds its traffic to `meter`.
     """
-    deadline = 300.0
+    deadline = outlasting_silence(300.0)
     transport = Transport(meeting, 0, "strict", 1 << 62, deadline)
     endpoint = transport.endpoints[transport.rank]
     endpoint.meter = meter

@@ -14,13 +14,16 @@ from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsa
 from thinwire._base.system.kind import HAS_LIBUV
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
-from thinwire.wire._place import Place, torchrun_endpoint
+from thinwire.wire._channel import outlasting_silence
+from thinwire.wire._place import Place, outlasting_downloads, torchrun_endpoint
 
 __all__ = [
     "NO_WAY",
     "await_store",
     "host_store",
     "invited_store",
+    "lasting_timeout",
+    "launchers_store",
     "open_store",
     "reachable_master",
     "store_client",
@@ -158,8 +161,20 @@ def invited_store(master: str, port: int, timeout: timedelta) -> TCPStore | None
     if os.environ.get("THINWIRE_STORE") != f"{master}:{port}":
         return None
     if (pid := os.getpid()) not in _invited:
-        _invited[pid] = store_client(master, port, timeout)
+        _invited[pid] = store_client(master, port, lasting_timeout(timeout))
     return _invited[pid]
+
+
+def launchers_store() -> TCPStore | None:
+    """A new connection to the store of `run --hosts`; None under another launcher. Blocks."""
+    master, _, port = os.environ.get("THINWIRE_STORE", "").rpartition(":")
+    timeout = lasting_timeout(timedelta(seconds=_TIMEOUT))
+    return store_client(master, int(port), timeout) if master else None
+
+
+def lasting_timeout(timeout: timedelta) -> timedelta:
+    """A timeout for torch, raised so that no allowed silence and no download runs into it."""
+    return timedelta(seconds=outlasting_downloads(outlasting_silence(timeout.total_seconds())))
 
 
 def store_client(master: str, port: int, timeout: timedelta, size: int | None = None) -> TCPStore:
