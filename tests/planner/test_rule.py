@@ -250,16 +250,18 @@ def test_the_line_states_the_price_and_what_was_not_measured():
     assert "with the optimizer muon" in advise(replace(LORA, optimizer="muon")).announcement
 
 
-def test_the_line_says_when_a_second_machine_adds_little():
+def test_the_line_compares_with_one_machine_by_the_clock_and_guesses_no_loss():
     slow = advise(SCRATCH, lambda each: each.method != "streaming")
-    assert "second machine adds little at this batch size" in slow.announcement
+    assert "One machine" not in slow.announcement
+    uneven = advise(replace(SCRATCH, step_times=(9.0, 1.0), by_speed=False))
+    assert "would be faster on the same samples: try that of rank 1" in uneven.announcement
     assert "One machine" not in advise(replace(SCRATCH, exchange=0.01)).announcement
 
 
 def test_a_faster_setting_that_ends_higher_is_named_and_not_taken():
     advice = advise(replace(SCRATCH, step_times=(1.0,) * 4))
     assert advice.best.arguments == 'method="ssgd", compress="bf16"'
-    assert "would be faster to the same loss, by a rough estimate" in advice.announcement
+    assert "the same loss" not in advice.announcement
     assert f"{advice.soonest.arguments} would be" in advice.announcement
     assert advice.soonest.price > 2
 

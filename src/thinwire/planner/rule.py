@@ -139,21 +139,18 @@ class Advice:
         return " ".join(filter(None, told))
 
     def _fewer(self, fastest: str) -> str:
-        """A sentence if one machine, or one host with its ranks, is about as soon at the loss."""
+        """A sentence if one machine, or one host with its ranks, is about as fast by the clock."""
         at, best = self.situation, self.best
         rank, alone = at.step_times.index(min(at.step_times)), self.alone
         if at.hosts and max(at.ranks_of_hosts) > 1:
             ways = {at.hosts.index(host): _one_host(at, host) for host in at.hosts}
-            rank, alone = min(ways.items(), key=lambda pair: pair[1].cost)
-        if best.machines == 1 or alone.cost > _LITTLE * best.cost:
+            rank, alone = min(ways.items(), key=lambda pair: pair[1].step_time / pair[1].machines)
+        gain = (best.machines / best.step_time) / (alone.machines / alone.step_time)
+        if best.machines == 1 or gain > _LITTLE:
             return ""
-        advice = f"try {fastest or f'that of rank {rank}'} alone."
-        if alone.cost <= best.cost:
-            return f"One machine would be faster to the same loss, by a rough estimate: {advice}"
-        if best.step_time > 1.5 * best.compute:
-            return f"One machine may be as fast: {advice}"
-        others = "second machine adds" if len(at.ranks_of_hosts) == 2 else "other machines add"
-        return f"The {others} little at this batch size. One machine may be as fast: {advice}"
+        verdict = "would be faster" if gain < 1 else "would be almost as fast"
+        machine = fastest or f"that of rank {rank}"
+        return f"One machine {verdict} on the same samples: try {machine} alone."
 
 
 def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: True) -> Advice:
