@@ -188,6 +188,15 @@ register(
 )
 register(
     "Under `thinwire run`, and in the ranks of `thinwire compare SCRIPT`",
+    Row("os", "listdir scandir", "to list a folder in the first host's order"),
+    Row("random", "seed", "to learn whether a script seeds itself"),
+    Row("numpy.random", "seed", "to learn whether a script seeds itself"),
+    Row("torch.utils.data.dataset", "randperm", "to have random_split cut alike", "warn"),
+    Row("torch.autograd", "backward grad", "to notice a training without torch.optim"),
+    Row("transformers.TrainingArguments", "__post_init__", "to train on a host without a GPU"),
+    Row("accelerate.utils.memory", "should_reduce_batch_size", "to keep batches equal", "warn"),
+    Row(f"{_LIGHTNING}.Trainer", "predict test validate strategy", "to give whole results"),
+    Row("torch.utils.data.DataLoader", "__len__", "to count the batches that a rank is dealt"),
     Row(_DDP, "__init__ __call__", "to add the method, and to send only weights that differ"),
     Row("transformers.Trainer", "train evaluate predict", "to add the callback"),
     Row(f"{_LIGHTNING}.Trainer", "__init__ fit", "to name the run's ranks, and add the callback"),
@@ -255,6 +264,15 @@ register(
     Row("torch.nn.Module", "__init__ __setstate__", "to know the models that a joiner has built"),
     Row("transformers.Trainer", "train get_batch_samples training_step", "to deal micro-batches"),
     Row("transformers.Trainer", "log", "to log on the first host what a joiner's batches log"),
+)
+register(
+    "Under `thinwire share --coded`",
+    *(
+        Row(layer, "forward", "to have the joiners multiply, while the model keeps its layers")
+        for layer in ("torch.nn.Linear", "torch.nn.Conv2d", "transformers.pytorch_utils.Conv1D")
+    ),
+    Row("torch.jit._recursive", "create_script_module", "to fetch weights for an export", "warn"),
+    Row("torch.export", "export", "to fetch weights for an export", "warn"),
 )
 register(
     "In simulated ranks",
