@@ -36,6 +36,7 @@ _NEGLIGIBLE = 0.01
 but for rounding, such as that of a bias before a batch norm."""
 
 _Forward = Callable[[torch.Tensor], torch.Tensor]
+_Backward = Callable[[torch.Tensor], object]
 
 
 def do_nothing(*_: object) -> None:
@@ -57,23 +58,58 @@ class FirstBatchCheck:
         if not torch.is_grad_enabled():
             return
         layers = {name: x for name, x in model.named_modules() if x in self._layers}
-        inputs = tree_map_only(torch.Tensor, _as_leaf, (args, kwargs))
         try:
-            plain = copy.deepcopy((model, inputs))
-        except (RuntimeError, TypeError, InputError) as error:
-            _skipped(f"the model or its inputs can't be copied ({error})")
-        else:
-            _Comparison(self._master, layers).run(copy.deepcopy(plain), plain)
+            skipped = compare(model, self._master, layers, (args, kwargs), self._master.backward)
+        except MismatchError as error:
+            raise InputError(
+                f"{error}. code_layers(..., check=False) trains all the same"
+            ) from None
+        if skipped:
+            warnings.warn(f"{skipped}. code_layers(..., check=False) silences this", stacklevel=1)
         self._handle.remove()
 
 
+class MismatchError(InputError):
+    """The coded model doesn't compute what the plain one does."""
+
+
+def compare(
+    model: nn.Module,
+    master: Master,
+    layers: Mapping[str, Any],
+    inputs: Any,
+    backward: _Backward,
+) -> str:
+    """Check the coded layers on one batch. Blocks.
+
+    Args:
+        model: The model, whose copies have plain layers.
+        master: Announces the result.
+        layers: The coded layers, by their names in the model.
+        inputs: The positional and the keyword arguments of the model's call.
+        backward: Runs a loss's backward pass through the coded layers.
+
+    Returns:
+        Why nothing could be compared, or "" if the check has passed.
+
+    Raises:
+        MismatchError: an output or a gradient differs.
+    """
+    try:
+        plain = copy.deepcopy((model, tree_map_only(torch.Tensor, _as_leaf, inputs)))
+    except (RuntimeError, TypeError, InputError) as error:
+        return _skipped(f"the model or its inputs can't be copied ({error})")
+    return _Comparison(master, layers, backward).run(copy.deepcopy(plain), plain)
+
+
 class _Comparison:
-    def __init__(self, master: Master, layers: Mapping[str, Any]):
+    def __init__(self, master: Master, layers: Mapping[str, Any], backward: _Backward):
         self._master, self._layers = master, layers
+        self._backward = backward
         self._outputs: dict[str, deque[torch.Tensor]] = {name: deque() for name in layers}
         self._tolerance = max(_tolerance(layer) for layer in layers.values()) if layers else 0.0
 
-    def run(self, coded: tuple[nn.Module, Any], plain: tuple[nn.Module, Any]) -> None:
+    def run(self, coded: tuple[nn.Module, Any], plain: tuple[nn.Module, Any]) -> str:
         """Each argument is a copy of the model with plain layers, and of its inputs."""
         for name, layer in self._layers.items():
             sending, computing = coded[0].get_submodule(name), plain[0].get_submodule(name)
@@ -81,13 +117,12 @@ class _Comparison:
             computing.forward = partial(self._replay, name, computing.forward, layer.coded.dtype)
         pending = list(self._master.calls)
         try:
-            ours = _gradients(*coded, self._master.backward)
+            ours = _gradients(*coded, self._backward)
         finally:
             self._master.calls[:] = [call for call in self._master.calls if call in pending]
         theirs = _gradients(*plain, torch.Tensor.backward)
         if not theirs:
-            _skipped("the model returns no tensor that has a gradient")
-            return
+            return _skipped("the model returns no tensor that has a gradient")
         floor = _NEGLIGIBLE * max(_norm(grad) for grad in theirs.values())
         errors = {name: _error(ours.get(name), grad, floor) for name, grad in theirs.items()}
         worst = max(errors, key=errors.__getitem__)
@@ -100,6 +135,7 @@ class _Comparison:
         self._master.announce(
             f"first batch: all gradients are within {errors[worst]:.0e} of the plain model's"
         )
+        return ""
 
     def _record(self, name: str, forward: _Forward, x: torch.Tensor) -> torch.Tensor:
         output = forward(x)
@@ -132,9 +168,7 @@ def _tolerance(layer: AbstractCodedLayer) -> float:
     )
 
 
-def _gradients(
-    model: nn.Module, inputs: Any, backward: Callable[[torch.Tensor], object]
-) -> dict[str, torch.Tensor]:
+def _gradients(model: nn.Module, inputs: Any, backward: _Backward) -> dict[str, torch.Tensor]:
     """By name, those of a random linear function of all that the model returns."""
     model.zero_grad()
     generator = generator_for(0, "first batch")
@@ -186,15 +220,10 @@ def _error(ours: torch.Tensor | None, theirs: torch.Tensor, floor: float) -> flo
 
 
 def _refuse(reason: str) -> NoReturn:
-    raise InputError(
-        f"the coded model doesn't compute what the plain model does on the first batch: {reason}. "
-        "code_layers(..., check=False) trains all the same"
+    raise MismatchError(
+        f"the coded model doesn't compute what the plain model does on the first batch: {reason}"
     )
 
 
-def _skipped(reason: str) -> None:
-    warnings.warn(
-        f"the coded layers' gradients were not compared with the plain model's, because {reason}. "
-        "code_layers(..., check=False) silences this",
-        stacklevel=2,
-    )
+def _skipped(reason: str) -> str:
+    return f"the coded layers' gradients were not compared with the plain model's, because {reason}"

@@ -21,7 +21,7 @@ def summing_parts(roots: Iterable[torch.Tensor]) -> Iterator[None]:
     """Within, backward passes from the roots add up correctly; hooks run at the end."""
     with ExitStack() as stack:
         for leaf in _leaves(roots):
-            if isinstance(leaf, torch.nn.Parameter) and _hook_tables(leaf):
+            if isinstance(leaf, torch.nn.Parameter) and hook_tables(leaf):
                 stack.enter_context(_hooks_deferred(leaf))
             stack.enter_context(leaf.register_hook(partial(_unshared, leaf)))
         yield
@@ -43,14 +43,15 @@ def _unshared(leaf: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor | N
     return grad.clone() if leaf.grad is None and grad is not None else grad
 
 
-def _hook_tables(param: torch.Tensor) -> list[dict[int, Any]]:
+def hook_tables(param: torch.Tensor) -> list[dict[int, Any]]:
+    """The tables of a parameter's gradient hooks, where it has any."""
     names = ("_backward_hooks", "_post_accumulate_grad_hooks")
     return [table for name in names if (table := getattr(param, name, None))]
 
 
 @contextmanager
 def _hooks_deferred(param: torch.Tensor) -> Iterator[None]:
-    tables = [(table, dict(table)) for table in _hook_tables(param)]
+    tables = [(table, dict(table)) for table in hook_tables(param)]
     earlier, param.grad = param.grad, None
     for table, _ in tables:
         table.clear()

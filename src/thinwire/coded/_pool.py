@@ -79,9 +79,19 @@ class Pool:
         # Beyond the numbers of an earlier master on this comm, whose answers may still come.
         self._number = sum(m.messages_sent for m in (comm.meter.local, *comm.meter.peers.values()))
 
+    def admit(self, rank: int) -> None:
+        """Take on a worker that has come since the start, as a spare one."""
+        self.ranks.append(rank)
+        self.peers[rank] = _Peer()
+        self.late[rank] = 0
+
     def machines(self, status: Status, count: int | None = None) -> list[int]:
         """Those with this status among the first so many; by default among all."""
         return [i for i, rank in enumerate(self.ranks[:count]) if self.peers[rank].status == status]
+
+    def has_enough(self) -> bool:
+        """Whether the workers that are ready suffice for every layer."""
+        return all(code.enough(self.machines("ready", code.n)) for code in self.codes)
 
     def post(
         self,
@@ -156,7 +166,7 @@ class Pool:
         self.late[self.ranks[machine]] += 1
         if peer.status == "ready" and peer.backlog > self._max_backlog:
             peer.status = "behind"
-            if not all(code.enough(self.machines("ready", code.n)) for code in self.codes):
+            if not self.has_enough():
                 peer.status = "ready"
 
     def _too_few(self, code: Code, found: _Answers, what: str, why: str) -> NotEnoughAnswersError:

@@ -15,7 +15,7 @@ from typing import Any, NoReturn, Self
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import storage_id, tree_map_only, version
+from thinwire._base.torch_internals import storage_id, tree_leaves, tree_map_only, version
 from thinwire.coded._share import Factors
 from thinwire.coded._weights import CodedWeights
 from thinwire.errors import InputError
@@ -36,8 +36,12 @@ def refuse(what: str, *_: object) -> NoReturn:
 
 
 class Remote(torch.Tensor):
-    """A tensor whose value `read` returns and `write` replaces."""
+    """A tensor whose value `read` returns and `write` replaces.
 
+    If it has a `recall`, any use of its value calls that instead, which makes it a plain tensor.
+    """
+
+    recall: Callable[[Remote], None] | None = None
     read: Callable[[], torch.Tensor]
     write: Callable[[torch.Tensor], None]
 
@@ -45,8 +49,9 @@ class Remote(torch.Tensor):
     def of(
         cls, like: Any, read: Callable[[], torch.Tensor], write: Callable[[torch.Tensor], None]
     ) -> Self:
-        """With the shape and dtype of `like`."""
-        nan = torch.tensor(math.nan, device="cpu").to(like.dtype)
+        """With the shape and dtype of `like`, and its device if it is a tensor."""
+        device = like.device if isinstance(like, torch.Tensor) else "cpu"
+        nan = torch.tensor(math.nan, device=device).to(like.dtype)
         self = nan.expand(like.shape).as_subclass(cls)
         self.read, self.write = read, write
         return self
@@ -62,29 +67,42 @@ class Remote(torch.Tensor):
         return copy
 
     def detach(self) -> torch.Tensor:
+        if _recalled(self):
+            return self.detach()
         return Remote.of(self, lambda: self.read().detach(), self.write)
 
     def _assign(self, value: torch.Tensor) -> None:
-        if getattr(value, "write", None) is not self.write:  # `x.data *= 2` has written already
+        if isinstance(value, Remote) and value.write is self.write:  # as after `x.data *= 2`
+            return
+        if _recalled(self):
+            self.data = value
+        else:
             self.write(value.detach().clone())
 
     data: Any = property(lambda self: self.detach(), _assign)
 
     def __repr__(self, *, tensor_contents: Any = None) -> str:
+        if _recalled(self):
+            return repr(self)
         return f"<coded tensor of shape {tuple(self.shape)}: .clone() fetches it>"
 
     def __deepcopy__(self, memo: Any) -> torch.Tensor:
+        if _recalled(self):
+            return self.__deepcopy__(memo)
         value = self.value().detach()
         return nn.Parameter(value, self.requires_grad) if isinstance(self, nn.Parameter) else value
 
     def __reduce_ex__(self, proto: Any) -> Any:
-        return self.__deepcopy__({}).__reduce_ex__(proto)
+        plain = self if _recalled(self) else self.__deepcopy__({})
+        return plain.__reduce_ex__(proto)
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.__name__
         if name in _METADATA and not (name == "__get__" and func.__self__.__name__ in _VIEWS):
             return super().__torch_function__(func, types, args, kwargs or {})
+        if _recalled(*tree_leaves((args, kwargs))):
+            return func(*args, **(kwargs or {}))
         if name.startswith("register_"):
             refuse("hooks on the weights")
         fetched: list[tuple[Remote, torch.Tensor, int]] = []
@@ -109,13 +127,23 @@ class Remote(torch.Tensor):
         return tree_map_only(torch.Tensor, guard, results)
 
 
+def _recalled(*values: object) -> bool:
+    """Make those stand-ins plain that have a `recall`, and say whether there were any."""
+    any_recalled = False
+    for value in values:
+        if isinstance(value, Remote) and value.recall is not None:
+            value.recall(value)
+            any_recalled = True
+    return any_recalled
+
+
 class Gradient(Remote):
     """`scale` times the summed products of `factors`; `applied` once a step has used it."""
 
     coded: CodedWeights
     factors: Factors
-    scale = 1.0
-    applied = False
+    scale: float = 1.0
+    applied: bool = False
 
     def value(self) -> torch.Tensor:
         with torch.inference_mode(False):
@@ -155,7 +183,7 @@ class Gradient(Remote):
                 return first
             two = rest in ([], [2]) if name in ("norm", "linalg_vector_norm") else False
             if two and options in ({}, {"p": 2}, {"p": "fro"}):
-                return torch.tensor(first.length(), dtype=first.dtype, device="cpu")
+                return torch.tensor(first.length(), dtype=first.dtype, device=first.device)
         return super().__torch_function__(func, types, args, kwargs)
 
 
@@ -185,6 +213,7 @@ class RemoteWeight(Remote, nn.Parameter):  # pyright: ignore[reportIncompatibleM
             read = partial(self.coded.gradient, factors)
             grad = self.gradient = Gradient.of(self, read, partial(refuse, _NONLINEAR))
             grad.coded, grad.factors = self.coded, factors
+            grad.recall = self.recall
         if grad.applied:
             warnings.warn(
                 "no zero_grad() since the last step(): the gradients add up, and each step sends "

@@ -72,7 +72,7 @@ class CodedWeights:
         **limits: Any,
     ):
         self.shape, self.dtype, self.operator = like.shape, like.dtype, operator
-        self.outputs, self.inputs = self._turned(like).shape[:2]
+        self.outputs, self.inputs = self.turned(like).shape[:2]
 
         def made(rows: int) -> Code:
             return make_code(code, rows=rows, k=k, s=s, dtype=like.dtype, **limits)
@@ -90,7 +90,7 @@ class CodedWeights:
         self._pool, self._code, self._index = pool, code, len(pool.codes)
         pool.codes.append(self.by_row)
 
-    def _turned(self, whole: torch.Tensor) -> torch.Tensor:
+    def turned(self, whole: torch.Tensor) -> torch.Tensor:
         """Converts between the layer's shape and the workers', which has the outputs first."""
         return whole.T if isinstance(self.operator, TransposedMatmul) else whole
 
@@ -145,7 +145,7 @@ class CodedWeights:
             elif self.by_column is None:
                 parts += [int8_digits(part) for part in code.encode(whole)], nothing
             else:
-                rows = self._turned(whole)
+                rows = self.turned(whole)
                 parts += code.encode(rows), self.by_column.encode(rows.transpose(0, 1))
         number = list(CODES).index(self._code)
         head = Request.HOLD, number, self.outputs, self.inputs, code.k, code.s
@@ -171,7 +171,7 @@ class CodedWeights:
             hint = "If they are lost, load a checkpoint; Master(backup_every=...) avoids that"
             raise NotEnoughAnswersError(f"{error}. {hint}", error.answered, error.missing) from None
         return [
-            self._turned(self.by_row.decode(dict(zip(answers, parts, strict=True)))).contiguous()
+            self.turned(self.by_row.decode(dict(zip(answers, parts, strict=True)))).contiguous()
             if len(parts[0])
             else parts[0]
             for parts in zip(*answers.values(), strict=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Unpack
 
 import torch
@@ -58,6 +58,18 @@ def code_layers(
     Raises:
         InputError: no layer is large enough and has weights of its own, or a code is not sound.
     """
+    found = wide_layers(model, smallest, master.announce)
+    with torch.random.fork_rng(devices=[]):
+        made = {name: _coded(each, master, update, k=k, **options) for name, each in found.items()}
+    if check:
+        FirstBatchCheck(model, master, made.values())
+    return _replace(model, made)
+
+
+def wide_layers(
+    model: nn.Module, smallest: int, announce: Callable[[str], object]
+) -> dict[str, Any]:
+    """By name, the layers that `code_layers` codes. Raises an `InputError` if there are none."""
     found = _large(model, (nn.Linear, nn.Conv2d), smallest)
     # A layer in two places is listed twice, and so is a weight that two layers share.
     uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))
@@ -69,12 +81,8 @@ def code_layers(
         )
     for name in tied:
         del found[name]
-        master.announce(f"{name} shares its weights with another layer and stays with the master")
-    with torch.random.fork_rng(devices=[]):
-        made = {name: _coded(each, master, update, k=k, **options) for name, each in found.items()}
-    if check:
-        FirstBatchCheck(model, master, made.values())
-    return _replace(model, made)
+        announce(f"{name} shares its weights with another layer and stays with the master")
+    return found
 
 
 def code_layers_int8(

@@ -298,7 +298,7 @@ class CodedConv2d(AbstractCodedLayer):
     ):
         geometry = kernel_size, stride, padding, dilation
         like = nn.Conv2d(in_channels, out_channels, *geometry, bias=bias, dtype=dtype)
-        operator = Convolution(like.kernel_size, like.stride, _padding(like), like.dilation)
+        operator = convolution_of(like)
         super().__init__(master, like, operator, update, k, options)
         self.in_channels, self.out_channels = in_channels, out_channels
         pairs = zip(operator.extent, operator.padding, strict=True)
@@ -324,6 +324,11 @@ def as_samples(x: torch.Tensor, in_features: int) -> torch.Tensor:
             "at least one sample of that size is needed"
         )
     return x.reshape(-1, in_features)
+
+
+def convolution_of(layer: nn.Conv2d) -> Convolution:
+    """The operator of a plain layer."""
+    return Convolution(layer.kernel_size, layer.stride, _padding(layer), layer.dilation)
 
 
 def _padding(like: nn.Conv2d) -> tuple[int, ...]:

@@ -194,7 +194,8 @@ class Master:
             whole, momentum = coded.wait_state()
             return momentum if len(momentum) else torch.zeros_like(whole)
 
-        weight.momentum = Remote.of(coded, read, partial(self._write_part, coded, 1))
+        weight.momentum = Remote.of(weight, read, partial(self._write_part, coded, 1))
+        weight.momentum.recall = weight.recall
         return weight.momentum
 
     def backward(self, loss: torch.Tensor) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -11,6 +12,39 @@ import torch
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.coded._remote import Remote, RemoteWeight, refuse
 from thinwire.coded.master import Master
+
+
+@contextmanager
+def stepping_workers(optimizer: torch.optim.Optimizer, master: Master) -> Iterator[None]:
+    """Around a step of SGD: hides the workers' weights from it, and then has the workers step."""
+    settings = {
+        param: _settings(optimizer, master, param, group)
+        for group in optimizer.param_groups
+        for param in group["params"]
+        if isinstance(param, RemoteWeight) and param.grad is not None
+    }
+    hidden = {weight: weight.gradient for weight in settings}
+    try:
+        for weight in hidden:
+            weight.gradient = None
+        yield
+    finally:
+        for weight, gradient in hidden.items():
+            weight.gradient = gradient
+    master.comm.step += 1
+    master.step(settings)
+
+
+def _settings(
+    optimizer: torch.optim.Optimizer, master: Master, weight: RemoteWeight, group: dict[str, Any]
+) -> list[float]:
+    if group["dampening"]:
+        refuse("dampening")
+    if group["momentum"]:
+        state = optimizer.state[weight]
+        state["momentum_buffer"] = master.hold_momentum(weight, state.get("momentum_buffer"))
+    values = (float(group[name]) for name in ("lr", "momentum", "weight_decay"))
+    return [*values, -1.0 if group["maximize"] else 1.0, float(group["nesterov"])]
 
 
 class CodedSGD(torch.optim.SGD):
@@ -61,32 +95,9 @@ class CodedSGD(torch.optim.SGD):
             return super().step(closure)
         with torch.enable_grad():
             loss = closure() if closure else None
-        settings = {
-            p: self._settings(master, p, group)
-            for group in self.param_groups
-            for p in group["params"]
-            if isinstance(p, RemoteWeight) and p.grad is not None
-        }
-        hidden = {weight: weight.gradient for weight in settings}
-        try:
-            for weight in hidden:
-                weight.gradient = None
+        with stepping_workers(self, master):
             super().step()
-        finally:
-            for weight, gradient in hidden.items():
-                weight.gradient = gradient
-        master.comm.step += 1
-        master.step(settings)
         return loss
-
-    def _settings(self, master: Master, weight: RemoteWeight, group: dict[str, Any]) -> list[float]:
-        if group["dampening"]:
-            refuse("dampening")
-        if group["momentum"]:
-            state = self.state[weight]
-            state["momentum_buffer"] = master.hold_momentum(weight, state.get("momentum_buffer"))
-        values = (float(group[name]) for name in ("lr", "momentum", "weight_decay"))
-        return [*values, -1.0 if group["maximize"] else 1.0, float(group["nesterov"])]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """As of `torch.optim.SGD`; the workers forget their gradients, too."""

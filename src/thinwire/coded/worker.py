@@ -52,8 +52,9 @@ class Inbox:
 class _Worker:
     """What a worker holds, and what it does with each request."""
 
-    def __init__(self, comm: Comm, before_product: Callable[[], object]):
+    def __init__(self, comm: Comm, before_product: Callable[[], object], device: torch.device):
         self.comm = comm
+        self.device = device
         self.before_product = before_product
         self.inbox = Inbox(comm)
         self.shares: dict[int, Share] = {}
@@ -76,7 +77,7 @@ class _Worker:
         self, packet: Packet, request: int, arguments: list[int], tensors: list[torch.Tensor]
     ) -> None:
         if request == Request.HOLD:
-            self.shares[packet.layer] = _share(arguments, tensors)
+            self.shares[packet.layer] = _share(arguments, tensors, self.device)
         elif request in (Request.UPDATE, Request.FORGET):
             for share in self.shares.values():
                 if request == Request.UPDATE and share.factors:
@@ -87,7 +88,7 @@ class _Worker:
             self._reply(packet, Reply.EMPTY)
         elif request == Request.UPDATE_ONE:
             if arguments[0]:
-                sent = [tensor.to(share.blocks[0].dtype) for tensor in tensors[1:]]
+                sent = [tensor.to(share.blocks[0]) for tensor in tensors[1:]]
                 share.factors = list(zip(sent[::2], sent[1::2], strict=True))
             share.update(*tensors[0].tolist())
             self.comm.spend(Work(flops=share.update_flops))
@@ -96,7 +97,7 @@ class _Worker:
             self._reply(packet, Reply.RESULT, share.blocks[0].clone(), share.momentum[0].clone())
         else:
             do = self._forward if request == Request.FORWARD else self._backward
-            do(packet, share, tensors[0].to(share.blocks[0].dtype), arguments)
+            do(packet, share, tensors[0].to(share.blocks[0]), arguments)
 
     def _forward(self, packet: Packet, share: Share, x: torch.Tensor, arguments: list[int]) -> None:
         call, keep = arguments
@@ -127,24 +128,34 @@ class _Worker:
         return True
 
     def _reply(self, packet: Packet, reply: Reply, *tensors: torch.Tensor) -> None:
-        self.comm.post(0, pack([reply], tensors, packet.layer, packet.step), ANSWERS)
+        on_host = [tensor.cpu() for tensor in tensors]
+        self.comm.post(0, pack([reply], on_host, packet.layer, packet.step), ANSWERS)
 
 
-def _share(arguments: list[int], tensors: list[torch.Tensor]) -> Share:
+def _share(arguments: list[int], tensors: list[torch.Tensor], device: torch.device) -> Share:
     code, rows, columns, k, s, machine, *operator = arguments
     layout = list(CODES.values())[code]
     by_row, by_column = (Code(layout(size, k, s), size) for size in (rows, columns))
-    held = [tensor.clone() for tensor in tensors]  # they are written, and belong to the wire
+    if tensors[0].dtype != torch.float32:  # few cards are fast in the other types, or have them
+        device = torch.device("cpu")
+    # Copies, because the blocks are written, and the tensors belong to the wire.
+    held = [tensor.to(device, copy=True) for tensor in tensors]
     return Share(by_row, by_column, machine, held[:2], held[2:], operator_from(operator))
 
 
-def serve_coded(comm: Comm, *, before_product: Callable[[], object] = lambda: None) -> None:
+def serve_coded(
+    comm: Comm,
+    *,
+    before_product: Callable[[], object] = lambda: None,
+    device: str | torch.device = "cpu",
+) -> None:
     """Hold coded blocks and multiply by them for the master, rank 0, until it ends.
 
     Args:
         comm: of a rank above 0; losses must be "elastic".
         before_product: called before each product that is not skipped. Pause in it to rehearse
             stragglers.
+        device: Where the blocks are held and multiplied. Those of int8 and float64 stay on the CPU.
     """
     with torch.no_grad():
-        _Worker(comm, before_product).run()
+        _Worker(comm, before_product, torch.device(device)).run()
