@@ -9,12 +9,22 @@ from typing import ClassVar, Literal
 import torch
 
 from thinwire.collectives import Sparse, gtopk_all_reduce, gtopk_all_reduce_conserving, traffic
-from thinwire.compress import accumulate_and_select, add_sets, memory_for, prepare
+from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, prepare_coding
 from thinwire.compress.cost import merge_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
-from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
+from thinwire.errors import InputError, check_choices
+from thinwire.methods._selecting import SOURCES, Select, by_select
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Tuned,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
 from thinwire.wire.base import Comm
 from thinwire.worker import Worker
 
@@ -44,6 +54,10 @@ class GTopK(Method):
         losses: "paper" or "kept".
         packing: "coded": indices travel near their entropy; "plain": in 4 bytes; "auto": coded from
             4,096 entries on, below which coding takes longer than it saves. The result is the same.
+        select: "gradients" is the paper's form. "updates" is ours, for Adam and its kin: each
+            worker takes its own optimizer's step, sends the largest of its unsent updates, and
+            keeps the rest in its weights. That takes two more vectors, and one dense average at
+            the end.
 
     Example:
         >>> GTopK(density=0.001).losses
@@ -54,6 +68,7 @@ class GTopK(Method):
     warmup: int = 0
     losses: Literal["paper", "kept"] = "paper"
     packing: Packing = "auto"
+    select: Select = "gradients"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shi, Wang, Zhao, Tang, Wang, Huang and Chu",
@@ -63,11 +78,13 @@ class GTopK(Method):
         year=2019,
         url="https://arxiv.org/abs/1901.04359",
     )
-    traits: ClassVar[Traits] = lockstep_traits(
-        traffic="16·k·log2 P on the critical path, about 11·k·log2 P coded",
-        staleness="0; unsent entries wait",
-        packets_only=True,
-        elastic=True,
+    traits: ClassVar[Traits] = by_select(
+        lockstep_traits(
+            traffic="16·k·log2 P on the critical path, about 11·k·log2 P coded",
+            staleness="0; unsent entries wait",
+            packets_only=True,
+            elastic=True,
+        )
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
@@ -82,16 +99,22 @@ class GTopK(Method):
         """See `Method`."""
         return "gtopk"
 
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "select")
+
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         if self.losses not in ("paper", "kept"):
             raise InputError(f"losses = {self.losses!r}; valid: paper, kept")
         check_packing(self.packing)
+        check_choices(self)
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
     ) -> Sequence[int] | None:
         """See `Method`: not known beforehand where indices are coded. The tree ignores hosts."""
+        if self.select == "updates":  # the last average goes by the rates of the links
+            return None
         kept = [num_warmed(self.density, t, self.warmup, numel) for t in range(steps)]
         if any(is_coded(self.packing, k) for k in kept):
             return None
@@ -100,12 +123,13 @@ class GTopK(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         numel = w.params.numel()
-        memory = w.remember("memory", memory_for(w.params), ranks="sum")
+        source = SOURCES[self.select](w)
+        memory = source.memory_P
         prepare(memory)
         prepare_coding(self.packing, num_warmed(self.density, 0, self.warmup, numel), memory)
-        for batch in w.batches():
+        for batch in source.batches():
             k = num_warmed(self.density, w.steps, self.warmup, numel)
-            gradient = w.gradient(batch)
+            gradient = source.compute(batch)
             with w.phase("select"):
                 own = accumulate_and_select(memory, gradient, batch.weight, k)
                 w.comm.spend(selection_work(numel))
@@ -114,7 +138,7 @@ class GTopK(Method):
                 chosen = self.exchange(w.comm, own, k, memory, gradient.zero_)
                 w.comm.spend(scatter_work(len(chosen)))
                 direction = add_sets([chosen], gradient)
-            w.apply(direction)
+            source.apply(direction)
 
     def exchange(
         self,

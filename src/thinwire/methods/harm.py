@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Sequence
 
 from torch import nn
+from torch.optim import Optimizer
 
 from thinwire._base.advice import method_words, worded
 from thinwire.methods.base import Method
 from thinwire.methods.choco import ChocoSGD
 from thinwire.methods.easgd import EASGD
+from thinwire.methods.odsgd import ODSGD
 from thinwire.methods.powersgd import PowerSGD
 from thinwire.methods.qsgd import QSGD
 from thinwire.methods.saps import SAPS
+from thinwire.worker.stepping import is_sgd
 
 _MOMENTUM_SPANS = 2
 """Outer momentum μ remembers 1 / (1 − μ) rounds. It overshoots in fewer than so many such spans."""
@@ -55,6 +59,25 @@ class Cautions:
                 "torch.optim.swa_utils.update_bn(loader, model, device), or use GroupNorm"
             )
 
+    def optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        """Check the script's optimizers against forms that were published for SGD."""
+        method = self._method
+        name = next((type(each).__name__ for each in optimizers if not is_sgd(each)), "")
+        if not name or self._size == 1:
+            return
+        if getattr(method, "select", "") == "gradients" and getattr(method, "density", 1) < 1:
+            self._warn(
+                f"selects from gradients, as published for SGD. Under {name} that can end at a "
+                "much higher loss. "
+                + worded(code='Pass select="updates"', flags="Add :select=updates to --method")
+                + " to select from each rank's own updates"
+            )
+        if isinstance(method, ODSGD) and method.local_momentum is not None:
+            self._warn(
+                f"guesses the next weights by SGD, which doesn't suit {name}. Leave out "
+                f"local_momentum to guess by {name} itself"
+            )
+
     def unknown_links(self) -> None:
         """The method runs in a script, where no cluster file gives the rates of the links."""
         method = self._method
@@ -90,6 +113,8 @@ class Cautions:
 def _acts_alone(method: Method) -> bool:
     """Whether it compresses a single worker's own updates, or takes outer steps along them."""
     if isinstance(method, ChocoSGD | SAPS):  # they compress only what neighbours get
+        return False
+    if getattr(method, "select", "") == "updates":  # what isn't sent stays in the weights
         return False
     plain = {"density": 1, "outer_lr": 1, "outer_momentum": 0}
     changed = any(getattr(method, key, value) != value for key, value in plain.items())

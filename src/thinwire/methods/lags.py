@@ -17,8 +17,17 @@ from thinwire.compress import LayerwiseTop, add_sets, memory_for, num_kept, prep
 from thinwire.compress.coded import Packing, check_packing, form_for, prepare_coding
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, warmed
-from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
+from thinwire.errors import InputError, check_choices
+from thinwire.methods._selecting import Select, Updates, by_select
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
 from thinwire.methods.sending import (
     Program,
     Rest,
@@ -96,6 +105,10 @@ class LAGS(Method):
         delta_every: log δ of each tensor every so many steps, 0 for never: the squared error of the
             sum of selections over that of a random selection from the sum, which the convergence
             proof assumes to be at most 1. It takes an all-reduce of the whole memory.
+        select: "gradients" is the paper's form. "updates" is ours, for Adam and its kin: each
+            worker takes its own optimizer's step, sends the largest of its unsent updates, and
+            keeps the rest in its weights. That takes two more vectors, and one dense average at
+            the end. The entries then travel during the whole next step.
 
     Example:
         >>> LAGS(density=0.001).adaptive
@@ -109,6 +122,7 @@ class LAGS(Method):
     merge: int = 1024
     packing: Packing = "auto"
     delta_every: int = 0
+    select: Select = "gradients"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shi, Tang, Wang, Zhao, Li and Chu",
@@ -118,12 +132,14 @@ class LAGS(Method):
         year=2020,
         url="https://arxiv.org/abs/1911.08727",
     )
-    traits: ClassVar[Traits] = lockstep_traits(
-        traffic="8·k·(P−1), about 5.4·k·(P−1) coded, + 8·(P−1)/P · what is sent whole, during "
-        "backward",
-        staleness="0; unsent entries wait",
-        kind="overlapped",
-        packets_only=True,
+    traits: ClassVar[Traits] = by_select(
+        lockstep_traits(
+            traffic="8·k·(P−1), about 5.4·k·(P−1) coded, + 8·(P−1)/P · what is sent whole, during "
+            "backward",
+            staleness="0; unsent entries wait",
+            kind="overlapped",
+            packets_only=True,
+        )
     )
 
     @classmethod
@@ -136,24 +152,44 @@ class LAGS(Method):
         """See `Method`."""
         return 5 if self.adaptive else 2  # it looks at the times of its first steps
 
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "select")
+
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
+        check_choices(self)
         for key in ("dense_below", "merge", "delta_every"):
             if getattr(self, key) < 0:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 0 is needed")
+        if self.adaptive and self.select == "updates":
+            raise InputError(
+                "adaptive fits each message into the backward pass of one layer, but with "
+                "select = 'updates' all travel during the whole step: leave one of the two out"
+            )
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
+        if self.select == "updates":
+            self._train_on_updates(w)
+            return
         unknown = torch.full((2, len(w.layers)), -1, dtype=torch.int64, device="cpu")
         found = w.remember("found", unknown, ranks="alike")
-        step = _Step(self, w)
+        step = _Step(self, w, w.remember("memory", memory_for(w.params), ranks="sum"))
         if int(found[0, 0]) < 0:
             self._learn(w, step, found)
         else:
             step.arrange(*found.tolist())
         for batch in w.batches():
             step.train(batch)
+
+    def _train_on_updates(self, w: Worker) -> None:
+        updates = Updates(w)
+        step = _Step(self, w, updates.memory_P)
+        order = assumed_order(w)
+        step.arrange(order, self._least(w, order))
+        for batch in updates.batches():
+            step.train_on_updates(batch, updates)
 
     def _learn(self, w: Worker, step: _Step, found: torch.Tensor) -> None:
         """Train on as many batches as it takes to know the order, and how much to send."""
@@ -220,12 +256,13 @@ class _Step:
     Args:
         method: the settings.
         w: the worker.
+        memory: (P,), what it has yet to send.
     """
 
-    def __init__(self, method: LAGS, w: Worker):
+    def __init__(self, method: LAGS, w: Worker, memory: torch.Tensor):
         self._method = method
         self._w = w
-        self._memory = w.remember("memory", memory_for(w.params), ranks="sum")
+        self._memory = memory
         self._after = torch.empty_like(self._memory)
         self._direction = torch.zeros_like(self._memory)
         self._least: dict[int, int] = {}
@@ -304,13 +341,28 @@ class _Step:
             self._gradient = tensor, gradient
             sending.ready(tensor)
 
-        self._warm()
-        sending = Sending(self._w.comm, self._groups, partial(self._message, weight=batch.weight))
-        self._clear()
+        sending = self._begin(batch)
         self._w.gradient(batch, on_layer=on_layer)
         sending.wait()
         self._apply()
         return order
+
+    def train_on_updates(self, batch: Batch, updates: Updates) -> None:
+        """Train on a batch. Its update exists only after backward, so the earlier ones travel."""
+        sending = self._begin(batch)
+        self._gradient = 0, updates.unsent(batch)
+        for tensor in self._kept:
+            sending.ready(tensor)
+        gradient = self._w.gradient(batch)
+        sending.wait()
+        updates.memory_P = self._next_memory()
+        updates.apply(self._direction)
+        self._w.apply(gradient)
+
+    def _begin(self, batch: Batch) -> Sending:
+        self._warm()
+        self._clear()
+        return Sending(self._w.comm, self._groups, partial(self._message, weight=batch.weight))
 
     def _clear(self) -> None:
         """Make room for the sums of a step."""
@@ -373,14 +425,16 @@ class _Step:
         return part.as_strided(self._memory.shape, (1,), start)
 
     def _apply(self) -> None:
-        """All ranks have come through the step: what is left of the gradients becomes the memory,
-        and the sums are applied."""
+        self._w.state.memory = self._next_memory()
+        self._w.apply(self._direction)
+
+    def _next_memory(self) -> torch.Tensor:
+        """All ranks have come through the step: what is left unsent becomes the memory."""
         w, every = self._w, self._method.delta_every
         if every and w.steps % every == 0:
             self._log_delta()
         self._memory, self._after = self._after, self._memory
-        w.state.memory = self._memory
-        w.apply(self._direction)
+        return self._memory
 
     def _log_delta(self) -> None:
         """Left over the whole sum in truth, over what a random selection would leave of it."""

@@ -11,12 +11,22 @@ import torch
 
 from thinwire.collectives import Sparse, top
 from thinwire.collectives.oktopk import adjusted, agree_regions, even_regions, oktopk_all_reduce
-from thinwire.compress import accumulate_above, accumulate_and_select, add_sets, memory_for, prepare
+from thinwire.compress import accumulate_above, accumulate_and_select, add_sets, prepare
 from thinwire.compress.coded import Packing, check_packing, form_for, prepare_coding
 from thinwire.compress.cost import merge_work, scan_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
-from thinwire.errors import InputError
-from thinwire.methods.base import Look, Method, Paper, Traits, Tuned, Wishes, lockstep_traits
+from thinwire.errors import InputError, check_choices
+from thinwire.methods._selecting import SOURCES, Select, by_select
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Tuned,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
 from thinwire.worker import Worker
 
 
@@ -49,6 +59,10 @@ class OkTopk(Method):
             messages of 4,096 entries or more, k/P of them being in one, below which coding takes
             longer than it saves. Where the code is no smaller, indices go as they are. The result
             is the same.
+        select: "gradients" is the paper's form. "updates" is ours, for Adam and its kin: each
+            worker takes its own optimizer's step, sends the largest of its unsent updates, and
+            keeps the rest in its weights. That takes two more vectors, and one dense average at
+            the end.
 
     Example:
         >>> OkTopk(density=0.001).estimate_every
@@ -60,6 +74,7 @@ class OkTopk(Method):
     estimate_every: int = 32
     balance_every: int = 64
     packing: Packing = "auto"
+    select: Select = "gradients"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Li and Hoefler",
@@ -68,10 +83,12 @@ class OkTopk(Method):
         year=2022,
         url="https://arxiv.org/abs/2201.07598",
     )
-    traits: ClassVar[Traits] = lockstep_traits(
-        traffic="16·k·(P−1)/P, at most 24·k·(P−1)/P; about 11 and 16 coded",
-        staleness="0; unsent entries wait",
-        packets_only=True,
+    traits: ClassVar[Traits] = by_select(
+        lockstep_traits(
+            traffic="16·k·(P−1)/P, at most 24·k·(P−1)/P; about 11 and 16 coded",
+            staleness="0; unsent entries wait",
+            packets_only=True,
+        )
     )
 
     tuned: ClassVar[Tuned] = {"digits": {"": {"lr": 0.2}}}
@@ -86,9 +103,13 @@ class OkTopk(Method):
         """See `Method`."""
         return self.estimate_every
 
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "select")
+
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
+        check_choices(self)
         for key in ("estimate_every", "balance_every"):
             if getattr(self, key) < 1:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 1 is needed")
@@ -96,7 +117,8 @@ class OkTopk(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         numel = w.params.numel()
-        memory = w.remember("memory", memory_for(w.params), ranks="sum")
+        source = SOURCES[self.select](w)
+        memory = source.memory_P
         prepare(memory)
         first = num_warmed(self.density, 0, self.warmup, numel)
         prepare_coding(self.packing, first // w.size, memory)
@@ -108,11 +130,11 @@ class OkTopk(Method):
             "thresholds", torch.zeros(3, dtype=torch.float64, device="cpu"), ranks="own"
         )
         borders, (before, local, overall) = regions.tolist(), thresholds.tolist()
-        for batch in w.batches():
+        for batch in source.batches():
             k = num_warmed(self.density, w.steps, self.warmup, numel)
             exact = k != before or w.steps % self.estimate_every == 0
             before = k
-            grad = w.gradient(batch)
+            grad = source.compute(batch)
             with w.phase("select"):
                 if exact or memory.is_meta:
                     own = accumulate_and_select(memory, grad, batch.weight, k)
@@ -138,7 +160,7 @@ class OkTopk(Method):
                 _both(own, chosen).zero_in(memory)
                 w.comm.spend(scatter_work(len(chosen)))
                 direction = add_sets([chosen], grad.zero_())  # the memory has what was in it
-            w.apply(direction)
+            source.apply(direction)
 
 
 def _smallest(s: Sparse) -> float:

@@ -7,11 +7,21 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from thinwire.collectives import all_gather_sparse, traffic
-from thinwire.compress import accumulate_and_select, add_sets, memory_for, prepare
+from thinwire.compress import accumulate_and_select, add_sets, prepare
 from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, prepare_coding
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
-from thinwire.methods.base import Look, Method, Paper, Traits, Wishes, lockstep_traits
+from thinwire.errors import check_choices
+from thinwire.methods._selecting import SOURCES, Select, by_select
+from thinwire.methods.base import (
+    Look,
+    Method,
+    Paper,
+    Traits,
+    Wishes,
+    lockstep_traits,
+    repr_without_defaults,
+)
 from thinwire.worker import Worker
 
 
@@ -34,6 +44,10 @@ class TopK(Method):
         packing: "coded": indices travel near their entropy; "plain": in 4 bytes; "auto": coded in
             sets of 4,096 entries or more, below which coding takes longer than it saves. Where the
             code is no smaller, indices go as they are. The result is the same.
+        select: "gradients" is the paper's form. "updates" is ours, for Adam and its kin: each
+            worker takes its own optimizer's step, sends the largest of its unsent updates, and
+            keeps the rest in its weights. That takes two more vectors, and one dense average at
+            the end.
 
     Example:
         >>> TopK(density=0.001).density
@@ -43,6 +57,7 @@ class TopK(Method):
     density: float = 0.01
     warmup: int = 0
     packing: Packing = "auto"
+    select: Select = "gradients"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Aji and Heafield",
@@ -51,11 +66,13 @@ class TopK(Method):
         year=2017,
         url="https://arxiv.org/abs/1704.05021",
     )
-    traits: ClassVar[Traits] = lockstep_traits(
-        traffic="8·k·(P−1), about 5.4·k·(P−1) coded",
-        staleness="0; unsent entries wait",
-        packets_only=True,
-        elastic=True,
+    traits: ClassVar[Traits] = by_select(
+        lockstep_traits(
+            traffic="8·k·(P−1), about 5.4·k·(P−1) coded",
+            staleness="0; unsent entries wait",
+            packets_only=True,
+            elastic=True,
+        )
     )
 
     @classmethod
@@ -68,14 +85,20 @@ class TopK(Method):
         """See `Method`."""
         return "topk"
 
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "select")
+
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
+        check_choices(self)
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
     ) -> Sequence[int] | None:
         """See `Method`: not known beforehand where indices are coded."""
+        if self.select == "updates":  # the last average goes by the rates of the links
+            return None
         kept = [num_warmed(self.density, t, self.warmup, numel) for t in range(steps)]
         if size > 1 and any(is_coded(self.packing, k) for k in kept):
             return None
@@ -84,12 +107,13 @@ class TopK(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         numel = w.params.numel()
-        memory = w.remember("memory", memory_for(w.params), ranks="sum")
+        source = SOURCES[self.select](w)
+        memory = source.memory_P
         prepare(memory)
         prepare_coding(self.packing, num_warmed(self.density, 0, self.warmup, numel), memory)
-        for batch in w.batches():
+        for batch in source.batches():
             k = num_warmed(self.density, w.steps, self.warmup, numel)
-            gradient = w.gradient(batch)
+            gradient = source.compute(batch)
             with w.phase("select"):
                 own = accumulate_and_select(memory, gradient, batch.weight, k)
                 w.comm.spend(selection_work(numel))
@@ -99,4 +123,4 @@ class TopK(Method):
                 sets = all_gather_sparse(w.comm, own, meanwhile=gradient.zero_, form=form)
                 w.comm.spend(scatter_work(sum(map(len, sets))))
                 direction = add_sets(sets, gradient)
-            w.apply(direction)
+            source.apply(direction)

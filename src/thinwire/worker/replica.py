@@ -26,7 +26,7 @@ from thinwire.wire.base import Comm, Work
 from thinwire.worker.batch_norm import estimate_statistics
 from thinwire.worker.parts import Samples
 from thinwire.worker.plan import Batch, Plan
-from thinwire.worker.stepping import rates_times, step_work
+from thinwire.worker.stepping import on_trial, rates_times, step_work
 from thinwire.worker.trainee import check_direction
 
 
@@ -447,6 +447,12 @@ class Replica:
             self.updates += 1
             with rates_times(self.optimizer, lr_scale):
                 self._step(self.flat.params_P, self.optimizer, direction)
+
+    def guess(self, direction: torch.Tensor) -> None:
+        """See `Guessing`."""
+        with on_trial(self.optimizer):
+            self.apply(direction)
+        self.updates -= 1
 
     def _step(
         self, param: nn.Parameter, optimizer: torch.optim.Optimizer, direction: torch.Tensor

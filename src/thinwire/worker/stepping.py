@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
@@ -44,6 +46,47 @@ def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[N
         for group, plain, scaled in rates:
             if group["lr"] is scaled:  # else the optimizer sets its own rate
                 group["lr"] = plain
+
+
+@runtime_checkable
+class Guessing(Protocol):
+    """A body whose optimizer can take a step on trial."""
+
+    optimizer: torch.optim.Optimizer
+
+    def guess(self, direction: torch.Tensor) -> None:
+        """Move the parameters by the optimizer's next step along (P,), and leave its state."""
+        ...
+
+
+def is_sgd(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether its steps are linear in the gradients, unlike those of Adam and its kin."""
+    return isinstance(optimizer, torch.optim.SGD) or "SGD" in type(optimizer).__name__
+
+
+@contextlib.contextmanager
+def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Within, the optimizer works on a copy of its state, which is dropped afterwards."""
+    # Some optimizers count their steps in their groups, or in attributes.
+    tables: list[dict[Any, Any]] = [vars(optimizer), optimizer.state, *optimizer.param_groups]
+    originals = [dict(table) for table in tables]
+    for table in tables[1:]:
+        table.update({key: _copied(value) for key, value in table.items()})
+    try:
+        yield
+    finally:
+        for table, original in zip(tables, originals, strict=True):
+            table.clear()
+            table.update(original)
+
+
+def _copied(value: Any) -> Any:
+    """A copy of all but the parameters. `deepcopy` alone takes longer than a small model's step."""
+    if isinstance(value, torch.Tensor):
+        return value if isinstance(value, torch.nn.Parameter) else value.clone()
+    if type(value) is dict:
+        return {key: _copied(item) for key, item in value.items()}
+    return list(map(_copied, value)) if type(value) is list else deepcopy(value)
 
 
 class OwnOptimizer:

@@ -249,7 +249,10 @@ class Worker(Training):
             return self.remember(name, self._reusable[name], ranks="alike")
         dtype = torch.promote_types(self.params.dtype, torch.float32)
         device = "cpu" if on_host and on_accelerator(self.params) else self.params.device
-        return self.remember(name, self.params.to(device, dtype, copy=True), ranks="alike")
+        # Some releases of torch garble a copy from MPS that also converts, so it moves first.
+        moved = self.params.to(device)
+        copy = moved.to(dtype, copy=moved.device == self.params.device)
+        return self.remember(name, copy, ranks="alike")
 
     def resume(
         self, steps: int, state: Mapping[str, torch.Tensor], *, in_place: bool = False

@@ -30,7 +30,7 @@ from thinwire.methods.meetings import Place
 from thinwire.wire.base import Comm
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
-from thinwire.worker.stepping import rates_times
+from thinwire.worker.stepping import on_trial, rates_times
 from thinwire.worker.trainee import check_direction
 
 logger = logging.getLogger("thinwire.loop")
@@ -53,6 +53,7 @@ class LoopBody:
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
         place: where the script is, for a server that must not block the script's barriers.
+        in_step: whether all ranks of an asynchronous method are known to pass this step number.
         journal: the loop's journal, if it has one.
         served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.
@@ -76,6 +77,7 @@ class LoopBody:
         self.plan = plan
         self.done = 0
         self.place = Place(0)
+        self.in_step = False
         self._loss: Any = math.nan
         self.comm = comm
         self.overlap = overlap
@@ -213,6 +215,16 @@ class LoopBody:
             raise self.non_finite
         if self.overlap is not None and not self.overlap.may_apply():
             return
+        self._step(lr_scale)
+
+    def guess(self, direction: torch.Tensor) -> None:
+        """See `Guessing`."""
+        self.flat.grad_P.copy_(direction)
+        self.flat.offer_grad()
+        with on_trial(self.optimizer):
+            self._step(1.0)
+
+    def _step(self, lr_scale: float) -> None:
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
         self.flat.push()  # the program may have written them
