@@ -1,11 +1,15 @@
 """The page "By paper" cites what the code cites, and each of its lines runs on a reader's files."""
 
 import contextlib
+import json
+import lzma
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
+from importlib import resources
 from pathlib import Path
 
 import numpy as np
@@ -26,23 +30,10 @@ ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", (DOCS / "papers.md").
 LINES = {name: re.search(r"```\w+\n(.*)\n```", text)[1] for name, text in ENTRIES.items()}
 ON_SCRIPTS = [name for name, line in LINES.items() if line.endswith(" train.py")]
 
-SCRIPT = """
-import torch, torch.distributed as dist
-dist.init_process_group("gloo")
-torch.manual_seed(rank := dist.get_rank())
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
-losses = []
-for x in torch.randn(40, 16, 8):
-    optimizer.zero_grad()
-    loss = (model(x) - x.sum(1, keepdim=True)).square().mean()
-    loss.backward()
-    optimizer.step()
-    losses.append(loss.item())
-dist.destroy_process_group()
-if rank == 0:
-    torch.save(sum(losses[-10:]) / sum(losses[:10]), "fall.pt")
-"""
+SCRIPT = DOCS.parent / "benchmarks/published/_papers_script.py"
+"""A GPT with AdamW, warm-up, decay, clipping and accumulation. Rank 1 is three times as slow."""
+
+STEPS = 80
 
 MODEL = """
 import torch
@@ -77,28 +68,59 @@ def test_every_line_has_a_test():
     assert sorted([*ON_SCRIPTS, *ON_FILES, "SAZD"]) == sorted(LINES)
 
 
-@pytest.mark.slow
-@pytest.mark.distributed
-@pytest.mark.parametrize("name", ON_SCRIPTS)
-def test_a_line_trains_an_unedited_script(name, tmp_path):
-    """The ranks start as the launcher of `--hosts` starts them, but with torch imported."""
-    (tmp_path / "train.py").write_text(SCRIPT)
-    words, store = shlex.split(LINES[name].replace(" --hosts 2", "")), host_store("127.0.0.1")
+def train(line, folder):
+    """Run a line, whose ranks start as those of `--hosts` do, but with torch imported. Returns the
+    saved model's held-out loss, the report's last loss, and the output."""
+    shutil.copy(SCRIPT, folder / "train.py")
+    text = resources.files("thinwire.tasks").joinpath("shakespeare.txt.xz").read_bytes()
+    (folder / "text.txt").write_bytes(lzma.decompress(text))
+    words, store = shlex.split(line.replace("--hosts 2", "--out out")), host_store("127.0.0.1")
+    words += [f"--steps={STEPS}", "--depth=1", "--pace=0.003"]
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     place |= {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
     place |= {"TORCHELASTIC_RUN_ID": "none"}
-    with (tmp_path / "log").open("a") as log, contextlib.ExitStack() as stack:
+    with (folder / "log").open("a") as log, contextlib.ExitStack() as stack:
         ranks = []
         for rank in "01":
             env = os.environ | place | {"RANK": rank, "LOCAL_RANK": rank}
-            options = {"cwd": tmp_path, "env": env, "stdout": log, "stderr": log}
+            options = {"cwd": folder, "env": env, "stdout": log, "stderr": log}
             ranks.append(subprocess.Popen([sys.executable, "-m", *words], **options))
             stack.callback(ranks[-1].kill)
         codes = [process.wait(300) for process in ranks]
-    output = (tmp_path / "log").read_text()
+    output = (folder / "log").read_text()
     assert codes == [0, 0], output
-    assert f"trains with {words[-2].partition(':')[0]}" in output
-    assert torch.load(tmp_path / "fall.pt") < 0.7
+    assert (folder / "out/report.html").stat().st_size
+    (row,) = json.loads((folder / "out/summary.json").read_text())["methods"]
+    saved = json.loads((folder / "result.json").read_text())["loss"]
+    return saved, row["final_loss"]["mean"], output
+
+
+@pytest.fixture(scope="module")
+def ddp(tmp_path_factory):
+    return train("thinwire run --hosts 2 --method ddp train.py", tmp_path_factory.mktemp("ddp"))
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+@pytest.mark.parametrize("name", ON_SCRIPTS)
+def test_a_line_trains_an_unedited_script(name, ddp, tmp_path):
+    saved, reported, output = train(LINES[name], tmp_path)
+    assert f"trains with {LINES[name].split()[-2].partition(':')[0]}" in output
+    # An asynchronous run's loss varies with its timing; test_dealing.py counts what its file holds.
+    by_speed = name in ("ADSP", "ASHL")
+    assert saved < (1.1 if by_speed else 1.04) * ddp[0]
+    assert reported == pytest.approx(saved, rel=0.1)  # of few batches
+    assert ("deals the loader's batches" in output) == by_speed
+    assert not re.search("LocalModelWarning|selects from gradients|never began", output), output
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_form_for_sgd_fails_that_test_and_says_so(ddp, tmp_path):
+    saved, reported, output = train(LINES["gTop-k"].replace(":select=updates", ""), tmp_path)
+    assert saved > 1.04 * ddp[0]
+    assert reported == pytest.approx(saved, rel=0.1)
+    assert output.count("Add :select=updates to --method") == 1
 
 
 @pytest.mark.slow

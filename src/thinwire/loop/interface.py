@@ -4,14 +4,20 @@ This is no part of thinwire's public API. `tests/test_layers.py` keeps the other
 """
 
 from thinwire.loop.core._control import Control
+from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
+from thinwire.loop.data._checks import UnequalDataWarning, sharded_loaders, warn_of_unequal
 from thinwire.loop.data._loaders import order_generators, tell_epoch
+from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
 from thinwire.loop.ddp import HookSettings, open_hook
+from thinwire.loop.dealing._dealer import Dealer, deal
+from thinwire.loop.dealing._epoch import tell_of_equal_steps
+from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
@@ -47,7 +53,10 @@ __all__ = [
     "REMEDIES",
     "AbstractHook",
     "Control",
+    "Dealer",
+    "DealtLoaders",
     "ForwardCost",
+    "Generators",
     "HookSettings",
     "Journal",
     "Loop",
@@ -55,8 +64,10 @@ __all__ = [
     "OptimizerPatch",
     "Pacer",
     "Part",
+    "Schedule",
     "ShardedLoader",
     "Training",
+    "UnequalDataWarning",
     "Unsuited",
     "VirtualSink",
     "accept_fallback",
@@ -73,6 +84,7 @@ __all__ = [
     "complete_file",
     "complete_folder",
     "ddp_in",
+    "deal",
     "end_loops",
     "end_with_one_model",
     "equalize_by_group",
@@ -93,11 +105,16 @@ __all__ = [
     "refresh_scaled_steps",
     "release_frozen",
     "running",
+    "schedule_watchers",
     "schedulers_of",
+    "sharded_loaders",
     "share",
     "start_journal",
     "tell_epoch",
+    "tell_of_equal_steps",
+    "tell_schedule",
     "unwrapped",
+    "warn_of_unequal",
     "watch_loads",
     "watch_losses",
     "write_part",

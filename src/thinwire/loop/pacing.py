@@ -36,7 +36,7 @@ _NOISE = 0.2
 
 
 def rounds(steps: int) -> Iterator[Iterator[int]]:
-    """Iterate over rounds of steps; with `pace="speed"` or `ashl`, faster ranks take more steps.
+    """Iterate over rounds of steps; with `pace="speed"`, `ashl` or `adsp`, fast ranks get more.
 
         for steps in tw.rounds(3000):  # alike on all ranks: save and test here
             for step in steps:  # this rank's share: one optimizer.step() each
@@ -124,8 +124,17 @@ class Pacer:
         self._first.stops.append(self._in_round.close)
         self._before: dict[int, tuple[int, int]] = {}
 
-    def begin_round(self) -> tuple[int, Sequence[int]]:
-        """The next round's length in steps of the plan, and each rank's number of steps in it."""
+    def begin_round(
+        self, speeds: Sequence[float] = (), until: int | None = None
+    ) -> tuple[int, Sequence[int]]:
+        """The next round's length in steps of the plan, and each rank's number of steps in it.
+
+        Args:
+            speeds: of the ranks, if the caller measures them itself.
+            until: the step at which an asynchronous method's round must end at the latest.
+        """
+        self._planned = speeds or self._planned
+        self._steps = self._steps if until is None else until
         for loop in self.loops:
             loop.follow_changes()
         first = self._first
@@ -139,7 +148,8 @@ class Pacer:
         counts = self._divide(first.steps, length, speeds)
         for loop in self.loops:
             stride = length / counts[first.comm.rank]
-            loop.body.place = Place(loop.steps, stride, until=loop.steps + length)
+            total = loop.length or loop.body.place.length
+            loop.body.place = Place(loop.steps, stride, loop.steps + length, total)
         self.in_round, self._began = True, first.comm.now()
         self._in_round.enter_context(self._loading.start())
         return length, counts
@@ -205,7 +215,7 @@ class Pacer:
             self._restart(self._equal)
         for loop in self.loops:
             loop.stride, loop.comm.step = None if paced else 1, loop.steps
-            loop.body.place = Place(loop.steps)
+            loop.body.place = Place(loop.steps, length=loop.body.place.length)
 
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""

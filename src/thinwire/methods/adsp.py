@@ -96,6 +96,11 @@ class ADSP(Served):
 
     tuned: ClassVar[Tuned] = {"digits": {"local=accumulate": {"lr": 0.002}}}
 
+    @property
+    def follows_speed(self) -> bool:
+        """See `Method`."""
+        return True
+
     def __post_init__(self) -> None:
         check_at_least(0, check=self.check, floor=self.floor, target=self.target)
         check_at_least(1, commits=self.commits)

@@ -22,6 +22,7 @@ _WINDOW = 5  # cycles in a profile, cycles that make a drift, and loss means tha
 _DRIFT = 0.25
 _PLATEAU = 0.98
 _LOW = 0.15
+_LATEST = 0.75  # of a script's training, after which the fine stage begins at any loss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +47,8 @@ class ASHL(Served):
         density: share of entries in a fine commit, in (0, 1]; from 0.5 on it is dense.
         bound: cycles that a worker may be ahead in the fine stage.
         threshold: training loss below which the fine stage starts. With 0 it starts when the loss
-            falls by less than 2 % in ten cycles, or reaches 15 % of the first.
+            falls by less than 2 % in ten cycles, or reaches 15 % of the first. In a script of
+            known length, the adaptive variant starts it after three quarters at the latest.
         variant: "released": one density for all workers and tensors, unsent entries are lost, and
             profiles are kept. "adaptive": workers with slack send more, unsent entries are carried
             over, and a worker whose cycle is 25 % off five times in a row causes a new plan.
@@ -244,6 +246,9 @@ class _Rule(ChangesRule):
 
     def _switch(self, member: _Member, loss: float) -> bool:
         """Take a loss of the coarse stage; whether that stage has ended with it."""
+        if self.progress >= _LATEST and self._adaptive and not self._method.threshold:
+            self.is_fine = True
+            return True
         if not math.isfinite(loss):
             return False
         self.first_loss = self.first_loss or loss

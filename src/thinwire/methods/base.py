@@ -245,7 +245,8 @@ class Method(ABC):
     @property
     def follows_speed(self) -> bool:
         """Whether `tw.rounds` and a Trainer give faster ranks more steps. A `paced` method needs
-        that, and other methods may ask for it."""
+        that. One with a server may ask for it, and then has an unedited loop's batches dealt too.
+        """
         return self.paced
 
     @property

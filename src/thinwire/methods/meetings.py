@@ -19,11 +19,13 @@ class Place(NamedTuple):
         step: that the rank is completing.
         stride: global steps that one of its local steps counts for, on average.
         until: the last step for which that stride holds.
+        length: the steps of the whole training; 0 if unknown.
     """
 
     step: float
     stride: float = 1.0
     until: float = 2.0**52
+    length: float = 0.0
 
 
 @runtime_checkable
@@ -51,6 +53,15 @@ class Meetings:
             # A rank's share of a round is rounded, so allow for one more step of each kind.
             latest = place.step + math.ceil((steps + 1) * place.stride) + 1
             self._next_commit[rank] = latest if latest <= place.until else math.inf
+
+    def away(self, rank: int) -> None:
+        """A rank waits for the others in its script, so its next commit may never come."""
+        self._next_commit[rank] = math.inf
+
+    @property
+    def progress(self) -> float:
+        """The share of the training that the furthest rank has done; 0 without a length."""
+        return max((x.step / x.length for x in self._places.values() if x.length), default=0.0)
 
     def may_hold(self, rank: int, computing: Collection[int]) -> bool:
         """Whether a rank may wait for the next commit of the ranks that compute."""

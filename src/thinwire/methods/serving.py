@@ -86,10 +86,12 @@ class Rule(ABC):
         center: the model.
         workers: that have joined and not left, each with its clock. A newcomer's clock starts at
             the slowest worker's; rules that need clocks advance them.
+        progress: the share of a script's training that is done; 0 where that isn't known.
     """
 
     numbers: tuple[str, ...] = ()
     saved: ClassVar[tuple[str, ...]] = ()
+    progress: float = 0.0
 
     def __init__(self, center: Center):
         self.center = center
@@ -248,6 +250,11 @@ def pull(w: Worker, reply: Message | None) -> bool:
     return reply is not None
 
 
+def step_away(w: Worker) -> None:
+    """Tell the server to hold no rank back for this one, which is about to wait for them."""
+    w.send(w.size, torch.empty(0, device="cpu"), "commit", away=1)
+
+
 class _Client:
     """A rank's connection to the server. An empty tensor means "done" in both directions."""
 
@@ -290,7 +297,10 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
         came = s.receive(ANY, "commit")
         rank, replies = came[0], {}
         waiting[rank] = None
-        if not came[1].numel():
+        if "away" in came.numbers:
+            del waiting[rank]
+            meetings.away(rank)
+        elif not came[1].numel():
             del waiting[rank]
             ended += [rank] if came.tensors else []
             working.pop(rank, None)
@@ -298,6 +308,7 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
         elif samples < s.plan.samples:
             numbers = dict(came.numbers)
             meetings.committed(rank, numbers)
+            rule.progress = meetings.progress
             used = int(numbers.pop("samples", s.plan.shares[rank]))
             tensors = tuple(x.to(s.params.device) for x in came.tensors)
             replies = rule.commit(rank, Message(tensors, numbers, used))

@@ -196,6 +196,12 @@ def tied(first: Spread, second: Spread) -> bool:
     return abs(first.median - second.median) <= _TIE * larger
 
 
+def _recorded_target(record: Record) -> str | float | None:
+    """The header of a script's own run has its method's settings, where a `target` is ADSP's."""
+    settings = record.header.settings
+    return None if settings.get("verb") == "script" else settings.get("target")
+
+
 def compare(record: Record, target: str | float | None = None) -> Comparison:
     """One row per method.
 
@@ -207,7 +213,7 @@ def compare(record: Record, target: str | float | None = None) -> Comparison:
         InputError: a target that cannot be read.
     """
     groups = {label: record.of(label) for label in record.labels}
-    asked = record.header.settings.get("target") if target is None else target
+    asked = _recorded_target(record) if target is None else target
     text = DEFAULT_TARGET if asked is None else str(asked)
     goal, metric = target_of(record, text), loss_metric(record)
     rows = {label: _row(label, runs, goal, metric) for label, runs in groups.items()}

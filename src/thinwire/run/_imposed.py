@@ -25,18 +25,24 @@ from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.loop import ddp_hook, keep_frozen, log, rank
 from thinwire.loop.interface import (
     NO_OPTIMIZER,
+    AbstractHook,
+    DealtLoaders,
     Unsuited,
     accept_fallback,
     check_world,
+    choose_method,
     equalize_by_group,
     hook_of,
     open_hooks,
     optimizers_of,
+    running,
+    tell_of_equal_steps,
     watch_loads,
     watch_losses,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods import Auto, load_method
+from thinwire.methods.serving import Served
 from thinwire.run._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
@@ -49,11 +55,15 @@ def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
         on_start: called with the model whenever the method has begun to train one.
     """
     # Loaded now, while the working folder is on the path.
-    hooking = _Hooking(load_method(spec.name) is Auto)
+    kind = load_method(spec.name)
+    deals = issubclass(kind, Served) and choose_method(spec.name, spec.settings)[0].follows_speed
+    hooking = _Hooking(kind is Auto, DealtLoaders() if deals else None)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())
         on_start(model)
+        if deals and open_hooks and rank() == 0 and _is_lightning(model):
+            tell_of_equal_steps(open_hooks[-1].method, "Lightning counts the batches itself")
 
     set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started))
     hooking.install()
@@ -88,6 +98,11 @@ def _add_to_transformers(internals: Any) -> None:
         internals.wrap(None, name, functools.partial(_with_callback, "transformers"))
 
 
+def _is_lightning(model: nn.Module) -> bool:
+    kinds = (kind for module in model.modules() for kind in type(module).__mro__)
+    return any(kind.__name__ == "LightningModule" for kind in kinds)
+
+
 def _add_to_lightning(module: Any) -> None:
     around = functools.partial(_with_callback, "lightning")
     patch("lightning.pytorch.Trainer.fit", around, on=module.Trainer)
@@ -118,27 +133,32 @@ class _Hooking:
 
     Args:
         auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
+        loaders: deals the batches, for a method that goes by speed.
 
     Attributes:
         hooked: the modules that a method trains or has trained, with their wrappers.
     """
 
-    def __init__(self, auto: bool):
+    def __init__(self, auto: bool, loaders: DealtLoaders | None):
         self._auto, self._left_to_ddp = auto, False
         self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._logs_loss = False
+        self._loaders = loaders
+        self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
+        self._loss: _StepLoss | None = None
 
     def install(self) -> None:
         """Patch torch for the rest of the process."""
         hook = torch.compiler.disable(self._hook)
+        after = torch.compiler.disable(self._after_forward)
 
         def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
             hook(ddp)
-            return call(ddp, *args, **kwargs)
+            output = call(ddp, *args, **kwargs)
+            after(ddp)
+            return output
 
         patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
-        watch_losses(self._log_loss)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if not torch.is_grad_enabled() or ddp in self.hooked:
@@ -160,8 +180,8 @@ class _Hooking:
         except Unsuited as problem:
             self._leave_to_ddp(ddp, problem)
             return
-        ddp_hook(ddp)
-        self._logs_loss = True
+        self._hooks.add(ddp_hook(ddp))
+        self._loss = self._loss or _StepLoss()
 
     def _leave_to_ddp(self, ddp: DistributedDataParallel, problem: Unsuited) -> None:
         accept_fallback(problem, Auto(), speaks=rank() == 0 and not self._left_to_ddp)
@@ -176,10 +196,46 @@ class _Hooking:
                 if any(id(param) in held for param in ddp.parameters()):
                     self._without_optimizer.remove(ddp)
 
-    def _log_loss(self, loss: torch.Tensor) -> None:
-        """A script that doesn't know thinwire logs nothing: take what it calls `backward` on."""
-        if self._logs_loss and open_hooks:
-            log(loss=loss)
+    def _after_forward(self, ddp: DistributedDataParallel) -> None:
+        if self._loss is not None:
+            self._loss.after_forward()
+        hook = self._loaders and hook_of(ddp.module)
+        if self._loaders and hook and hook in self._hooks:
+            self._loaders.follow(hook)
+
+
+class _StepLoss:
+    """Logs for a script that doesn't know thinwire: a step's loss is the sum of what the script
+    calls `backward` on, since under accumulation each pass has its share."""
+
+    def __init__(self) -> None:
+        self._sum: torch.Tensor | None = None
+        self._steps: list[int] = []
+        watch_losses(self._add)
+        register_optimizer_step_pre_hook(self._on_step)
+
+    def after_forward(self) -> None:
+        """Forget a step on DDP's buckets that the script has skipped."""
+        params = (param for hook in open_hooks for param in hook.model.parameters())
+        if self._sum is not None and not running and all(x.grad is None for x in params):
+            self._sum = None
+
+    def _add(self, loss: torch.Tensor) -> None:
+        # Under some methods only a server's optimizer steps, so a loop's own count decides.
+        steps = [loop.worker.steps + loop.decisions.skipped for loop in running]
+        share = loss.float().sum()
+        if self._sum is not None and steps == self._steps:
+            share = share + self._sum.to(share)
+        self._sum = share
+        self._steps = steps
+        if running and open_hooks:
+            log(loss=self._sum)
+
+    def _on_step(self, *_: Any) -> None:
+        """On buckets every exchange counts as a step, so only whole sums may be logged."""
+        if self._sum is not None and open_hooks and not running:
+            log(loss=self._sum)
+            self._sum = None
 
 
 def _watch_accelerators(module: Any) -> None:

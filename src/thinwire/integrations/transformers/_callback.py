@@ -16,6 +16,7 @@ from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _checkpoints as checkpoints
 from thinwire.integrations.transformers import _internals as internals
+from thinwire.integrations.transformers._batches import batch_settings, check_batches
 from thinwire.integrations.transformers._evaluation import AVERAGE_TOKENS, evaluate, predict
 from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
 from thinwire.integrations.transformers._steps import TrainerSteps
@@ -24,10 +25,13 @@ from thinwire.loop.interface import (
     Control,
     HookSettings,
     LoopHook,
+    Schedule,
     alive,
     ddp_in,
     end_with_one_model,
     read_parts,
+    tell_of_equal_steps,
+    tell_schedule,
     write_part,
 )
 from thinwire.loop.launch import current_launch
@@ -106,7 +110,7 @@ class _RankEvents(TrainerCallback):
         self._steps: TrainerSteps | None = None
         self._sharing = contextlib.ExitStack()
         # `add_callback` tells a callback nothing before the model is wrapped.
-        for trainer in alive("transformers.trainer", "Trainer"):
+        for trainer in alive("transformers.trainer", "Trainer", frozen=True):
             _prepare(trainer)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -122,13 +126,23 @@ class _RankEvents(TrainerCallback):
         wrapped = trainer.model_wrapped if ddp_in(trainer.model_wrapped) else trainer.model
         hook = self.hook = self._settings.begin(wrapped, [trainer.optimizer])
         self._paced = None
-        steps = Control(hook.comm).share(state.global_step, "first step")
+        loader = kwargs["train_dataloader"]
+        own = [state.global_step, batch_settings(trainer, loader)]
+        reports = Control(hook.comm).share(own, "first step")
+        check_batches([settings for _, settings in reports])
+        steps = [step for step, _ in reports]
         if len(set(steps)) > 1:
             raise InputError(
                 f"the ranks resume at different steps, by rank: {steps}. Name the same checkpoint "
                 "on all ranks, or pass resume_from_checkpoint=True for the newest"
             )
-        loader = kwargs["train_dataloader"]
+        schedule = Schedule(
+            loader=loader,
+            passes=args.gradient_accumulation_steps,
+            steps=state.max_steps,
+            fixed_steps=args.max_steps > 0,
+        )
+        tell_schedule(schedule)
         if checkpoint and state.global_step:
             _resume(trainer, hook, Path(checkpoint), loader)
         if hook.comm.size > 1 and not hook.comm.rank:
@@ -142,6 +156,8 @@ class _RankEvents(TrainerCallback):
         self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
             self._paced = PacedTrainer(trainer, hook, loader)
+        elif hook.method.follows_speed and not hook.comm.rank:
+            tell_of_equal_steps(hook.method, f"the Trainer would have to {pacing_hint(loader)}")
         if args.eval_on_start:
             self._sharing.enter_context(hook.shared())
 

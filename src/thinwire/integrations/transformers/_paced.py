@@ -12,8 +12,7 @@ workers each round is dealt out one round early.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from fractions import Fraction
+from collections.abc import Generator, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -23,19 +22,7 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
-from thinwire.integrations.transformers._loading import BatchQueue
-from thinwire.loop.interface import LoopHook, Pacer
-
-
-def deal(counts: Sequence[int]) -> list[int]:
-    """The rank for each batch of a round, evenly spread. Every rank's last batch is in the round's
-    last step, so that no rank waits in the exchange while another waits in the Trainer's log.
-
-    >>> deal([4, 2]), deal([2, 2])
-    ([0, 0, 1, 0, 0, 1], [0, 1, 0, 1])
-    """
-    due = [(Fraction(k + 1, n), rank) for rank, n in enumerate(counts) for k in range(n)]
-    return [rank for _, rank in sorted(due)]
+from thinwire.loop.interface import Dealer, LoopHook, Pacer, deal
 
 
 def pacing_hint(loader: Any) -> str:
@@ -91,10 +78,11 @@ class PacedTrainer:
         self._fetched: list[Any] = []
         self._epoch: Any = None
         self._position = self._rounds = 0
-        self._first_number = 0  # of this epoch's batches; the numbers go on through the epochs
-        self._queue, self._new_epoch = BatchQueue(loader), True
+        self._passes = trainer.args.gradient_accumulation_steps
+        self._dealer = Dealer(loader, hook.comm.rank, hook.comm.size)
+        self._new_epoch = True
         self._deals_early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
-        hook.undo.callback(self._queue.stop_workers)
+        hook.undo.callback(self._dealer.close)
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
         self._get_batches = trainer.get_batch_samples
         self._clip, self._step = trainer.accelerator.clip_grad_norm_, trainer.optimizer.step
@@ -152,13 +140,11 @@ class PacedTrainer:
         """Draw the epoch's order as the Trainer's loader would. All ranks call. Blocks."""
         from accelerate.utils import synchronize_rng_states
 
-        loader, size = self._loader, self._loop.comm.size
+        loader = self._loader
         if loader.rng_types is not None:
             synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
-        self._first_number += len(self._sampler.indices) + size
         iter(self._sampler)
-        if not loader.persistent_workers:
-            self._queue.stop_workers()
+        self._dealer.end_epoch()
         self._new_epoch = True
 
     def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
@@ -175,7 +161,7 @@ class PacedTrainer:
         for column in (column for column, rank in enumerate(ranks) if rank == comm.rank):
             batches: list[Any] = []
             for _try in self._pacer.tries(done):
-                batches = batches or list(map(self._queue.take, self._batches_at(0, column)))
+                batches = batches or list(self._dealer.take(self._position, self._passes, column))
                 self._local_step(backward, model, batches)
             trained += batches
         self._count_inputs(trained)
@@ -192,25 +178,14 @@ class PacedTrainer:
         self._upcoming = deal(self._pacer.plan_next_round(length)) if early else []
         return deal(counts)
 
-    def _batches_at(self, steps_ahead: int, column: int) -> dict[int, list[int]]:
-        """The indices of the batches that rank `column` gets in a step under DDP, by number."""
-        passes, order = self._trainer.args.gradient_accumulation_steps, self._sampler.indices
-        size = self._loop.comm.size
-        first = self._position + steps_ahead * passes
-        rows = range(first, min(first + passes, len(self._loader)))
-        number = self._first_number + first * size + column * len(rows)
-        # Accelerate fills an epoch's last step up from its beginning, too.
-        return dict(enumerate((order[(row * size + column) % len(order)] for row in rows), number))
-
     def _request_batches(self) -> None:
         """Have all batches loaded that this rank is known to get in this epoch."""
         state, comm = self._trainer.state, self._loop.comm
         ranks = [*self._assignment, *self._upcoming]
         self._new_epoch = False
-        for slot, rank in enumerate(ranks[: (state.max_steps - state.global_step) * comm.size]):
-            if rank == comm.rank:
-                for number, indices in self._batches_at(*divmod(slot, comm.size)).items():
-                    self._queue.request(number, indices)
+        self._dealer.order = self._sampler.indices
+        left = (state.max_steps - state.global_step) * comm.size
+        self._dealer.request(self._position, self._passes, ranks[:left])
 
     def _count_inputs(self, batches: list[Any]) -> None:
         """Show the Trainer the tokens that this rank has trained on, as those of its last pass."""

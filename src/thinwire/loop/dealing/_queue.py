@@ -50,9 +50,14 @@ class BatchQueue:
             batch = next(self._batches)
             self._loaded[self._loading.popleft()] = batch
         batch = self._loaded[number]
+        self._requested -= {n for n in self._loaded if n is not None and n <= number}
         self._loaded = {n: x for n, x in self._loaded.items() if n is not None and n > number}
-        self._requested.remove(number)
         return batch
+
+    def cancel(self) -> None:
+        """Forget all requests. What is being loaded is dropped when a higher number is taken."""
+        self._waiting.clear()
+        self._requested.clear()
 
     def stop_workers(self) -> None:
         """Forget all requests. The next batch starts new workers, which see the dataset anew."""

@@ -1,0 +1,1 @@
+"""Deals a loader's batches to the ranks by their speeds."""

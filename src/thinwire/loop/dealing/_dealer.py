@@ -1,0 +1,86 @@
+"""Says which rank gets which batch of an epoch, and loads this rank's.
+
+An epoch is the table that DDP would train on: a column of batches for each rank. An optimizer step
+takes `passes` rows of one column. Dealing gives these cells to other ranks, so every sample still
+comes once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from typing import Any
+
+from thinwire.loop.dealing._queue import BatchQueue
+
+
+def deal(counts: Sequence[int]) -> list[int]:
+    """The rank for each step of a round, evenly spread. Every rank's last one is in the round's
+    last row, so that no rank waits in the exchange while another waits in a Trainer's log.
+
+    >>> deal([4, 2]), deal([2, 2])
+    ([0, 0, 1, 0, 0, 1], [0, 1, 0, 1])
+    """
+    due = [(Fraction(k + 1, n), rank) for rank, n in enumerate(counts) for k in range(n)]
+    return [rank for _, rank in sorted(due)]
+
+
+class Dealer:
+    """Loads any rank's batches, with the settings of a loader.
+
+    Attributes:
+        order: the indices of each batch of the epoch, row after row.
+        num_rows: the batches that a rank would get under DDP.
+    """
+
+    def __init__(self, loader: Any, rank: int, size: int):
+        self.order: Sequence[list[int]] = ()
+        self.num_rows = len(loader)
+        self._rank = rank
+        self._size = size
+        self._persistent = loader.persistent_workers
+        self._queue = BatchQueue(loader)
+        self._first_number = 0  # the queue needs numbers that rise through the epochs
+
+    def request(self, row: int, passes: int, ranks: Sequence[int]) -> None:
+        """Have this rank's batches loaded, of the steps from `row` on that go to these ranks."""
+        for slot, rank in enumerate(ranks):
+            if rank == self._rank:
+                ahead, column = divmod(slot, self._size)
+                for number, indices in self._cell(row + ahead * passes, passes, column).items():
+                    self._queue.request(number, indices)
+
+    def take(self, row: int, passes: int, column: int) -> Iterator[Any]:
+        """The batches of one step. Blocks until each is loaded."""
+        for number, indices in self._cell(row, passes, column).items():
+            self._queue.request(number, indices)  # a second pass may have cancelled the request
+            yield self._queue.take(number)
+
+    def take_own(self, rows: range) -> Iterator[Any]:
+        """The batches that this rank would get under DDP, in place of all that were requested."""
+        self.cancel()
+        self.request(rows.start, 1, [*range(self._size)] * len(rows))
+        for row in rows:
+            yield from self.take(row, 1, self._rank)
+
+    def cancel(self) -> None:
+        """Forget all requests."""
+        self._first_number += self.num_rows * self._size
+        self._queue.cancel()
+
+    def end_epoch(self) -> None:
+        """End the loader's workers, unless they are persistent."""
+        self.cancel()
+        if not self._persistent:
+            self.close()
+
+    def close(self) -> None:
+        """End the loader's workers."""
+        self._queue.stop_workers()
+
+    def _cell(self, first: int, passes: int, column: int) -> dict[int, list[int]]:
+        rows = range(first, min(first + passes, self.num_rows))
+        number = self._first_number + first * self._size + column * len(rows)
+        # Accelerate fills an epoch's last row up from its beginning, too.
+        places = ((row * self._size + column) % len(self.order) for row in rows)
+        return dict(enumerate((self.order[place] for place in places), number))

@@ -1,0 +1,121 @@
+"""Finds the passes over a DataLoader in which an unedited script trains, and has them dealt."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+from torch.utils.data import BatchSampler, DistributedSampler
+
+from thinwire._base.patching import patch
+from thinwire.loop.core._running import running
+from thinwire.loop.data._loaders import is_plain
+from thinwire.loop.dealing._epoch import Epoch, Training, order_of
+from thinwire.loop.dealing._source import why_loop_counts
+from thinwire.loop.hooks._base import AbstractHook
+
+
+class DealtLoaders:
+    """Watches all DataLoaders from now on, since a pass begins before the method does.
+
+    Attributes:
+        undo: ends that.
+    """
+
+    def __init__(self) -> None:
+        self._trainings: dict[AbstractHook, Training] = {}
+        self._training: Training | None = None
+        self.undo = contextlib.ExitStack()
+        self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
+        self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
+
+    def follow(self, hook: AbstractHook) -> None:
+        """Deal for this hook. Call it after each forward pass, which may have begun a new stage."""
+        known = self._trainings.get(hook)
+        is_new = known is None or known.loops is not hook.loops
+        if is_new and hook.loops and hook.comm.size > 1 and not hook.closed:
+            self._training = self._trainings[hook] = Training(hook.loops)
+            hook.undo.callback(self._trainings.pop, hook)
+
+    def _last_of(self, loader: Any) -> Epoch | None:
+        last = self._training and self._training.last
+        return last if last and last.loader is loader else None
+
+    def _len(self, plain: Callable[[Any], int], loader: Any) -> int:
+        """Scripts divide their summed losses by it, and look for the last batch."""
+        last = self._last_of(loader)
+        return plain(loader) if last is None else last.length
+
+    def _iter(self, plain: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        training = self._training
+        if not _is_divided(loader) or (training and training.busy):
+            return plain(loader)
+        if last := self._last_of(loader):
+            last.length = len(loader.batch_sampler)
+        if last and training and not (training.refused or training.loops[0].closed):
+            own = _by_dealer(last)
+        else:
+            own = (batch for batch in plain(loader))
+        return _Pass(self._batches(loader, own), len(loader))
+
+    def _batches(self, loader: Any, own: Generator[Any, None, None]) -> Iterator[Any]:
+        """A pass is as under DDP until the script takes a step. It may only evaluate."""
+        before = self._training
+        counts = (before.attempts, before.peers.collectives) if before else (0, 0)
+        for given, batch in enumerate(own, 1):
+            yield batch
+            training = self._training
+            attempts, collectives = counts if training is before else (0, 0)
+            if training is None or training.attempts == attempts:
+                continue
+            if obstacle := why_loop_counts() or _why_not(training, loader):
+                for known in self._trainings.values():
+                    known.obstacle = obstacle
+            elif not (training.refused or training.busy):
+                yield from Epoch(training, loader, given, collectives).batches(own)
+            break
+        yield from own
+
+
+class _Pass:
+    """An iterator with a length, as torch's is."""
+
+    def __init__(self, batches: Iterator[Any], length: int):
+        self._batches = batches
+        self._length = length
+
+    def __iter__(self) -> _Pass:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def _by_dealer(last: Epoch) -> Generator[Any, None, None]:
+    """A rank's own batches, by workers that can go on with dealt ones."""
+    dealer = last.dealer
+    dealer.end_epoch()
+    dealer.order, dealer.num_rows = order_of(last.loader), last.length
+    yield from dealer.take_own(range(dealer.num_rows))
+    dealer.end_epoch()
+
+
+def _is_divided(loader: Any) -> bool:
+    """Whether this rank can work out the other ranks' batches."""
+    batches = loader.batch_sampler
+    if not is_plain(loader) or type(batches) is not BatchSampler:
+        return False
+    return type(batches.sampler).__iter__ is DistributedSampler.__iter__
+
+
+def _why_not(training: Training, loader: Any) -> str:
+    comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
+    if list(running) != training.loops:
+        return "the script trains several models"
+    if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
+        return "the DistributedSampler doesn't divide the data among all ranks"
+    return ""

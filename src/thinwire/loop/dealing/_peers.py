@@ -1,0 +1,113 @@
+"""Lets the ranks of an asynchronous method wait for each other, whatever their script does.
+
+A rank that is waited for may itself wait in a collective of the script, or have ended. So each rank
+announces these too, and a wait ends when it learns of one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patching import patch_everywhere
+from thinwire.loop.core._catching_up import spans_all_ranks
+from thinwire.loop.core._loop import Loop
+from thinwire.methods.serving import step_away
+from thinwire.runtime.control import packed, unpacked
+
+_TAG = "place in the script"
+
+
+class _Notice(NamedTuple):
+    steps: int = 0
+    collectives: int = 0
+    has_left: bool = False
+
+
+class Peers:
+    """What this rank knows of the others' places in the script.
+
+    Attributes:
+        collectives: how many collectives of all ranks this rank's script has entered.
+    """
+
+    def __init__(self, loops: list[Loop]):
+        self.collectives = 0
+        self._loops = loops
+        self._comm = comm = loops[0].comm
+        self._has_left = False
+        self._away_at = 0
+        self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
+        self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
+        undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._on_collective)
+        loops[0].stops.append(undo)
+
+    def keep_near(self, lead: int) -> None:
+        """Wait until no rank that can go on is more than `lead` steps behind. Blocks."""
+        self._announce()
+        for rank in self._notices:
+            while self._notices[rank].steps < self._loops[0].steps - lead and self._may_come(rank):
+                self._read(rank)
+
+    def arrive(self, value: Any) -> None:
+        """Come to the next meeting, with a value for all ranks."""
+        self._values[self._comm.rank].append(value)
+        self._announce(value)
+
+    def wait(self, patient: bool) -> list[Any] | None:
+        """Wait for the others to come to the meeting. Blocks.
+
+        Args:
+            patient: whether to wait even for a rank that is in a collective.
+
+        Returns:
+            All ranks' values, or an empty list if a rank has left. None says that a rank waits in a
+            collective which this one has yet to reach: go on in the script, and call again.
+        """
+        for rank in self._notices:
+            while not self._values[rank]:
+                if self._has_left or self._notices[rank].has_left:
+                    return []
+                if not (patient or self._may_come(rank)):
+                    return None
+                self._step_away()
+                self._read(rank)
+        return [values.popleft() for values in self._values]
+
+    def leave(self) -> None:
+        """This rank comes to no further meeting."""
+        if not self._has_left:
+            self._has_left = True
+            self._announce()
+
+    def _may_come(self, rank: int) -> bool:
+        notice = self._notices[rank]
+        return not (self._values[rank] or notice.has_left or notice.collectives > self.collectives)
+
+    def _read(self, rank: int) -> None:
+        with self._comm.phase("wait"):
+            notice, values = unpacked(self._comm.wait(rank, _TAG).packet)
+        self._notices[rank] = _Notice(*notice)
+        self._values[rank] += values
+
+    def _announce(self, *values: Any) -> None:
+        if self._loops[0].closed:
+            return
+        packet = packed([[self._loops[0].steps, self.collectives, self._has_left], values])
+        for rank in self._notices:
+            self._comm.post(rank, packet, _TAG)
+        self._step_away()
+
+    def _step_away(self) -> None:
+        if self._away_at != self._loops[0].worker.steps:
+            self._away_at = self._loops[0].worker.steps
+            for loop in self._loops:
+                step_away(loop.worker)
+
+    def _on_collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if spans_all_ranks((*args, *kwargs.values()), self._comm.size):
+            self.collectives += 1
+            self._announce()
+        return plain(*args, **kwargs)
