@@ -12,7 +12,7 @@ import psutil
 
 WITHOUT_TORCH = """
 import socket, sys, threading, types
-from thinwire.hosts import _ranks, _watch, first
+from thinwire.hosts import _helping, _ranks, _watch, first
 from thinwire.hosts._tunnel import loopback_address
 from thinwire.serve.address import Address
 from thinwire.serve.listener import Listener
@@ -24,10 +24,20 @@ def echoing_store():
 
 _ranks.RANK = [sys.executable, "-s"]  # so not warm, which would be slower for these
 first._open_store, _watch.NOTICE = echoing_store, {notice}
+exec({engine!r})
+_helping.HELPER = [sys.executable, "-s", "-c", {engine!r} + _helping.HELPER[-1]]
 from thinwire.cli import main
 main()
 """
 """The real launchers, with ranks that are plain scripts and a store that echoes."""
+
+ENGINE = f"""
+import sys
+sys.path.append({str(Path(__file__).parent)!r})
+import telling_engine
+sys.path.pop()
+telling_engine.install()
+"""
 
 
 class Pc:
@@ -38,7 +48,7 @@ class Pc:
         self.folder.mkdir(parents=True)
         self.home.mkdir()
         self._log, self._prefix = root / name / "log", list(prefix)
-        light = WITHOUT_TORCH.format(notice=notice)
+        light = WITHOUT_TORCH.format(notice=notice, engine=ENGINE)
         self._program = ["-m", "thinwire"] if torch else ["-c", light]
         self.process = None
 
@@ -67,6 +77,11 @@ class Pc:
         self.start(
             "run", "--hosts", hosts, *(["--listen", listen] if listen else []), *words, env=env
         )
+        return self.wait_for(r"thinwire join (tw1\w+)")[1]
+
+    def share(self, *words, listen="127.0.0.1:0", env=None) -> str:
+        """Start a shared training, and return its invitation."""
+        self.start("share", "--listen", listen, *words, env=env)
         return self.wait_for(r"thinwire join (tw1\w+)")[1]
 
     def join(self, invitation: str, *words, env=None) -> "Pc":

@@ -152,7 +152,7 @@ def test_an_unsafe_name_is_refused_with_nothing_written(exchange, name):
 
 
 def test_an_unsafe_folder_is_refused(exchange, monkeypatch):
-    monkeypatch.setattr(_sending, "_project", lambda: "x/../../y")
+    monkeypatch.setattr(_sending, "_project", lambda _: "x/../../y")
     with pytest.raises(InputError, match="unsafe folder"):
         exchange(bundle_of({"t.py": b"1"}))
     assert exchange.written() == []

@@ -17,7 +17,7 @@ from pcs import survivors
 from thinwire._base.cores import num_cores
 from thinwire.cli.main import app
 from thinwire.errors import InputError
-from thinwire.hosts import _ranks
+from thinwire.hosts import _cards, _ranks
 from thinwire.hosts._ports import describe_ports, rank_ports
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Invitation
@@ -63,7 +63,7 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     b.wait_for("waiting for 1 more machine")
     c.start("join", invitation, "--name", "b", "--processes", 2, "mine.py", "--yes")
     for machine in (a, b, c):
-        machine.ends_with(0, "1 rank on b, 2 ranks on b-2")
+        machine.ends_with(0, "1 rank on b (CPU), 2 ranks on b-2 (CPU)")
         assert machine.output.count("a trusted network or a VPN") == 1
     folders = [a.folder, a.folder, b.received, c.folder, c.folder]
     ranks = [json.loads((folder / f"rank{n}").read_text()) for n, folder in enumerate(folders)]
@@ -86,6 +86,7 @@ def test_a_checkpoint_that_the_first_host_has_removed_is_not_resumed_from_a_join
     a, b = pc("a"), pc("b")
     a.write({"t.py": RANK, "out/checkpoint-4/w": "", "../far/last.ckpt": ""})
     b.join(a.host("t.py")).ends_with(0)
+    a.write({"logs/a": ""})
     kept = ["out/checkpoint-4", "elsewhere/up1/far/last.ckpt", "logs"]
     removed = ["out/checkpoint-8", "old/0001-step-5-ab12", "elsewhere/up1/far/best.ckpt"]
     for name in kept + removed:
@@ -214,9 +215,10 @@ def test_the_launchers_start_without_torch():
 
 @pytest.mark.parametrize(("cards", "asked", "ranks"), [(3, None, 3), (0, None, 1), (3, 2, 2)])
 def test_a_host_starts_one_rank_for_each_card(monkeypatch, cards, asked, ranks):
-    monkeypatch.setattr(_ranks, "_may_have_cards", lambda: True)
-    monkeypatch.setattr(_ranks, "_COUNT_CARDS", f"print('a warning'); print({cards})")
-    assert _ranks.count_processes(asked) == ranks
+    monkeypatch.setattr(_cards, "_may_have_cards", lambda: True)
+    monkeypatch.setattr(_cards, "_NAME_CARDS", f"print('a warning' + '\\ncard: T4' * {cards})")
+    ready = _ranks.readiness(asked)
+    assert (ready.processes, ready.devices) == (ranks, "T4" if cards else "CPU")
 
 
 def test_the_named_ports_are_the_launchers_and_one_for_each_rank(monkeypatch):

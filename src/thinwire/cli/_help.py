@@ -13,7 +13,9 @@ from thinwire._base.system.kind import refuse_windows
 
 ADVICE = """Train a PyTorch model on the machines that you have: slow links, uneven speeds.
 
-* A few PCs: `thinwire run --hosts 2 train.py`, then `thinwire join` on the others
+* A script for one PC: `thinwire share train.py`, then `thinwire join` on the others
+
+* A script for several ranks, or a very slow link: `thinwire run --hosts 2 train.py`
 
 * A model that fits on none of them: `thinwire run --hosts 2 --split train.py`
 
@@ -35,7 +37,7 @@ _NEED_POSIX = {
 """The verbs that can't work on Windows, and what to do there instead."""
 
 _PANELS = {
-    "Train": ("run", "join", "serve", "report"),
+    "Train": ("share", "join", "run", "serve", "pairs", "report"),
     "Images that stay at their sites": ("fed", "skin"),
     "Decide": ("plan", "compare", "simulate"),
     "Check your machines": ("doctor", "probe"),

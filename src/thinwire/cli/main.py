@@ -7,8 +7,10 @@ interrupted, 141 nobody read the output.
 from __future__ import annotations
 
 import copy
+import io
 import os
 import sys
+from collections.abc import Callable
 from typing import Annotated, NoReturn
 
 import click
@@ -30,6 +32,7 @@ from thinwire.cli import (
     skin,
 )
 from thinwire.cli._help import ADVICE, Verbs
+from thinwire.cli._sharing import pairs, share
 from thinwire.cli._streams import close_streams, prepare_streams
 from thinwire.cli.comparing import CompareCommand, compare
 from thinwire.cli.plan import plan
@@ -69,6 +72,8 @@ def _options(
 ) -> None: ...
 
 
+app.command(cls=RunCommand)(share)
+app.command()(pairs)
 app.command(cls=CompareCommand)(compare)
 app.command()(plan)
 app.command(cls=SimulateCommand)(simulate)
@@ -108,6 +113,7 @@ def _app_for(arguments: list[str]) -> typer.Typer:
 def _code() -> int:
     if {*sys.argv[1:2]} & _RUN_SCRIPTS and (code := run_again_for_scripts()) is not None:
         return code
+    restore = _as_python_began()
     prepare_streams()
     sys.path.insert(0, os.getcwd())  # for module:Class, as `python -m` would have it
     try:
@@ -126,4 +132,22 @@ def _code() -> int:
     except ThinwireError as error:
         print(printable(f"error: {error}"), file=sys.stderr)
         return error.exit_code
+    if callable(result):  # a user's script, whose errors and interrupts are its own
+        restore()
+        result()
     return result if isinstance(result, int) else 0
+
+
+def _as_python_began() -> Callable[[], None]:
+    """How to undo what the command line changes in this process from now on."""
+    path = list(sys.path)
+    excepthook = sys.excepthook
+    streams = [(x, x.errors) for x in (sys.stdout, sys.stderr) if isinstance(x, io.TextIOWrapper)]
+
+    def restore() -> None:
+        sys.path[:] = path
+        sys.excepthook = excepthook
+        for stream, errors in streams:
+            stream.reconfigure(errors=errors)
+
+    return restore

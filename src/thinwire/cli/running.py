@@ -31,6 +31,15 @@ _SPLIT = typer.Option(
     "machine. The script needs no edit. For settings, write --method split:cuts=[16]:bits=8.",
 )
 
+PairOption = Annotated[
+    bool,
+    typer.Option(
+        "--pair",
+        help="Agree that PCs which join this run with --stay also get this PC's later runs and "
+        "their files, without an invitation. `thinwire pairs` lists and revokes that.",
+    ),
+]
+
 
 def run(
     context: typer.Context,
@@ -150,6 +159,7 @@ def run(
             help="With --hosts, end the run when a machine has been silent for so long.",
         ),
     ] = 90.0,
+    pair: PairOption = False,
 ) -> int:
     """Train your script or a task on real machines, one process for each worker.
 
@@ -211,7 +221,7 @@ _SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 
-_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence")
+_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "pair")
 _FOR_ALL_RANKS = ("quiet", "split")
 """Flags that --hosts passes on to the ranks of every host."""
 
@@ -239,13 +249,14 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         addresses=[parse_host(text) for text in given["address"]],
         interface=given["interface"] or None,
         silence=given["silence"],
+        pair=given["pair"],
     )
     host_run(request)
     return 0
 
 
 class RunCommand(TyperCommand):
-    """`run`: what follows a script on the command line belongs to the script."""
+    """`run` and `share`: what follows a script on the command line belongs to the script."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
@@ -265,14 +276,14 @@ class RunCommand(TyperCommand):
         if place >= len(args) or args[place] == "--":
             return None
         on_hosts = any(word.partition("=")[0] == "--hosts" for word in args[:place])
-        return place if on_hosts or _is_program(args[place]) else None
+        return place if on_hosts or self.name == "share" or _is_program(args[place]) else None
 
 
 def _is_program(word: str) -> bool:
     """Whether a word begins a program, and is not a cluster."""
     from thinwire.run.program import Program
 
-    if word == "-m" or word.endswith(".py") or Program(target=word).tool is not None:
+    if word == "-m" or word.endswith((".py", ".ipynb")) or Program(target=word).tool is not None:
         return True
     return Path(word).is_file() and Path(word).read_bytes().startswith(b"#!")
 

@@ -24,9 +24,11 @@ __all__ = ["add_to"]
 
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
-_BEFORE_SCRIPT = ("yes", "processes", "send", "no_send", "address")
+_BEFORE_SCRIPT = ("yes", "stay", "processes", "send", "no_send", "address")
 """Options that are the verb's only before the script, since a script may have the same."""
-_FOR_RUNS = ("address", "script", "yes", "name", "processes")
+_FOR_RUNS = ("address", "script", "yes", "name", "stay")
+_RUNS = {Kind.RUN: ("run --hosts", "processes"), Kind.SHARE: ("share", "device", "patience")}
+"""The command that prints an invitation of this kind, and the further options of its joiners."""
 _GIVEN = ParameterSource.COMMANDLINE
 _Script = Annotated[
     list[str] | None,
@@ -96,7 +98,7 @@ class _ScriptCommand(TyperCommand):
 
 
 def _invites_to_run(word: str) -> bool:
-    return is_invitation(word) and Invitation.parse(word).kind is Kind.RUN
+    return is_invitation(word) and Invitation.parse(word).kind in _RUNS
 
 
 def _words_taken(options: list[click.Parameter]) -> dict[str, int]:
@@ -308,10 +310,11 @@ def join(
         str,
         typer.Argument(
             metavar="INVITATION | ADDRESS",
-            help="The invitation that `run --hosts` or `serve --listen` has printed, or a server's "
-            "HOST[:PORT]. With shards, list all their addresses, separated by commas.",
+            help="The invitation that `share`, `run --hosts` or `serve --listen` has printed, or a "
+            "server's HOST[:PORT]. With shards, list all their addresses, separated by commas.",
+            show_default=False,
         ),
-    ],
+    ] = "",
     script: Annotated[
         list[str] | None,
         typer.Argument(
@@ -361,7 +364,10 @@ def join(
     device: Annotated[str | None, typer.Option(help=f"The device: {_DEVICES}")] = None,
     patience: Annotated[
         float,
-        typer.Option(help="Keep trying for this many seconds while the server can't be reached."),
+        typer.Option(
+            help="Keep trying for this many seconds while the other side can't be reached. "
+            "For `share`, the default is an hour."
+        ),
     ] = 600.0,
     hold: Annotated[
         str,
@@ -370,30 +376,57 @@ def join(
             "again if the server restarts."
         ),
     ] = "1 GB",
+    stay: Annotated[
+        bool,
+        typer.Option(
+            "--stay",
+            help="Also join the first host's later runs, unasked. Its user agrees with --pair. "
+            "Once the PCs are paired, this needs no invitation.",
+        ),
+    ] = False,
 ) -> None:
-    """Join a `thinwire run --hosts` or a `thinwire serve` on another machine.
+    """Join a `thinwire share`, `run --hosts` or `serve` on another machine.
 
         thinwire join INVITATION
+
+        thinwire join INVITATION --stay
 
         thinwire join 127.0.0.1 --keys runs/lab/token train.py --learning_rate 1e-4
 
     With an invitation, this machine lists the files that the other one sends, and asks before it
     stores and runs them. With an address, code and data are never sent. Both work behind NAT.
 
-    A worker of `serve` may stop and start at any time. The options from --task on are for it.
+    A joiner of `share` works with one card: start one `join` for each. It may stop and start at any
+    time, and so may a worker of `serve`. The options --keys, --task, --method, --data, --own-data
+    and --hold are for such a worker.
     """
     has_token = keys is not None or TOKEN in os.environ or TOKEN_FILE in os.environ
     invitation = Invitation.parse(address) if is_invitation(address, has_token) else None
-    if invitation is not None and invitation.kind is Kind.RUN:
-        refuse_others(context, _FOR_RUNS, "with the invitation of thinwire run --hosts")
+    if not address and not stay:
+        raise click.UsageError("Missing argument 'INVITATION | ADDRESS'.", context)
+    if not address or (invitation is not None and invitation.kind in _RUNS):
+        if invitation is None or stay:
+            refuse_others(context, (*_FOR_RUNS, "processes", "device", "patience"), "with --stay")
+        else:
+            verb, *more = _RUNS[invitation.kind]
+            refuse_others(context, (*_FOR_RUNS, *more), f"with the invitation of thinwire {verb}")
         from thinwire.hosts.joiner import Joining, join_run
 
-        join_run(
-            Joining(
-                invitation=invitation, script=script or (), yes=yes, name=name, processes=processes
-            )
+        has_patience = context.get_parameter_source("patience") is _GIVEN
+        request = Joining(
+            invitation=invitation,
+            script=script or (),
+            yes=yes,
+            name=name,
+            processes=processes,
+            stay=stay,
+            device=device,
+            patience=patience if has_patience else Joining.patience,
         )
+        join_run(request)
         return
+    if stay:
+        raise InputError("--stay is for the invitation of thinwire share or thinwire run --hosts")
     if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
         raise InputError(
             f"{address} is not an address; the form is: thinwire join ADDRESS [SCRIPT]"

@@ -1,10 +1,12 @@
-"""`thinwire run --hosts` and `thinwire join INVITATION`: a launcher for a few PCs.
+"""`thinwire share`, `thinwire run --hosts` and `thinwire join INVITATION`: launchers for a few PCs.
 
-It gathers the hosts, hands out the files, and starts ranks with torchrun's variables. It takes no
-training step. Only the first host imports torch, for the store.
+They gather the hosts, hand out the files, and start the script. They take no training step. Only
+the first host of `run --hosts` imports torch, for the store.
 
-the two commands   first joiner; served hands out the files of `serve`
-what is sent       _bundle _selection _imports _packages _listing
-how it is sent     _messages _channel _sending _receiving
-the run            _ports _ranks _tunnel _watch
+the commands   _sharing first joiner _staying; served hands out the files of `serve`
+meeting        _lobby _entering _routes _pairs _ports
+what is sent   _bundle _selection _imports _packages _listing _leftovers
+how it is sent _messages _channel _sending _receiving
+share          _reads _stock on the first host; _helping _helper _quiet _cards on a joiner
+run --hosts    _ranks _tunnel _watch
 """

@@ -9,14 +9,14 @@ import contextlib
 import select
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 import msgspec
 
 from thinwire._base.printing import printable
 from thinwire.errors import ThinwireError
-from thinwire.hosts._messages import End, Message
+from thinwire.hosts._messages import Alive, End, Message, Note, Offer
 
 M = TypeVar("M", bound=Message)
 
@@ -34,6 +34,26 @@ _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 class EndedError(ThinwireError):
     """The run is over before its end, for a reason that names the host."""
+
+
+class LostError(EndedError):
+    """The connection has ended without a word of the other side, which may still be there."""
+
+
+class SilentError(LostError):
+    """Nothing has moved on the connection for too long."""
+
+
+@contextlib.contextmanager
+def transferring() -> Iterator[None]:
+    """Within, large packets follow small ones that got through. So a stall has a likely cause."""
+    try:
+        yield
+    except SilentError as error:
+        raise SilentError(
+            f"the transfer has stalled: {error}. If the link is up, it loses large packets: lower "
+            "the MTU of the VPN or network interface on both machines, for example to 1200"
+        ) from None
 
 
 class Channel:
@@ -97,6 +117,19 @@ class Channel:
             raise EndedError(f"{self.peer} sent {type(message).__name__} out of turn")
         return message
 
+    def await_turn(self, say: Callable[[str], None]) -> Message:
+        """Print notes until another message comes. The other side may wait long for a third one,
+        and TCP notices if it is gone."""
+        while (message := self.poll()) is None or isinstance(message, Note):
+            if message is None:
+                select.select([self.socket], [], [], _TURN)
+            else:
+                say(message.text)
+        if isinstance(message, Alive):
+            with transferring():
+                return self.receive(Offer)
+        return message
+
     def read(self, size: int) -> Iterator[bytes]:
         """Wait for so many bare bytes, which come in pieces."""
         began = time.monotonic()
@@ -147,7 +180,7 @@ class Channel:
 
     def _check_silence(self, since: float, patience: float) -> None:
         if time.monotonic() - since > patience:
-            raise EndedError(f"{self.peer} has not answered for {patience:g} s")
+            raise SilentError(f"{self.peer} has not answered for {patience:g} s")
 
     def _closed(self) -> EndedError:
-        return EndedError(f"the connection to {self.peer} was closed")
+        return LostError(f"the connection to {self.peer} was closed")

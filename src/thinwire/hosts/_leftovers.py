@@ -1,51 +1,115 @@
-"""Checkpoints that a joiner still has, although the first host's user has removed them.
+"""What earlier runs have written into a joiner's folder, and the first host no longer has.
 
-Ranks resume from a checkpoint that any host has. A user who deletes the output folder to start
-over doesn't think of the joiner's folder, and the old training would go on without a word.
+A user who deletes a cache or the output folder to start over doesn't think of the joiner's folder,
+and the joiner would go on with the old data or the old training without a word.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 
 from thinwire.errors import InputError
-from thinwire.hosts._selection import Selection
+from thinwire.hosts._listing import some
+from thinwire.hosts._messages import File
+from thinwire.hosts._selection import MAX_FILES, Selection, is_text
 
 SET_ASIDE = ".set-aside"
 
 _CHECKPOINT = re.compile(r"checkpoint[-_]\d+|\d+-step-\d+-[0-9a-f]+|.+\.ckpt")
-"""The names of the Trainer's, Accelerate's, thinwire's and Lightning's."""
+"""The names of the Trainer's, Accelerate's, thinwire's and Lightning's. Each host has its own part
+of such a checkpoint, and the ranks compare them when they resume."""
+
+_NOT_READ = re.compile(r"\.set-aside|\.thinwire-.*|\.partial-.*|__pycache__")
 
 
-def checkpoints_below(folder: Path) -> Iterator[str]:
-    """The checkpoints in a joiner's folder, by their paths there."""
-    for parent, folders, files in os.walk(folder):
-        for name in filter(_CHECKPOINT.fullmatch, [*folders, *files]):
-            yield Path(parent, name).relative_to(folder).as_posix()
-        folders[:] = [f for f in folders if not (f.startswith(".") or _CHECKPOINT.fullmatch(f))]
+def digest_of(path: Path) -> str:
+    """A file's SHA-256."""
+    with path.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
-def removed_here(checkpoints: Sequence[str]) -> list[int]:
-    """The positions of those among a joiner's checkpoints that the first host lacks."""
-    selection = Selection(Path.cwd())
-    return [
-        index
-        for index, name in enumerate(checkpoints)
-        if _CHECKPOINT.fullmatch(name.rpartition("/")[2])
-        and not os.path.lexists(selection.path_of(name))
-    ]
+def leftovers_in(folder: Path, sent: Sequence[File]) -> list[File]:
+    """What a folder holds beside these files. Checkpoints and empty folders get no digest."""
+    return list(islice(_unsent(folder, "", {file.name for file in sent}), MAX_FILES))
 
 
-def set_aside(folder: Path, checkpoints: Sequence[str]) -> None:
-    """Move them to where no script looks, in place of those that were moved there before."""
-    shutil.rmtree(folder / SET_ASIDE, ignore_errors=True)
-    for name in checkpoints:
+def _unsent(folder: Path, prefix: str, sent: set[str]) -> Iterator[File]:
+    for path in sorted(folder.iterdir()):
+        name = prefix + path.name
+        # A link is the user's own way to provide data.
+        if name in sent or _NOT_READ.fullmatch(path.name) or path.is_symlink() or not is_text(name):
+            continue
+        with contextlib.suppress(OSError):
+            if _CHECKPOINT.fullmatch(path.name) or (path.is_dir() and not any(path.iterdir())):
+                yield File(name, 0, "")
+            elif path.is_dir():
+                yield from _unsent(path, f"{name}/", sent)
+            elif path.is_file():
+                yield File(name, path.stat().st_size, digest_of(path))
+
+
+def removed_here(
+    leftovers: Sequence[File],
+    root: Path,
+    ranks: range = range(0),
+    is_new: Callable[[Path], bool] = lambda _: False,
+) -> list[int]:
+    """The positions of those among a joiner's leftovers that this host lacks, or has otherwise.
+
+    Args:
+        leftovers: As the joiner has listed them.
+        root: The folder in which the run has started.
+        ranks: The joiner's. A file with such a number in its name stays as long as rank 0's does.
+        is_new: Whether a path here was made after the start.
+    """
+    selection = Selection(root)
+
+    def stays(file: File) -> bool:
+        if re.search(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)", file.name):
+            return False
+        for number in re.finditer(r"\d{1,9}", file.name):
+            if int(number[0]) in ranks:
+                twin = (
+                    file.name[: number.start()] + "0" * len(number[0]) + file.name[number.end() :]
+                )
+                has_own = os.path.lexists(selection.path_of(file.name))
+                if not has_own and file.digest and os.path.isfile(selection.path_of(twin)):
+                    return True
+        path = selection.path_of(file.name)
+        if not os.path.lexists(path) or is_new(path):
+            return False
+        with contextlib.suppress(OSError):
+            is_alike = path.is_file() and path.stat().st_size == file.size
+            return not file.digest or (is_alike and digest_of(path) == file.digest)
+        return False
+
+    return [index for index, file in enumerate(leftovers) if not stays(file)]
+
+
+def set_aside(folder: Path, names: Sequence[str], first: str) -> str:
+    """Move them to where no script looks, in place of earlier ones of those names.
+
+    Returns:
+        The line that tells the user. `first` is the first host's name in it.
+    """
+    for name in names:
+        target = folder / SET_ASIDE / name
         try:
-            (target := folder / SET_ASIDE / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).rename(target)
+            for old in (*reversed(target.parents), target):
+                if old.is_file():
+                    old.unlink()
+            shutil.rmtree(target, ignore_errors=True)
+            os.renames(folder / name, target)  # also removes the folders that this empties
         except OSError as error:
             raise InputError(f"{folder / name} can't be moved: {error.strerror}") from None
+    return (
+        f"{first} no longer has {some(names)}, or has another version, so this machine's copy was "
+        f"moved to {folder / SET_ASIDE}"
+    )

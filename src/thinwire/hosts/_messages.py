@@ -2,11 +2,12 @@
 
     joiner                 first host
     Hello            →
-                     ←     Offer
+                     ←     Note, while the files are not yet known; Alive and Offer
     Wanted           →
                      ←     the bytes of the wanted files
     Ready            →
-                     ←     Note, now and then; at last Start
+                     ←     Note, now and then; another Offer if files have changed
+                     ←     Start for `run --hosts`, or Help for `share`
     Alive, Done      ↔     Alive, Note, Done
 
 Either side may send End in place of any message.
@@ -55,12 +56,17 @@ class _Message(msgspec.Struct, tag=True, kw_only=True, frozen=True):
 
 
 class Hello(_Message, kw_only=True, frozen=True):
-    """Who joins. All versions of thinwire must be able to read this, and `End`."""
+    """Who joins. All versions of thinwire must be able to read this, and `End`.
+
+    Attributes:
+        ticket: A random word by which the first host knows a joiner that calls again.
+    """
 
     version: _Line
     name: _Line = ""
     system: _Line = ""
     has_script: bool = False
+    ticket: _Line = ""
 
 
 class Offer(_Message, kw_only=True, frozen=True):
@@ -71,6 +77,8 @@ class Offer(_Message, kw_only=True, frozen=True):
         project: a name for the joiner's folder, which is the same at each run of this project.
         command: the program and its arguments, with paths inside that folder.
         options: the options of `thinwire run` that all ranks get.
+        folders: The folders that must exist, although no file in them is sent.
+        import_folders: Those that belong on Python's path.
     """
 
     host: _Line
@@ -79,12 +87,19 @@ class Offer(_Message, kw_only=True, frozen=True):
     options: list[str]
     files: list[File]
     packages: list[Package]
+    folders: list[_Line] = []
+    import_folders: list[_Line] = []
 
 
 class Wanted(_Message, kw_only=True, frozen=True):
-    """The positions in `Offer.files` of the files that the joiner lacks, and what it warns of."""
+    """The positions in `Offer.files` of the files that the joiner lacks, and what it warns of.
+
+    Attributes:
+        begun: By a file's position, the bytes that an interrupted transfer has brought.
+    """
 
     files: list[_Count]
+    begun: dict[int, _Count] = {}
     warning: str = ""
 
 
@@ -94,12 +109,14 @@ class Ready(_Message, kw_only=True, frozen=True):
     Attributes:
         processes: the number of ranks that it will start.
         machine: equal for hosts that run on one machine, and so share its cores.
-        checkpoints: those that earlier runs have left in the joiner's folder.
+        devices: What it computes on, for people.
+        leftovers: What earlier runs have written into the joiner's folder.
     """
 
     processes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PROCESSES)]
     machine: _Line
-    checkpoints: list[_Line] = []
+    devices: _Line = ""
+    leftovers: list[File] = []
 
 
 class Start(_Message, kw_only=True, frozen=True):
@@ -111,7 +128,10 @@ class Start(_Message, kw_only=True, frozen=True):
         processes: each host's number of ranks.
         machines: each host's `Ready.machine`.
         silence: the seconds of silence after which the run ends.
-        removed: the positions in `Ready.checkpoints` of those that the first host no longer has.
+        removed: The positions in `Ready.leftovers` of those that the first host no longer has.
+        devices: Each host's `Ready.devices`.
+        hash_seed: PYTHONHASHSEED of all ranks.
+        seed: The seed of what all ranks draw before the training.
     """
 
     host: _Count
@@ -120,6 +140,34 @@ class Start(_Message, kw_only=True, frozen=True):
     machines: list[str]
     silence: float
     removed: list[_Count]
+    devices: list[str]
+    hash_seed: _Count
+    seed: _Count
+
+
+class Help(_Message, kw_only=True, frozen=True):
+    """The joiner of a shared training is to start the script.
+
+    Attributes:
+        name: What all hosts call the receiver.
+        coded: Whether the training is shared with `--coded`, whose joiners run no script.
+        removed: As in `Start`.
+        hash_seed: The first host's PYTHONHASHSEED, if it has one.
+        utf8: Whether the first host's script reads text as UTF-8 by default.
+    """
+
+    name: _Line
+    coded: bool
+    removed: list[_Count]
+    hash_seed: _Count | None
+    utf8: bool
+
+
+class Invite(_Message, kw_only=True, frozen=True):
+    """The first host's name and an invitation: a lasting one, or that of its present run."""
+
+    host: _Line
+    invitation: _Line
 
 
 class Note(_Message, kw_only=True, frozen=True):
@@ -142,4 +190,4 @@ class End(_Message, kw_only=True, frozen=True):
     reason: str
 
 
-Message = Hello | Offer | Wanted | Ready | Start | Note | Alive | Done | End
+Message = Hello | Offer | Wanted | Ready | Start | Help | Invite | Note | Alive | Done | End

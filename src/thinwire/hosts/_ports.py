@@ -33,6 +33,11 @@ def open_listener(listen: Address | None, only: str | None) -> Listener:
     return Listener(Address(only or "0.0.0.0", _BLOCKS[-1]), "--listen")
 
 
+def usual_ports(last: int) -> list[int]:
+    """Where a host that has listened at this port may listen next, also beside another run."""
+    return list(dict.fromkeys([last, *_BLOCKS[:2]])) if last in _BLOCKS else [last]
+
+
 def rank_ports(port: int | None, processes: int) -> range | None:
     """Those of THINWIRE_PORTS, or else the ones after a launcher's fixed port. None means any."""
     if os.environ.get(PORTS, "").strip():

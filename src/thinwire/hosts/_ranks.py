@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
-import ctypes
-import importlib.util
+import locale
 import os
-import re
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -16,12 +14,15 @@ from pathlib import Path
 from typing import Self
 
 from thinwire._base.cores import num_cores
+from thinwire._base.files import write_whole
 from thinwire._base.system.processes import ProcessTree, end_trees
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import InputError
-from thinwire.hosts._messages import MAX_PROCESSES, Start
+from thinwire.hosts._cards import card_names
+from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
 from thinwire.hosts._tunnel import LOOPBACK
-from thinwire.run.failure import ERROR_FILE, read_failure
+from thinwire.run.failure import ERROR_FILE, LOST_FILE, STARTED_FILE, read_failure
+from thinwire.wire._address import host_id
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
 RANK = (sys.executable, "-m", "thinwire", "run")
@@ -34,10 +35,11 @@ DEFAULTS = {
 }
 """The ranks' variables, unless the user has set them."""
 
+_SAVING = 600.0
+"""Seconds that rank 0 gets to save its weights, after the loss of a host has made it fail."""
+
 _LAST_WORDS = 3.0
 """Seconds that a rank which has failed gets to print its error."""
-
-_COUNT_CARDS = "import torch; print(torch.accelerator.device_count())"
 
 
 def check_processes(asked: int | None) -> None:
@@ -46,36 +48,34 @@ def check_processes(asked: int | None) -> None:
         raise InputError(f"--processes {asked}: a machine starts at most {MAX_PROCESSES} ranks")
 
 
-def count_processes(asked: int | None) -> int:
-    """As many as were asked for, or else one for each card, or one without any."""
-    if asked or not _may_have_cards():
-        return asked or 1
-    # In a process of its own: the launcher would otherwise hold torch's memory for the whole run.
-    answer = subprocess.run(
-        [sys.executable, "-P", "-c", _COUNT_CARDS],
-        capture_output=True,
-        encoding="utf-8",
-        errors="replace",
-        check=False,
-    ).stdout.split()
-    return min(MAX_PROCESSES, int(answer[-1]) or 1) if answer and answer[-1].isdecimal() else 1
+def readiness(asked: int | None) -> Ready:
+    """This host's ranks: as many as were asked for, or else one for each card, or one."""
+    cards = card_names()[:MAX_PROCESSES]
+    processes = asked or len(cards) or 1
+    devices = " and ".join(dict.fromkeys(cards[:processes])) or "CPU"
+    return Ready(processes=processes, machine=host_id(), devices=devices)
 
 
-def _may_have_cards() -> bool:
-    """False for a torch that is built for the processor alone, or for CUDA without its driver."""
-    spec = importlib.util.find_spec("torch")
-    try:
-        text = Path(spec.origin or "").with_name("version.py").read_text("utf-8") if spec else ""
-    except OSError:
-        return True
-    builds = re.findall(r"^(cuda|hip|xpu)\b.*= *['\"]", text, re.M)
-    if builds != ["cuda"]:
-        return bool(builds)
-    for driver in ("libcuda.so.1", "nvcuda.dll"):
-        with contextlib.suppress(OSError):
-            ctypes.CDLL(driver)
-            return os.environ.get("CUDA_VISIBLE_DEVICES") != ""
-    return False
+def seed_in(variable: str) -> int | None:
+    """The seed that the user has put into a variable of the environment."""
+    text = os.environ.get(variable, "")
+    return int(text) if text.isdecimal() else None
+
+
+def reads_utf8() -> bool:
+    """Whether `open` takes text for UTF-8 in this process."""
+    return codecs.lookup(locale.getpreferredencoding(False)).name == "utf-8"
+
+
+def python_path(folders: Sequence[str]) -> dict[str, str]:
+    """The variable that puts these folders on the path of a child Python."""
+    entries = filter(None, [*folders, os.environ.get("PYTHONPATH")])
+    return {"PYTHONPATH": os.pathsep.join(entries)} if folders else {}
+
+
+def memory_hint(code: int) -> str:
+    """What to add to the description of an exit code, if it is that of SIGKILL."""
+    return ", as happens when the memory runs out" if code == -9 else ""
 
 
 def lasting(silence: float) -> float:
@@ -101,6 +101,7 @@ class Placement:
         ports: where the ranks listen; None leaves that to the system.
         first_address: the address at which a joiner has reached the first host.
         listen: where the ranks listen in place of `address`, if joiners come by several networks.
+        import_folders: further folders for Python's path.
     """
 
     start: Start
@@ -112,6 +113,7 @@ class Placement:
     ports: range | None
     first_address: str = ""
     listen: str = ""
+    import_folders: Sequence[str] = ()
 
     def variables(self, local_rank: int) -> dict[str, str]:
         """The whole environment of a rank."""
@@ -139,6 +141,8 @@ class Placement:
             "TORCHELASTIC_MAX_RESTARTS": 0,
             "TORCHELASTIC_USE_AGENT_STORE": True,
             TOKEN: self.keys.sign("ranks"),
+            "PYTHONHASHSEED": start.hash_seed,
+            "THINWIRE_SEED": start.seed,
             "THINWIRE_HOSTS": 1,
             "THINWIRE_STORE": f"{LOOPBACK}:{self.store_port}",
             "THINWIRE_HOST_ID": f"{run}/{start.host}",
@@ -148,6 +152,7 @@ class Placement:
             "THINWIRE_LISTEN": self.listen,
             "THINWIRE_PORTS": f"{self.ports[0]}-{self.ports[-1]}" if self.ports else "",
             "THINWIRE_SILENCE": lasting(start.silence),
+            **python_path(self.import_folders),
         }
         inherited = {name: value for name, value in os.environ.items() if name != TOKEN_FILE}
         return {name: str(value) for name, value in (defaults | inherited | own).items()}
@@ -163,10 +168,16 @@ class Ranks:
     def __enter__(self) -> Self:
         placement, start = self._placement, self._placement.start
         self._errors = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
+        self._started = Path(self._errors.name, "started")
+        self._lost = Path(self._errors.name, "lost")
         command = [*RANK, *placement.command]
         try:
             for index in range(start.processes[start.host]):
-                variables = placement.variables(index) | {ERROR_FILE: str(self._error_file(index))}
+                variables = placement.variables(index) | {
+                    ERROR_FILE: str(self._error_file(index)),
+                    STARTED_FILE: str(self._started),
+                    LOST_FILE: str(self._lost),
+                }
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
             self.__exit__()
@@ -188,6 +199,27 @@ class Ranks:
         """Whether all have ended well."""
         return all(tree.process.poll() == 0 for tree in self._trees)
 
+    @property
+    def have_trained(self) -> bool:
+        """Whether the training has begun, so that there is work to lose."""
+        return self._started.exists()
+
+    def tell_loss(self, reason: str) -> None:
+        """Let the ranks know that another host is gone."""
+        with contextlib.suppress(OSError):
+            write_whole(self._lost, reason.encode())
+
+    def outlasts_loss(self) -> bool:
+        """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
+        while (code := self._trees[0].wait(0.1)) is None:
+            if self._error_file(0).exists():  # an error of the script's own may leave it hanging
+                self._trees[0].wait(_SAVING)
+                return False
+        if code == 0:
+            for tree in self._trees:
+                tree.wait(_LAST_WORDS)
+        return code == 0
+
     def failure(self) -> tuple[str, int] | None:
         """What has gone wrong, and the exit code for it; None while nothing has."""
         start = self._placement.start
@@ -197,7 +229,10 @@ class Ranks:
             if failure := read_failure(file):
                 return f"{rank} failed: {failure[0]}", failure[1]
             if code:
-                return f"{rank} {describe_exit(code)}", code if 0 < code < 126 else 1
+                return (
+                    f"{rank} {describe_exit(code)}{memory_hint(code)}",
+                    code if 0 < code < 126 else 1,
+                )
         return None
 
     def _error_file(self, index: int) -> Path:

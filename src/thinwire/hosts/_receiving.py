@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import re
 import secrets
@@ -12,18 +13,20 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from thinwire._base.files import write_whole
 from thinwire._base.printing import printable
 from thinwire._base.system import kind
-from thinwire._base.system.files import replace
+from thinwire._base.system.files import claim, replace
 from thinwire._base.system.names import stored_as, unstorable_here
 from thinwire._base.system.shell import command_line
 from thinwire._version import __version__
 from thinwire.errors import InputError
-from thinwire.hosts._channel import Channel
+from thinwire.hosts._channel import Channel, EndedError, transferring
+from thinwire.hosts._leftovers import digest_of
 from thinwire.hosts._listing import listing, total
 from thinwire.hosts._messages import File, Hello, Offer, Wanted
 from thinwire.hosts._packages import compare_packages
@@ -34,9 +37,15 @@ from thinwire.units import format_size
 _RECEIVED = ".thinwire-received.json"
 """Marks a folder as a joiner's own, and lists the files that were sent into it."""
 
+_LOCK = ".thinwire-lock"
+
 _PROGRESS_EVERY = 10.0
 
 Say = Callable[[str], None]
+
+
+class ChangedError(InputError):
+    """A file has changed on the first host while it was sent."""
 
 
 def fetch(
@@ -59,38 +68,119 @@ def fetch(
             declines.
         EndedError: the first host refuses, or is gone.
     """
-    system = kind.system_name()
-    channel.send(Hello(version=__version__, name=name, system=system, has_script=bool(script)))
-    offer = channel.receive(Offer)
-    first = channel.peer = host_name(offer.host)
-    if warning := compare_packages(offer.packages, first, name, strict=not script):
-        say(warning)
-    if not re.fullmatch(
-        r"(--method\0[^\0]+\0)?(--[a-z]+\0)*", "".join(f"{o}\0" for o in offer.options)
-    ):
-        raise InputError(f"{first} gives options that no run has: {offer.options!r}")
-    if script:
-        channel.send(Wanted(files=[], warning=warning))
-        return Path.cwd(), [*offer.options, *script]
-    _check_offer(offer, first)
-    folder = _Folder(Path.cwd() / f"thinwire-{offer.project}")
-    words = [*offer.options, *offer.command]
-    command = printable(command_line(words), lines=False)
-    if offer.files:
-        say("\n".join([f"{first} sends {total(offer.files)}:", *listing(offer.files)]))
-    say(f"This machine will run {first}'s code with your rights, in {folder.path}:\n  {command}")
-    if not yes:
-        _ask(name)
-    try:
-        lacking = folder.prepare(offer.files)
-        channel.send(Wanted(files=lacking, warning=warning))
-        _receive(channel, folder, [offer.files[index] for index in lacking], say)
-    except OSError as error:
-        where = error.filename or folder.path
-        raise InputError(f"{name} can't write {where}: {error.strerror}") from None
-    if present := len(offer.files) - len(lacking):
-        say(f"{present:,} of {len(offer.files):,} files were already here")
-    return folder.path, words
+    with contextlib.closing(Receiver(name, script, yes, say)) as receiver:
+        channel.send(receiver.hello)
+        if not isinstance(offer := channel.await_turn(say), Offer):
+            raise EndedError(f"{channel.peer} sent {type(offer).__name__} out of turn")
+        receiver.take(channel, offer)
+        sys.path[1:1] = receiver.import_folders  # the caller runs the script in this process
+        return receiver.folder, receiver.words
+
+
+class Receiver:
+    """Takes the offers of one run, over any number of connections. See `fetch` for the arguments.
+
+    Attributes:
+        hello: How this joiner introduces itself.
+        folder: The folder to run in. No other `join` uses it until `close`.
+        words: The options, the program and its arguments.
+        received: The bytes of files that have arrived.
+        import_folders: Those in `folder` that belong on Python's path.
+    """
+
+    def __init__(self, name: str, script: Sequence[str], yes: bool, say: Say):
+        self.hello = Hello(
+            version=__version__,
+            name=name,
+            system=kind.system_name(),
+            has_script=bool(script),
+            ticket=secrets.token_hex(16),
+        )
+        self.folder = Path.cwd()
+        self.words: list[str] = []
+        self.received = 0
+        self.import_folders: list[str] = []
+        self._script = script
+        self._yes = yes
+        self._say = say
+        self._store: _Folder | None = None
+        self._warning = ""
+
+    def close(self) -> None:
+        """Leave the folder to others."""
+        if self._store is not None:
+            self._store.release()
+
+    def take(self, channel: Channel, offer: Offer) -> None:
+        """Get the files that are lacking. Only a run's first offer needs consent. Blocks."""
+        name = self.hello.name
+        first = channel.peer = host_name(offer.host)
+        warning = compare_packages(offer.packages, first, name, strict=not self._script)
+        if warning == self._warning:
+            warning = ""
+        elif warning:
+            self._warning = warning
+            self._say(warning)
+        if not re.fullmatch(
+            r"(--method\0[^\0]+\0)?(--[a-z]+\0)*", "".join(f"{o}\0" for o in offer.options)
+        ):
+            raise InputError(f"{first} gives options that no run has: {offer.options!r}")
+        self.words = [*offer.options, *(self._script or offer.command)]
+        if self._script:
+            channel.send(Wanted(files=[], warning=warning))
+            return
+        _check_offer(offer, first)
+        try:
+            store = self._store = self._store or self._agree(offer, first)
+            self.import_folders = [str(store.path / name) for name in offer.import_folders]
+            lacking = store.prepare(offer.files, offer.folders)
+            files = [offer.files[index] for index in lacking]
+            begun = {i: size for i in lacking if (size := store.begun(offer.files[i]))}
+            if resumed := sum(begun.values()):
+                self._say(f"resuming a transfer after {format_size(resumed)}")
+            with transferring():
+                channel.send(Wanted(files=lacking, begun=begun, warning=warning))
+                self._receive(channel, store, files, sum(file.size for file in files) - resumed)
+        except OSError as error:
+            where = error.filename or self.folder
+            raise InputError(f"{name} can't write {where}: {error.strerror}") from None
+        if present := len(offer.files) - len(lacking):
+            self._say(f"{present:,} of {len(offer.files):,} files were already here")
+
+    def _agree(self, offer: Offer, first: str) -> _Folder:
+        names = (f"thinwire-{offer.project}{f'-{n}' * (n > 1)}" for n in itertools.count(1))
+        candidates = (_Folder(Path.cwd() / name) for name in names)
+        store = self._store = next(x for x in candidates if not x.path.exists() or x.claim())
+        self.folder = store.path
+        command = printable(command_line(self.words), lines=False)
+        if offer.files:
+            self._say("\n".join([f"{first} sends {total(offer.files)}:", *listing(offer.files)]))
+        self._say(
+            f"This machine will run {first}'s code with your rights, in {store.path}:\n  {command}"
+        )
+        if not self._yes:
+            ask("Run it?", self.hello.name)
+        while not store.claim():  # another join has made it meanwhile
+            store = next(candidates)
+            self._say(f"another join uses that folder, so this one takes {store.path}")
+        self.folder = store.path
+        return store
+
+    def _receive(self, channel: Channel, store: _Folder, files: Sequence[File], size: int) -> None:
+        before = self.received
+        began = shown = time.monotonic()
+
+        def on_bytes(count: int) -> None:
+            nonlocal shown
+            self.received += count
+            if (now := time.monotonic()) - shown > _PROGRESS_EVERY:
+                shown = now
+                done = self.received - before
+                left = (size - done) * (now - began) / done
+                self._say(f"received {format_size(done)} of {format_size(size)}, {left:.0f} s left")
+
+        for file in files:
+            store.store(file, channel, on_bytes)
 
 
 def _check_offer(offer: Offer, first: str) -> None:
@@ -104,7 +194,11 @@ def _check_offer(offer: Offer, first: str) -> None:
             f"{first} offers {total(offer.files)}, and the limits are {MAX_FILES:,} files and "
             f"{format_size(MAX_BYTES)}; nothing was written"
         )
-    problems = {name: "it is not a plain relative path" for name in names if not _is_safe(name)}
+    problems = {
+        name: "it is not a plain relative path"
+        for name in (*names, *offer.folders, *(x for x in offer.import_folders if x != "."))
+        if not _is_safe(name)
+    }
     problems = unstorable_here(names) | problems
     spelled = list(map(stored_as, names))
     taken = {name[:at] for name in spelled for at, letter in enumerate(name) if letter == "/"}
@@ -122,8 +216,9 @@ def _is_safe(name: str) -> bool:
     return plain and all(part and not part.startswith(".") for part in name.split("/"))
 
 
-def _ask(name: str) -> None:
-    print("Run it? [y/N] ", end="", file=sys.stderr, flush=True)
+def ask(question: str, name: str) -> None:
+    """Raise an InputError unless the user of the host `name` agrees. Blocks."""
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline() if sys.stdin else ""
     if not answer:
         print(file=sys.stderr)
@@ -139,13 +234,23 @@ class _Folder:
 
     def __init__(self, path: Path):
         self.path = path
-        is_free = not os.path.lexists(path) or (path.is_dir() and not any(path.iterdir()))
+        self._lock: BinaryIO | None = None
+        is_free = not os.path.lexists(path) or (path.is_dir() and {*os.listdir(path)} <= {_LOCK})
         if not is_free and not (path / _RECEIVED).is_file():
             raise InputError(f"{path} is not thinwire's folder; move it, or join elsewhere")
 
-    def prepare(self, files: Sequence[File]) -> list[int]:
+    def claim(self) -> bool:
+        """Make the folder, and keep other joins out. False if one is in it."""
+        self._lock = self._lock or claim(self.path / _LOCK)
+        return self._lock is not None
+
+    def release(self) -> None:
+        if self._lock is not None:
+            self._lock.close()
+
+    def prepare(self, files: Sequence[File], folders: Sequence[str]) -> list[int]:
         """Remove what an earlier run sent and this one doesn't. Returns the lacking positions."""
-        self.path.mkdir(exist_ok=True)
+        (self.path / _RECEIVED).touch()
         names = [file.name for file in files]
         for name in self._received_before() - set(names):
             if _is_safe(name) and (stale := self._inside(name)).is_file():
@@ -154,7 +259,15 @@ class _Folder:
                     os.removedirs(stale.parent)  # an empty folder would be a class without images
         write_whole(self.path / _RECEIVED, msgspec.json.encode(names))
         lacking = [index for index, file in enumerate(files) if not self._has(file)]
-        needed, free = sum(files[i].size for i in lacking), shutil.disk_usage(self.path).free
+        for name in folders:
+            with contextlib.suppress(OSError):  # the script says so if it needs the folder
+                self._inside(name).mkdir(parents=True, exist_ok=True)
+        resumable = {self._partial(files[index]): files[index].size for index in lacking}
+        for partial in self.path.glob(".partial-*"):
+            if partial.is_symlink() or partial.stat().st_size > resumable.get(partial, -1):
+                partial.unlink()
+        needed = sum(files[index].size - self.begun(files[index]) for index in lacking)
+        free = shutil.disk_usage(self.path).free
         if needed > free:
             raise InputError(
                 f"the files need {format_size(needed)}, and the disk of {self.path} has "
@@ -162,24 +275,32 @@ class _Folder:
             )
         return lacking
 
+    def begun(self, file: File) -> int:
+        """The bytes of a file that an interrupted transfer has left."""
+        partial = self._partial(file)
+        return partial.stat().st_size if partial.exists() else 0
+
     def store(self, file: File, channel: Channel, on_bytes: Callable[[int], None]) -> None:
-        """Receive a file. It gets its name only when it is whole and right."""
-        target, digest = self._inside(file.name), hashlib.sha256()
+        """Receive the rest of a file. It gets its name only when it is whole and right."""
+        target = self._inside(file.name)
         target.parent.mkdir(parents=True, exist_ok=True)
-        partial = self.path / f".partial-{secrets.token_hex(4)}"
-        try:
-            with partial.open("xb") as stream:
-                for piece in channel.read(file.size):
-                    digest.update(piece)
-                    on_bytes(stream.write(piece))
-            if digest.hexdigest() != file.digest:
-                raise InputError(
-                    f"{file.name} has changed on {channel.peer} since the run was started there; "
-                    "start it again"
-                )
-            replace(partial, target)
-        finally:
-            partial.unlink(missing_ok=True)
+        partial = self._partial(file)
+        offset = self.begun(file)
+        digest = hashlib.sha256()
+        with partial.open("ab") as stream:
+            for piece in channel.read(file.size - offset):
+                digest.update(piece)
+                on_bytes(stream.write(piece))
+        if (digest_of(partial) if offset else digest.hexdigest()) != file.digest:
+            partial.unlink()
+            raise ChangedError(
+                f"{file.name} has changed on {channel.peer} since it was listed there; join again"
+            )
+        replace(partial, target)
+
+    def _partial(self, file: File) -> Path:
+        mark = hashlib.sha256(f"{file.name}\0{file.digest}".encode()).hexdigest()[:16]
+        return self.path / f".partial-{mark}"
 
     def _inside(self, name: str) -> Path:
         path = self.path / name
@@ -191,25 +312,9 @@ class _Folder:
         path = self._inside(file.name)
         if not path.is_file() or path.stat().st_size != file.size:
             return False
-        with path.open("rb") as stream:
-            return hashlib.file_digest(stream, "sha256").hexdigest() == file.digest
+        return digest_of(path) == file.digest
 
     def _received_before(self) -> set[str]:
         with contextlib.suppress(OSError, msgspec.DecodeError):
             return msgspec.json.decode((self.path / _RECEIVED).read_bytes(), type=set[str])
         return set()
-
-
-def _receive(channel: Channel, folder: _Folder, files: Sequence[File], say: Say) -> None:
-    size, done, began = sum(file.size for file in files), 0, time.monotonic()
-    shown = began
-
-    def on_bytes(count: int) -> None:
-        nonlocal done, shown
-        done += count
-        if (now := time.monotonic()) - shown > _PROGRESS_EVERY:
-            shown, left = now, (size - done) * (now - began) / done
-            say(f"received {format_size(done)} of {format_size(size)}, {left:.0f} s left")
-
-    for file in files:
-        folder.store(file, channel, on_bytes)

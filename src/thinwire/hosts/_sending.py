@@ -13,9 +13,9 @@ from thinwire._base.printing import printable
 from thinwire._base.system.names import unstorable
 from thinwire._version import __version__
 from thinwire.hosts._bundle import Bundle
-from thinwire.hosts._channel import PIECE, Channel, EndedError
+from thinwire.hosts._channel import PIECE, Channel, EndedError, transferring
 from thinwire.hosts._listing import listing, total
-from thinwire.hosts._messages import File, Hello, Offer, Wanted
+from thinwire.hosts._messages import Alive, File, Hello, Offer, Wanted
 
 ANSWER = 3600.0
 """Seconds that a joiner has to read the list, to answer, and to look at what it already has."""
@@ -46,9 +46,16 @@ def greet(channel: Channel, own: str) -> Hello:
 
 
 def hand_out(
-    channel: Channel, hello: Hello, bundle: Bundle, own: str, say: Callable[[str], None]
+    channel: Channel,
+    hello: Hello,
+    bundle: Bundle,
+    own: str,
+    say: Callable[[str], None],
+    root: Path | None = None,
 ) -> None:
     """Offer the files, and send those that the joiner lacks. Blocks.
+
+    `root` is the folder in which the run has started, by default the working folder.
 
     Raises:
         EndedError: the joiner can't store them, declines, or is gone.
@@ -67,16 +74,19 @@ def hand_out(
             f"that on {own}, and start the run again"
         )
     command = [] if hello.has_script else bundle.command
-    channel.send(
-        Offer(
-            host=own,
-            project=_project(),
-            command=command,
-            options=bundle.options,
-            files=files,
-            packages=bundle.packages,
-        )
+    offer = Offer(
+        host=own,
+        project=_project(root or Path.cwd()),
+        command=command,
+        options=bundle.options,
+        files=files,
+        packages=bundle.packages,
+        folders=[] if hello.has_script else bundle.folders,
+        import_folders=[] if hello.has_script else bundle.import_folders,
     )
+    with transferring():
+        channel.send(Alive())  # so the joiner knows that a large message is on its way
+        channel.send(offer)
     wanted = channel.receive(Wanted, ANSWER)
     if wanted.warning:
         say(wanted.warning)
@@ -84,18 +94,20 @@ def hand_out(
         raise EndedError(f"{channel.peer} asks for a file that was not offered")
     if wanted.files:
         say(f"sending {total([files[index] for index in wanted.files])} to {channel.peer}")
-    for index in wanted.files:
-        _send_file(channel, files[index], bundle.sources[index])
+    with transferring():
+        for index in wanted.files:
+            _send_file(channel, files[index], bundle.sources[index], wanted.begun.get(index, 0))
 
 
-def _send_file(channel: Channel, file: File, source: Path | bytes) -> None:
+def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) -> None:
     """Exactly the announced number of bytes go. If the file has changed, its digest shows it."""
     if isinstance(source, bytes):
-        channel.write(source)
+        channel.write(source[offset:])
         return
-    left = file.size
+    left = max(0, file.size - offset)
     try:
         with source.open("rb") as stream:
+            stream.seek(file.size - left)
             while left and (piece := stream.read(min(left, PIECE))):
                 channel.write(piece)
                 left -= len(piece)
@@ -106,8 +118,7 @@ def _send_file(channel: Channel, file: File, source: Path | bytes) -> None:
         left -= size
 
 
-def _project() -> str:
+def _project(folder: Path) -> str:
     """The working folder's name, and a mark that tells it from others of that name."""
-    folder = Path.cwd()
     mark = hashlib.sha256(os.fsencode(f"{socket.gethostname()} {folder}")).hexdigest()[:6]
     return f"{re.sub(r'[^A-Za-z0-9_]+', '-', folder.name).strip('-')[:30] or 'run'}-{mark}"

@@ -37,8 +37,10 @@ def say(text: str) -> None:
 
 def describe_start(start: Start) -> str:
     """The line that says who takes part."""
-    hosts = zip(start.names, start.processes, strict=True)
-    return "starting " + ", ".join(f"{counted(count, 'rank')} on {name}" for name, count in hosts)
+    hosts = zip(start.names, start.processes, start.devices, strict=True)
+    return "starting " + ", ".join(
+        f"{counted(count, 'rank')} on {name} ({devices})" for name, count, devices in hosts
+    )
 
 
 class _Terminated(KeyboardInterrupt):
@@ -87,20 +89,39 @@ class Watch:
         self._ranks, self._channels, self._is_first = ranks, channels, is_first
         self._silence, self._say = silence, say
         self._running = list(channels)
+        self._own_failure: EndedError | None = None
         self._silent: dict[Channel, float] = {}
 
     def run(self) -> None:
         """Return when the ranks of all hosts have ended well. Otherwise raise an `EndedError`."""
+        try:
+            self._watch()
+        except EndedError as error:
+            if error is self._own_failure or not (self._is_first and self._ranks.have_trained):
+                raise
+            self._go_on_alone(error)
+
+    def _go_on_alone(self, loss: EndedError) -> None:
+        """Only the ranks know whether they still need the others. If so, they save and fail."""
+        self._ranks.tell_loss(str(loss))
+        for channel in self._channels:
+            channel.end(str(loss))
+        self._say(f"{loss}\nthis machine finishes alone if the training is over, or else saves")
+        if not self._ranks.outlasts_loss():
+            raise loss
+
+    def _watch(self) -> None:
         signed, reported = 0.0, False
         for channel in self._channels:
             channel.heard = time.monotonic()
         while self._running or not self._ranks.done:
-            for channel in self._channels:
+            for channel in list(self._running):  # one that is done may leave
                 self._listen(channel)
             self._check_ranks()
             if not self._is_first and not reported and self._ranks.done:
                 self._channels[0].send(Done())
                 reported = True
+                self._say("this machine has done its part, and may leave")
             if time.monotonic() - signed > _SIGN_EVERY:
                 signed = time.monotonic()
                 self._send_all(Alive())
@@ -110,7 +131,7 @@ class Watch:
 
     def _check_ranks(self) -> None:
         if failure := self._ranks.failure():
-            error = EndedError(failure[0])
+            error = self._own_failure = EndedError(failure[0])
             error.exit_code = failure[1]
             raise error
 
@@ -120,8 +141,7 @@ class Watch:
                 self._say(message.text)
             elif isinstance(message, Done) and channel in self._running:
                 self._running.remove(channel)
-                if not self._is_first:
-                    return
+                return
         silent = time.monotonic() - channel.heard
         if silent > self._silence:
             raise EndedError(
@@ -142,11 +162,13 @@ class Watch:
 
     def _notify(self, text: str, concerned: Channel | None = None) -> None:
         self._say(text)
-        for channel in self._channels if self._is_first else ():
+        for channel in self._running if self._is_first else ():
             if channel is not concerned and channel not in self._silent:
                 channel.send(Note(text=text))
 
     def _send_all(self, message: Alive | Done) -> None:
         for channel in self._channels:
+            if channel not in self._running:
+                channel.patience = 0.0  # it may sleep, and take nothing more
             with contextlib.suppress(EndedError):  # `_listen` finds that, and the reason
                 channel.send(message)

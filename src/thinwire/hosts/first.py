@@ -3,45 +3,50 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
+import secrets
 import socket
+import ssl
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from thinwire._base.system.sockets import FIREWALL_NOTE, keep_alive
+from thinwire._base.system.awake import staying_awake
+from thinwire._base.system.sockets import keep_alive
 from thinwire.hosts._bundle import Bundle, make_bundle
-from thinwire.hosts._channel import PATIENCE, Channel, EndedError
+from thinwire.hosts._channel import Channel, EndedError
 from thinwire.hosts._leftovers import removed_here
-from thinwire.hosts._listing import counted
-from thinwire.hosts._messages import Note, Ready, Start
-from thinwire.hosts._ports import describe_ports, open_listener, rank_ports
+from thinwire.hosts._listing import counted, some
+from thinwire.hosts._lobby import Lobby
+from thinwire.hosts._messages import Hello, Note, Ready, Start
+from thinwire.hosts._named import state_named_by
+from thinwire.hosts._ports import rank_ports
 from thinwire.hosts._ranks import (
     DEFAULTS,
     Placement,
     Ranks,
     check_processes,
-    count_processes,
     lasting,
+    readiness,
+    seed_in,
 )
-from thinwire.hosts._sending import ANSWER, announcement, greet, hand_out, host_name
+from thinwire.hosts._sending import ANSWER, announcement, hand_out
 from thinwire.hosts._tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._watch import TRUST, Watch, describe_start, say, telling
 from thinwire.run.program import Program
 from thinwire.serve.address import Address
-from thinwire.serve.invitation import Invitation
-from thinwire.serve.invited import Inviter, Purpose
-from thinwire.serve.listener import Listener
-from thinwire.wire._address import choose_address, host_id, is_loopback
-from thinwire.wire.keys import Keys, make_keys
-
-_PROVING = 20.0
-"""Seconds that a caller has for each step of showing its invitation."""
+from thinwire.serve.invitation import Kind
+from thinwire.serve.invited import Purpose
+from thinwire.serve.listener import hang_up
+from thinwire.wire._address import is_loopback
 
 _REMIND_AFTER = 120.0
+_MAX_UPDATES = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,6 +65,7 @@ class Hosting:
         addresses: what the invitation names in place of this machine's addresses.
         interface: the only interface or address to use.
         silence: the seconds of silence after which the run ends.
+        pair: whether joiners may stay for this host's later runs.
     """
 
     hosts: int
@@ -73,6 +79,7 @@ class Hosting:
     addresses: Sequence[str] = ()
     interface: str | None = None
     silence: float = 90.0
+    pair: bool = False
 
 
 def host_run(request: Hosting) -> None:
@@ -86,31 +93,27 @@ def host_run(request: Hosting) -> None:
     check_processes(request.processes)
     _check_method(request.method)  # before an invitation is sent on in vain
     options = [*(["--method", request.method] if request.method else []), *request.options]
-    bundle = Bundle(command=[])
-    if request.hosts > 1:
-        sends = request.send is not None
-        bundle = make_bundle(
-            request.command, request.send or (), request.out, options=options, files=sends
-        )
-    processes, keys, name = count_processes(request.processes), make_keys(), host_name()
-    interface = request.interface or os.environ.get("THINWIRE_INTERFACE")
-    only = choose_address(interface, "0.0.0.0") if interface else None
+    list_files = partial(_list_files, request, options)
+    bundle = list_files()
+    own = readiness(request.processes)
     with contextlib.ExitStack() as stack:
+        stack.enter_context(staying_awake())
         listen = request.listen if request.hosts > 1 else Address("127.0.0.1", 0)
-        listener = open_listener(listen, only)
-        stack.callback(listener.close)
-        lobby = _Lobby(request, bundle, name, keys, listener)
+        lobby = Lobby(Kind.RUN, listen, request.addresses, request.interface, request.pair)
         stack.callback(lobby.close)
-        ports = rank_ports(None if listen and not listen.port else listener.address.port, processes)
-        with telling(lobby.channels, name):
+        joiners = _Joiners(request, lobby, bundle, list_files)
+        stack.callback(joiners.close)
+        ports = rank_ports(
+            None if listen and not listen.port else lobby.address.port, own.processes
+        )
+        with telling(joiners.channels, lobby.name):
             if request.hosts > 1:
-                invitation = Invitation.to(listener.address, keys, request.addresses)
-                say("\n".join(_directions(request, bundle, invitation, ports)))
-                listener.start(lobby.admit)
+                say("\n".join(_directions(request, bundle, lobby, ports)))
+                lobby.open(joiners)
             store = _open_store()  # imports torch, while the invitation travels
-            lobby.store_port = store.port
-            start = lobby.gather(Ready(processes=processes, machine=host_id()))
-            channels = lobby.channels()
+            joiners.store_port = store.port
+            start = joiners.gather(own)
+            channels = joiners.channels()
             placement = Placement(
                 start=start,
                 command=[
@@ -119,14 +122,27 @@ def host_run(request: Hosting) -> None:
                     *request.command,
                 ],
                 folder=Path.cwd(),
-                keys=keys,
+                keys=lobby.keys,
                 store_port=store.port,
-                address=only or _own_address(channels),
+                address=lobby.only or _own_address(channels),
                 ports=ports,
-                listen=listener.address.host * (len({c.local_address for c in channels}) > 1),
+                listen=lobby.address.host * (len({c.local_address for c in channels}) > 1),
             )
             ranks = stack.enter_context(Ranks(placement))
             Watch(ranks, channels, True, request.silence, say).run()
+
+
+def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
+    if request.hosts == 1:
+        return Bundle(command=[])
+    return make_bundle(
+        request.command,
+        request.send or (),
+        request.out,
+        options=options,
+        files=request.send is not None,
+        read=state_named_by(request.command),
+    )
 
 
 def _before_torch() -> None:
@@ -155,30 +171,37 @@ def _own_address(channels: Sequence[Channel]) -> str:
     return min(addresses, key=is_loopback, default="127.0.0.1")
 
 
-def _directions(
-    request: Hosting, bundle: Bundle, invitation: Invitation, ports: range | None
-) -> list[str]:
+def _directions(request: Hosting, bundle: Bundle, lobby: Lobby, ports: range | None) -> list[str]:
     others = counted(request.hosts - 1, "more machine")
+    headline = f"waiting for {others}. On {'it' if request.hosts == 2 else 'each'}, run:"
     return [
         *announcement(bundle, "each machine that joins"),
-        describe_ports(invitation, ports),
-        *([FIREWALL_NOTE] if FIREWALL_NOTE else []),
         TRUST,
-        f"waiting for {others}. On {'it' if request.hosts == 2 else 'each'}, run:",
-        f"  thinwire join {invitation}{' SCRIPT ARGS' * (request.send is None)}",
+        *lobby.directions(headline, request.send is not None, ports),
     ]
 
 
-class _Lobby:
-    """Admits callers, each in a thread of the listener, and collects the joiners that are ready."""
+def _common_seed(variable: str) -> int:
+    given = seed_in(variable)
+    return secrets.randbits(31) if given is None else given
 
-    def __init__(self, request: Hosting, bundle: Bundle, name: str, keys: Keys, listener: Listener):
-        self._request, self._bundle, self._name = request, bundle, name
-        self._inviter, self._listener = Inviter(keys), listener
+
+class _Joiners:
+    """Collects the joiners that are ready. Until then, each has a thread of the lobby."""
+
+    def __init__(
+        self, request: Hosting, lobby: Lobby, bundle: Bundle, list_files: Callable[[], Bundle]
+    ):
+        self._request = request
+        self._lobby = lobby
+        self._bundle = bundle
+        self._list_files = list_files
         self._lock = threading.Lock()
-        self._places: list[Channel] = []
+        self._listing = threading.Lock()
+        self._places: dict[Channel, Hello] = {}
         self._ready: dict[Channel, Ready] = {}
-        self._closed = threading.Event()
+        self._given: dict[Channel, Bundle] = {}
+        self._gathering = threading.Event()
         self._started = False
         self.store_port = 0
 
@@ -191,67 +214,90 @@ class _Lobby:
         """Let go of all joiners."""
         for channel in self.channels():
             channel.close(linger=1.0)
-        self._closed.set()
 
-    def admit(self, sock: socket.socket, _: Address) -> None:
-        """Serve one connection. A stranger's is closed without a word."""
-        if (accepted := self._inviter.accept(sock, _PROVING)) is None:
-            return
-        self._listener.trust()
-        encrypted, purpose = accepted
-        if purpose == Purpose.FILES:
-            self._welcome(Channel(encrypted, "a machine", PATIENCE))
-            return
-        with encrypted:
-            if purpose == Purpose.STORE and self._started:
-                with socket.create_connection((loopback_address(), self.store_port)) as store:
-                    relay(store, encrypted)
-            elif 0 < (host := purpose - Purpose.SIGN_OF_LIFE) <= len(channels := self.channels()):
-                channels[host - 1].heard = time.monotonic()
+    def serve(self, sock: ssl.SSLSocket, purpose: int) -> None:
+        """See `Run`."""
+        if purpose == Purpose.STORE and self._started:
+            with socket.create_connection((loopback_address(), self.store_port)) as store:
+                relay(store, sock)
+        elif 0 < (host := purpose - Purpose.SIGN_OF_LIFE) <= len(channels := self.channels()):
+            channels[host - 1].heard = time.monotonic()
 
-    def _welcome(self, channel: Channel) -> None:
+    def welcome(self, channel: Channel, hello: Hello) -> None:
+        """See `Run`."""
         keep_alive(channel.socket, lasting(self._request.silence))
         try:
-            hello = greet(channel, self._name)
-            self._reserve(channel)
+            self._reserve(channel, hello)
             say(f"{channel.peer} has connected")
-            hand_out(channel, hello, self._bundle, self._name, say)
-            ready = channel.receive(Ready, ANSWER)
-        except EndedError as error:
+            # Python 3.11 can't parse code in two threads at once, and importing torch parses some.
+            while not self._gathering.wait(0.1):
+                channel.poll()
+            self._supply(channel, self._current())
+        except Exception:
             self._release(channel)
-            if not self._closed.is_set():
-                say(f"{channel.peer} has not joined: {error}")
-            channel.end(str(error))
-            channel.close(linger=2.0)
-            return
-        with self._lock:
-            self._ready[channel] = ready
-        self._closed.wait()  # the listener closes the connection when this thread ends
+            raise
+        self._lobby.closed.wait()  # the lobby closes the connection when this thread ends
 
-    def _reserve(self, channel: Channel) -> None:
+    def _current(self) -> Bundle:
+        """The files as they are now. The user may have edited some during the wait."""
+        with self._listing:
+            bundle = self._list_files()
+            if changed := sorted({file.name for file in {*bundle.files} ^ {*self._bundle.files}}):
+                say(f"changed since the list above, and sent as it is now: {some(changed)}")
+            self._bundle = bundle
+            return bundle
+
+    def _supply(self, channel: Channel, bundle: Bundle) -> None:
+        if (hello := self._places.get(channel)) is None:
+            return
+        if channel not in self._given or not hello.has_script:
+            hand_out(channel, hello, bundle, self._lobby.name, say)
+            ready = channel.receive(Ready, ANSWER)
+            with self._lock:
+                if channel in self._places:
+                    self._given[channel] = bundle
+                    self._ready[channel] = ready
+
+    def _reserve(self, channel: Channel, hello: Hello) -> None:
         with self._lock:
+            for old, known in list(self._places.items()):
+                if known.ticket == hello.ticket and not self._started:  # it has lost that one
+                    del self._places[old]
+                    self._ready.pop(old, None)
+                    hang_up(old.socket)
             if len(self._places) + 1 >= self._request.hosts:
-                names = ", ".join([self._name, *(other.peer for other in self._places)])
+                names = ", ".join([self._lobby.name, *(other.peer for other in self._places)])
                 raise EndedError(f"the run already has its {self._request.hosts} machines: {names}")
-            taken = [self._name, *(other.peer for other in self._places)]
-            names = (channel.peer, *(f"{channel.peer}-{n}" for n in range(2, len(taken) + 2)))
-            channel.peer = next(name for name in names if name not in taken)
-            self._places.append(channel)
+            channel.peer = self._lobby.name_for(hello)
+            self._places[channel] = hello
 
     def _release(self, channel: Channel) -> None:
         with self._lock:
             self._ready.pop(channel, None)
-            if channel in self._places:
-                self._places.remove(channel)
+            if hello := self._places.pop(channel, None):
+                self._lobby.forget(hello)
 
     def gather(self, own: Ready) -> Start:
         """Wait until all joiners are ready, and start them. Returns the first host's own place."""
+        self._gathering.set()
         known: list[Channel] = []
+        updates = 0
         remind_at = time.monotonic() + _REMIND_AFTER
         while True:
             channels = [channel for channel in self.channels() if self._stays(channel)]
             if not (missing := self._request.hosts - 1 - len(channels)):
-                break
+                bundle = self._current()
+                outdated = [channel for channel in channels if self._lacks(channel, bundle)]
+                for channel in outdated:
+                    self._stays(channel, bundle)
+                updates += bool(outdated)
+                with self._lock:
+                    # A file that never rests, such as a log, must not keep the run from starting.
+                    is_settled = not outdated or updates >= _MAX_UPDATES
+                    self._started = is_settled and channels == list(self._ready)
+                if self._started:
+                    break
+                continue
             if channels != known:
                 known, text = channels, f"waiting for {counted(missing, 'more machine')}"
                 say(text)
@@ -267,9 +313,15 @@ class _Lobby:
             time.sleep(0.05)
         return self._start(channels, own)
 
-    def _stays(self, channel: Channel) -> bool:
+    def _lacks(self, channel: Channel, bundle: Bundle) -> bool:
+        given = self._given[channel]
+        return (given.files, given.command) != (bundle.files, bundle.command)
+
+    def _stays(self, channel: Channel, update: Bundle | None = None) -> bool:
         try:
             channel.poll()
+            if update is not None:
+                self._supply(channel, update)
         except EndedError as error:
             self._release(channel)
             say(f"{channel.peer} has left before the start: {error}")
@@ -278,16 +330,23 @@ class _Lobby:
         return True
 
     def _start(self, channels: list[Channel], own: Ready) -> Start:
-        request, self._started = self._request, True
         hosts = [own, *(self._ready[channel] for channel in channels)]
+        first_ranks = [0, *itertools.accumulate(ready.processes for ready in hosts)]
+        hash_seed = _common_seed("PYTHONHASHSEED")
+        seed = _common_seed("THINWIRE_SEED")
         starts = [
             Start(
                 host=host,
-                names=[self._name, *(channel.peer for channel in channels)],
+                names=[self._lobby.name, *(channel.peer for channel in channels)],
                 processes=[other.processes for other in hosts],
                 machines=[other.machine for other in hosts],
-                silence=request.silence,
-                removed=removed_here(ready.checkpoints),
+                silence=self._request.silence,
+                removed=removed_here(
+                    ready.leftovers, Path.cwd(), range(*first_ranks[host : host + 2])
+                ),
+                devices=[other.devices for other in hosts],
+                hash_seed=hash_seed,
+                seed=seed,
             )
             for host, ready in enumerate(hosts)
         ]

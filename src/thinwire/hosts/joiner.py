@@ -1,4 +1,4 @@
-"""`thinwire join INVITATION` for `run --hosts`: get the files, start ranks, and watch the run."""
+"""`thinwire join INVITATION` for `share` and `run --hosts`, and the ranks of a joiner."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ import ssl
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
+from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
-from thinwire.errors import RendezvousError
-from thinwire.hosts._channel import PATIENCE, Channel
-from thinwire.hosts._leftovers import SET_ASIDE, checkpoints_below, set_aside
-from thinwire.hosts._listing import some
-from thinwire.hosts._messages import Note, Ready, Start
+from thinwire.hosts._cards import one_card
+from thinwire.hosts._channel import Channel
+from thinwire.hosts._entering import Entrance
+from thinwire.hosts._entering import connect as connect
+from thinwire.hosts._helping import help_run
+from thinwire.hosts._messages import Ready, Start
 from thinwire.hosts._ports import open_listener, rank_ports, span
-from thinwire.hosts._ranks import Placement, Ranks, check_processes, count_processes, lasting
-from thinwire.hosts._receiving import fetch
+from thinwire.hosts._ranks import Placement, Ranks, check_processes, lasting, readiness
 from thinwire.hosts._sending import host_name
+from thinwire.hosts._staying import pair, stay
 from thinwire.hosts._tunnel import Tunnel
 from thinwire.hosts._watch import TRUST, Watch, describe_start, say, telling
 from thinwire.run.program import Program
-from thinwire.serve.invitation import Invitation
-from thinwire.serve.invited import Purpose, WrongHostError, call, find_host
-from thinwire.wire._address import host_id
+from thinwire.serve.invitation import Invitation, Kind
+from thinwire.serve.invited import Purpose, WrongHostError, call
+from thinwire.wire._address import source_address
 
-_CONNECTING = 10.0
 _PROBE_AFTER = 3.0
 
 
@@ -37,22 +38,28 @@ class Joining:
     """The command line of `thinwire join INVITATION`.
 
     Args:
-        invitation: as the first host has printed it.
+        invitation: as the first host has printed it; None to stay for the paired ones.
         script: the user's own program and arguments; empty to get the first host's.
         yes: whether to run the first host's code without asking.
         name: what all hosts call this one; None for the machine's name.
         processes: this host's number of ranks; None for one a card.
+        stay: whether to join the first host's later runs too.
+        device: the card for a shared training; None for one that no other join has.
+        patience: the seconds for which a first host that was lost is called again.
     """
 
-    invitation: Invitation
+    invitation: Invitation | None
     script: Sequence[str] = ()
     yes: bool = False
     name: str | None = None
     processes: int | None = None
+    stay: bool = False
+    device: str | None = None
+    patience: float = 3600.0
 
 
 def join_run(request: Joining) -> None:
-    """Be a host of a run until the ranks of all hosts have ended well. Blocks.
+    """Be a host of a run until it has ended well, or with `stay` of one after the other. Blocks.
 
     Raises:
         InputError: a package is missing, a file can't be stored, or the user declines.
@@ -62,82 +69,67 @@ def join_run(request: Joining) -> None:
     if request.script:
         Program.of(request.script).check()
     check_processes(request.processes)
-    invitation, name = request.invitation, host_name(request.name)
-    channel, address = connect(invitation)
-    with contextlib.ExitStack() as stack:
-        stack.callback(channel.close)
-        with telling(lambda: [channel], name):
-            say(TRUST)
-            folder, command = fetch(channel, name, request.script, request.yes, say)
-            processes = count_processes(request.processes)
-            old = [] if request.script else list(checkpoints_below(folder))
-            channel.send(Ready(processes=processes, machine=host_id(), checkpoints=old))
-            start = _await_start(channel)
-        with telling(lambda: [channel], start.names[start.host]):
-            if removed := [name for index, name in enumerate(old) if index in start.removed]:
-                set_aside(folder, removed)
-                say(
-                    f"{start.names[0]} no longer has {some(removed)}, so this machine's copy was "
-                    f"moved to {folder / SET_ASIDE}"
-                )
-            say(describe_start(start))
-            keep_alive(channel.socket, lasting(start.silence))
-            call_store = partial(_call_store, invitation, address, start.silence)
-            tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
-            # In a thread: on a link that is down, the tunnel may still be calling.
-            stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
-            placement = Placement(
-                start=start,
-                command=command,
-                folder=folder,
-                keys=invitation.keys,
-                store_port=tunnel.port,
-                address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,
-                ports=_ports(start, processes, stack),
-                first_address=channel.socket.getpeername()[0],
-            )
-            ranks = stack.enter_context(Ranks(placement))
-            stack.callback((over := threading.Event()).set)
-            probe = partial(_probe, channel, invitation, address, start.host, over)
-            threading.Thread(target=probe, daemon=True).start()
-            Watch(ranks, [channel], False, start.silence, say).run()
+    invitation = request.invitation
+    name = host_name(request.name)
+    if invitation is None or (request.stay and pair(invitation, name, request.yes)):
+        with one_card(request.device) if request.device else contextlib.nullcontext():
+            pass  # a wrong device is refused while its user is still here
+        stay(partial(_join_once, replace(request, yes=True), name))
+    else:
+        _join_once(request, name, invitation)
+
+
+def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
+    enter = partial(Entrance, invitation, name, request.script, request.yes, request.patience)
+    with staying_awake():
+        if invitation.kind is Kind.SHARE:
+            with one_card(request.device) as card, contextlib.closing(enter()) as entrance:
+                help_run(entrance, card, request.patience)
+        else:
+            ready = readiness(request.processes)
+            with contextlib.closing(enter()) as entrance:
+                _run_ranks(entrance, ready, name)
+
+
+def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
+    with telling(lambda: [entrance.channel], name):
+        say(TRUST)
+        if (start := entrance.enter(ready, Start)) is None:
+            return
+    invitation = entrance.invitation
+    channel = entrance.channel
+    address = entrance.address
+    processes = ready.processes
+    with contextlib.ExitStack() as stack, telling(lambda: [channel], start.names[start.host]):
+        say(describe_start(start))
+        keep_alive(channel.socket, lasting(start.silence))
+        call_store = partial(_call_store, invitation, address, start.silence)
+        tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
+        # In a thread: on a link that is down, the tunnel may still be calling.
+        stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
+        placement = Placement(
+            start=start,
+            command=entrance.receiver.words,
+            folder=entrance.receiver.folder,
+            keys=invitation.keys,
+            store_port=tunnel.port,
+            address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,
+            ports=_ports(start, processes, stack),
+            first_address=channel.socket.getpeername()[0],
+            import_folders=entrance.receiver.import_folders,
+        )
+        ranks = stack.enter_context(Ranks(placement))
+        stack.callback((over := threading.Event()).set)
+        probe = partial(_probe, channel, invitation, address, start.host, over)
+        threading.Thread(target=probe, daemon=True).start()
+        Watch(ranks, [channel], False, start.silence, say).run()
     say(f"the run has ended well. Its results are on {start.names[0]}")
-
-
-def connect(invitation: Invitation) -> tuple[Channel, str]:
-    """A connection to the invitation's host, and the address that led there. Blocks."""
-    try:
-        sock, address = find_host(invitation, Purpose.FILES, _CONNECTING)
-    except ConnectionRefusedError as error:
-        raise RendezvousError(
-            f"no run waits at the invitation's addresses ({error}). If it has ended, start it "
-            f"again and use its new invitation. Otherwise a firewall refuses TCP port "
-            f"{invitation.port}"
-        ) from None
-    except OSError as error:
-        raise RendezvousError(
-            f"the first host can't be reached ({error}). Its firewall must let in TCP port "
-            f"{invitation.port}. If it is behind NAT, as in WSL2 or Docker, start the run on this "
-            "machine and join from that one, or turn on WSL's mirrored networking. Machines in "
-            "different networks need a VPN"
-        ) from None
-    keep_alive(sock, lasting(PATIENCE))
-    return Channel(sock, "the first host", PATIENCE), address
 
 
 def _call_store(invitation: Invitation, address: str, silence: float) -> ssl.SSLSocket:
     sock = call(invitation, address, Purpose.STORE, silence)
     keep_alive(sock, lasting(silence))  # or a router may forget it while a rank loads its model
     return sock
-
-
-def _await_start(channel: Channel) -> Start:
-    """The first host may wait long for others. TCP notices if it is gone."""
-    while not isinstance(message := channel.poll(), Start):
-        if isinstance(message, Note):
-            say(message.text)
-        time.sleep(0.05)
-    return message
 
 
 def _ports(start: Start, processes: int, stack: contextlib.ExitStack) -> range | None:
@@ -159,5 +151,7 @@ def _probe(
     while not over.wait(1.0):
         if time.monotonic() - channel.heard > _PROBE_AFTER:
             with contextlib.suppress(OSError, WrongHostError):
+                if source_address(channel.socket.getpeername()[0]) != channel.local_address:
+                    continue  # the ranks' connections don't follow this PC to a new address
                 call(invitation, address, Purpose.SIGN_OF_LIFE + host, _PROBE_AFTER).close()
                 channel.heard = time.monotonic()

@@ -134,28 +134,40 @@ def keep_launchers_here() -> None:
         _run_here([entrypoint, *map(str, args)])
         return {}
 
-    def accelerate(_: Any, args: Any) -> None:
-        module = sys.modules["accelerate.commands.launch"]
-        _run_here(*module.prepare_simple_launcher_cmd_env(args))
-
-    for module, name, around in (
-        ("torch.distributed.launcher.api", "launch_agent", torchrun),
-        ("accelerate.commands.launch", "simple_launcher", accelerate),
-    ):
-        when_imported(module, lambda home, n=f"{module}.{name}", a=around: patch(n, a, on=home))
+    module = "torch.distributed.launcher.api"
+    when_imported(module, lambda home: patch(f"{module}.launch_agent", torchrun, on=home))
+    keep_accelerate_here(_OF_THIS_RANK)
 
 
-def keep_script_here(until: Callable[[], bool]) -> None:
+def keep_accelerate_here(fixed: Sequence[str] = ()) -> None:
+    """Have `accelerate launch` run a single process's script here, and leave these variables."""
+    module = "accelerate.commands.launch"
+
+    def launch(_: Any, args: Any) -> None:
+        command, env = sys.modules[module].prepare_simple_launcher_cmd_env(args)
+        _run_here(command, env, fixed)
+
+    when_imported(module, lambda home: patch(f"{module}.simple_launcher", launch, on=home))
+
+
+def keep_script_here(until: Callable[[], bool], fixed: Sequence[str] = _OF_THIS_RANK) -> None:
     """Have a tool's `subprocess.run` of a Python script run it in this process, until then."""
 
     def run(plain: Any, args: Any, *more: Any, **options: Any) -> Any:
         is_plain_call = not more and options.keys() <= {"check", "env"}
         if until() or not is_plain_call or isinstance(args, str) or _program_of(args) is None:
             return plain(args, *more, **options)
-        _run_here(args, options.get("env"))
+        _run_here(args, options.get("env"), fixed)
         return subprocess.CompletedProcess(args, 0)
 
     patch("subprocess.run", run)
+
+
+def keep_training_here(program: Program, until: Callable[[], bool]) -> None:
+    """For a program that is no rank: have the script that a tool starts run in this process."""
+    keep_accelerate_here()
+    if program.tool is not None:
+        keep_script_here(until, fixed=())
 
 
 def _program_of(command: Sequence[Any]) -> Program | None:
@@ -169,13 +181,17 @@ def _program_of(command: Sequence[Any]) -> Program | None:
     return Program.of(words)
 
 
-def _run_here(command: Sequence[Any], env: Mapping[str, str] | None = None) -> None:
+def _run_here(
+    command: Sequence[Any],
+    env: Mapping[str, str] | None = None,
+    fixed: Sequence[str] = _OF_THIS_RANK,
+) -> None:
     if (program := _program_of(command)) is None:
         raise InputError(
             f"the program starts ranks of its own by {command[0]}, which the method can't reach. "
             "Give thinwire the Python script or module that those ranks run"
         )
-    os.environ.update({k: v for k, v in (env or {}).items() if k not in _OF_THIS_RANK})
+    os.environ.update({k: v for k, v in (env or {}).items() if k not in fixed})
     try:
         program.run()
     except SystemExit as end:

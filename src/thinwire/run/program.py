@@ -1,19 +1,32 @@
-"""The user's program, as `python` takes it: a file or `-m MODULE`. Or a tool's command."""
+"""The user's program, as `python` takes it: a file or `-m MODULE`. Or a tool's command,
+or a notebook."""
 
 from __future__ import annotations
 
+import ast
+import builtins
 import importlib.util
+import linecache
 import os
 import runpy
 import shutil
 import sys
+import sysconfig
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import metadata
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType, TracebackType
+from typing import Any
 
+from thinwire._base.observing import tell
+from thinwire._base.printing import printable
 from thinwire.errors import InputError
+from thinwire.run._notebook import SUFFIX, read_notebook
 from thinwire.run._spawning import guard_loader_workers
+
+_LAUNCHERS = ("thinwire.run", "thinwire.hosts")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +72,11 @@ class Program:
             return None
         return next(iter(metadata.entry_points(group="console_scripts", name=path.stem)), None)
 
+    @property
+    def is_notebook(self) -> bool:
+        """Whether the target is a notebook's file."""
+        return not self.is_module and self.target.lower().endswith(SUFFIX)
+
     def check(self) -> None:
         """Raise an InputError if this host lacks the program. Imports nothing."""
         if self.is_module:
@@ -72,6 +90,8 @@ class Program:
             if command := shutil.which(self.target):
                 hint = f"{command} isn't a command of the packages of {sys.executable}"
             raise InputError(f"{self.target}: no such file in {os.getcwd()}; {hint}")
+        elif self.is_notebook:
+            read_notebook(self.target)
 
     def run(self) -> None:
         """Run it as `__main__`, with the `sys.argv` and `sys.path` that `python` would give it."""
@@ -86,4 +106,76 @@ class Program:
         if os.getcwd() in sys.path[1:2] and sys.path[0] == os.getcwd():  # `python -m thinwire`
             del sys.path[0]
         sys.path[0] = str(Path(self.target).resolve().parent)
-        runpy.run_path(self.target, run_name="__main__")
+        if self.is_notebook:
+            _run_notebook(self.target)
+        else:
+            runpy.run_path(self.target, run_name="__main__")
+
+    def take_over(self) -> None:
+        """Run it as the last thing that this process does, exactly as `python` would.
+
+        Unlike with `run`, it stays `__main__` for its threads and exit handlers, and its `__file__`
+        is absolute. `sys.path` must be as Python has made it for the launcher.
+        """
+        guard_loader_workers()
+        sys.argv = [self.target, *self.arguments]
+        if self.is_module:
+            _begin_path_with(os.getcwd())
+            _new_main()
+            vars(runpy)["_run_module_as_main"](self.target)  # what `python -m` calls
+        elif (tool := self.tool) is not None:
+            _begin_path_with(sysconfig.get_path("scripts"))
+            sys.exit(tool.load()())
+        else:
+            _begin_path_with(str(Path(self.target).resolve().parent))
+            (_run_notebook if self.is_notebook else _run_file)(self.target)
+
+
+def hide_launcher(error: BaseException) -> None:
+    """When this error ends the process, have its traceback begin in the program."""
+    show = sys.excepthook
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__package__") in _LAUNCHERS:
+        trace = trace.tb_next
+
+    def show_shorter(kind: type[BaseException], last: BaseException, _: TracebackType | None):
+        if last is error:
+            last.__traceback__ = trace
+        show(kind, last, last.__traceback__)
+
+    sys.excepthook = show_shorter
+
+
+def _begin_path_with(folder: str) -> None:
+    if not sys.flags.safe_path:
+        sys.path[0] = folder
+
+
+def _new_main(**names: object) -> dict[str, Any]:
+    """Replace `__main__` by an empty module. Returns its names."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    vars(main).update(names, __builtins__=builtins, __annotations__={})
+    return vars(main)
+
+
+def _run_file(path: str) -> None:
+    file = os.path.join(os.getcwd(), path)
+    code = compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)
+    loader = SourceFileLoader("__main__", file)
+    exec(code, _new_main(__file__=file, __cached__=None, __loader__=loader))
+
+
+def _run_notebook(path: str) -> None:
+    import asyncio
+
+    notebook = read_notebook(path)
+    if notebook.skipped:
+        lines = "".join(f"\n  {line}" for line in notebook.skipped)
+        tell(printable(f"these shell lines and magics of {path} are skipped:{lines}"))
+    names = _new_main(display=lambda *values, **_: print(*values, sep="\n"))
+    for number, cell in enumerate(notebook.cells, start=1):
+        label = f"{path}, cell {number}"
+        linecache.cache[label] = (len(cell), None, cell.splitlines(keepends=True), label)
+        code = compile(cell, label, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+        if coroutine := eval(code, names):
+            asyncio.run(coroutine)

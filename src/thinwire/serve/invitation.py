@@ -44,6 +44,7 @@ class Kind(IntEnum):
     RUN = 0
     SERVED_TASK = 1
     SERVED_SCRIPT = 2
+    SHARE = 3
 
 
 @dataclass(frozen=True, kw_only=True)

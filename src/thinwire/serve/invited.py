@@ -13,8 +13,9 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
+from typing import cast
 
 from thinwire._base.system.signals import interruptible
 from thinwire.errors import RendezvousError
@@ -40,10 +41,22 @@ class Purpose(IntEnum):
     WORK = 2
     SIGN_OF_LIFE = 3
     """The caller adds the number of its host."""
+    SPEED = 1000
+    """To measure a route."""
+    PAIR = 1001
+    """To get a lasting secret."""
+    NEXT_RUN = 1002
+    """To get the present run's invitation. A lasting secret admits to this, and to nothing else."""
+    FAREWELL = 1003
+    """To say why a joiner leaves, after its first connection was lost."""
 
 
 class WrongHostError(RendezvousError):
     """What answers at an address isn't the invitation's host, or refuses the secret."""
+
+
+class WrongSecretError(WrongHostError):
+    """The invitation's host answers, and refuses the secret."""
 
 
 class Inviter:
@@ -52,10 +65,17 @@ class Inviter:
     Args:
         keys: the secret, the certificate and its private key.
         hand_out: for a server, serves a caller who has come for the files.
+        paired: returns the lasting secrets that hold at this moment.
     """
 
-    def __init__(self, keys: Keys, hand_out: Callable[[ssl.SSLSocket], None] | None = None):
+    def __init__(
+        self,
+        keys: Keys,
+        hand_out: Callable[[ssl.SSLSocket], None] | None = None,
+        paired: Callable[[], Sequence[Keys]] = tuple,
+    ):
         self.hand_out = hand_out
+        self._paired = paired
         tls = keys.server_tls()
         assert tls is not None
         self._keys, self._tls = keys, tls
@@ -68,9 +88,30 @@ class Inviter:
                 return None
             sock.sendall(GREETING)
             encrypted = self._tls.wrap_socket(sock, server_side=True)
-            if (purpose := admit(encrypted, GREETING, timeout, self._keys)) is not None:
+            ring = _KeyRing([self._keys, *self._paired()])
+            purpose = admit(encrypted, GREETING, timeout, cast(Keys, ring))
+            is_lasting = ring.proved is not self._keys
+            if purpose is not None and is_lasting == (purpose == Purpose.NEXT_RUN):
                 return encrypted, purpose
+            encrypted.close()
         return None
+
+
+class _KeyRing:
+    """Stands for `Keys` in one handshake, and answers with the secret that the caller has."""
+
+    def __init__(self, candidates: Sequence[Keys]):
+        self._candidates = candidates
+        self.proved: Keys | None = None
+
+    def verify(self, signature: str, *words: str) -> bool:
+        matching = (keys for keys in self._candidates if keys.verify(signature, *words))
+        self.proved = next(matching, None)
+        return self.proved is not None
+
+    def sign(self, *words: str) -> str:
+        assert self.proved is not None
+        return self.proved.sign(*words)
 
 
 def call(invitation: Invitation, address: str, purpose: int, timeout: float) -> ssl.SSLSocket:
@@ -130,8 +171,8 @@ def _find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ss
     # The later addresses may be those of virtual networks, which lead elsewhere from here.
     main = dict(errors)[invitation.addresses[0]]
     if isinstance(main, WrongHostError):
-        advice = "Each `thinwire run` prints a new invitation: use the latest one"
-        if invitation.kind is not Kind.RUN:
+        advice = "Each run prints a new invitation: use the latest one"
+        if invitation.kind not in (Kind.RUN, Kind.SHARE):
             advice = "An invitation belongs to one --out folder of `thinwire serve`"
         raise WrongHostError(f"the invitation's host was not found ({reasons}). {advice}")
     raise (ConnectionRefusedError if isinstance(main, ConnectionRefusedError) else OSError)(reasons)
@@ -160,8 +201,8 @@ def _prove(sock: ssl.SSLSocket, invitation: Invitation, purpose: int, timeout: f
         sock.close()
         if isinstance(error, TimeoutError):
             raise
-        raise WrongHostError(
-            "the host does not accept the invitation's secret; copy the invitation again"
+        raise WrongSecretError(
+            "the host does not accept the invitation's secret; copy its latest invitation"
         ) from None
 
 

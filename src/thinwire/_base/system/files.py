@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from thinwire._base.system import kind
 
@@ -69,6 +69,25 @@ def lock(descriptor: int, *, wait: bool = False) -> None:
             time.sleep(0.05)
     finally:
         os.lseek(descriptor, position, os.SEEK_SET)
+
+
+def claim(path: Path) -> BinaryIO | None:
+    """Make and lock a file, until it is closed or the process ends. None if another has it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    file = path.open("ab")
+    try:
+        lock(file.fileno())
+    except BlockingIOError:
+        file.close()
+        return None
+    except OSError:
+        pass  # a file system without locks
+    return file
+
+
+def state_folder() -> Path:
+    """The user's folder for what outlasts a run, and must not be shared with its output."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "thinwire")
 
 
 def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> Path:

@@ -67,6 +67,13 @@ class ProcessTree:
         end_trees([self], grace)
         return self.process.returncode
 
+    def kill(self) -> None:
+        """End all of it at once, so that no handler of a signal runs. Blocks."""
+        if not self._ended:
+            self._ended = True
+            self._members.kill()
+            self.process.wait()
+
     def __enter__(self) -> Self:
         return self
 
@@ -84,9 +91,7 @@ def end_trees(trees: Iterable[ProcessTree], grace: float = GRACE) -> None:
             tree.wait(until - time.monotonic())
     finally:
         for tree in trees:
-            tree._ended = True
-            tree._members.kill()
-            tree.process.wait()
+            tree.kill()
 
 
 def run_again_for_scripts() -> int | None:
@@ -132,6 +137,18 @@ def birth_of(pid: int) -> str:
     except (OSError, psutil.Error):
         return ""
     return "" if state in b"ZX" else fields[18].decode()
+
+
+def files_in_use() -> list[str]:
+    """The files that this process has mapped, or open for reading, as far as the system tells."""
+    process = psutil.Process()
+    paths: list[str] = []
+    with contextlib.suppress(OSError, psutil.Error):
+        if not kind.MACOS:
+            paths += [mapping.path for mapping in process.memory_maps()]
+        if kind.LINUX:  # the others don't tell reading from writing
+            paths += [file.path for file in process.open_files() if file.mode == "r"]
+    return paths
 
 
 def parent_arguments() -> list[str]:

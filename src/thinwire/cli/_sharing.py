@@ -1,0 +1,153 @@
+"""The verbs `share` and `pairs`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated
+
+import click
+import typer
+
+from thinwire.cli.running import PairOption
+from thinwire.errors import InputError
+from thinwire.serve.address import DEFAULT_PORT, Address, parse_host
+
+
+def share(
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="SCRIPT [ARGS]...",
+            help="A script, a notebook, -m and a module, or a command such as trl. All that "
+            "follows is the script's.",
+            show_default=False,
+        ),
+    ] = None,
+    hosts: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=64,
+            help="Begin the training when this many PCs, this one included, are ready. Default: "
+            "begin at once, or with one PC for each of --parts.",
+        ),
+    ] = None,
+    parts: Annotated[
+        str | None,
+        typer.Option(
+            metavar="A:B...",
+            help="Fix each PC's part of a step, this one's first, as in 2:1. Default: by the "
+            "measured speeds.",
+        ),
+    ] = None,
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            help="The bits of each value that travels. 32 is exact. Default: by the link."
+        ),
+    ] = None,
+    coded: Annotated[
+        bool,
+        typer.Option(
+            "--coded",
+            help="Spread the model's wide layers over the joiners with an erasure code, so that no "
+            "step waits for the slowest one. It needs --hosts 3 or more.",
+        ),
+    ] = False,
+    out: Annotated[
+        Path | None, typer.Option(help="The folder for the record and the report.")
+    ] = None,
+    pair: PairOption = False,
+    send: Annotated[
+        list[str],
+        typer.Option(
+            metavar="PATH", help="Also send this file, folder or pattern. May be repeated."
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    no_send: Annotated[
+        bool, typer.Option("--no-send", help="Send no files. Each joiner names its own script.")
+    ] = False,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help=f"The one port to listen at. Default: 0.0.0.0:{DEFAULT_PORT}.",
+        ),
+    ] = None,
+    address: Annotated[
+        list[str],
+        typer.Option(
+            metavar="HOST",
+            help="The address or name for the invitation, if the others reach this PC through a "
+            "forwarded port. Default: this PC's addresses.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default
+    interface: Annotated[
+        str | None, typer.Option(help="The only network interface or address to use.")
+    ] = None,
+) -> Callable[[], None]:
+    """Run a script for one PC as `python` would, and let other PCs speed its training up.
+
+        thinwire share train.py book.txt
+
+        thinwire share finetune.ipynb
+
+        thinwire share --hosts 2 trl sft --config sft.yaml
+
+    The script needs no edit, and keeps its steps, batches and files. The command prints a
+    `thinwire join` line for other PCs, which may come and go at any time. They get the script and
+    the files that it has read, and compute a part of each step.
+    """
+    if not command:
+        raise click.UsageError("Missing argument 'SCRIPT': as in thinwire share train.py")
+    if no_send and send:
+        raise InputError("--send has no effect with --no-send")
+    if coded and (send or no_send):
+        raise InputError("--send and --no-send have no effect with --coded, which sends no files")
+    from thinwire.hosts._sharing import Inviting, prepare_sharing
+    from thinwire.share._settings import Sharing, parse_parts
+
+    fixed = None if parts is None else parse_parts(parts)
+    settings = Sharing(
+        hosts=hosts or 1,
+        parts=fixed,
+        bits=bits,
+        out=out and out.absolute(),
+    )
+    request = Inviting(
+        command=command,
+        settings=settings,
+        coded=coded,
+        send=None if no_send else send,
+        listen=Address.parse(listen) if listen else None,
+        addresses=[parse_host(text) for text in address],
+        interface=interface,
+        pair=pair,
+    )
+    return prepare_sharing(request)
+
+
+def pairs(
+    revoke: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="End the pairing with this PC, by its name or mark."),
+    ] = None,
+) -> None:
+    """List the PCs that are paired with this one by `join --stay`, or revoke a pairing.
+
+        thinwire pairs
+
+        thinwire pairs --revoke laptop
+
+    Either PC can revoke a pairing alone. A run that is under way goes on.
+    """
+    from thinwire.hosts import _pairs
+
+    if revoke is not None:
+        lines = [f"revoked: {pairing.describe()}" for pairing in _pairs.revoke(revoke)]
+    else:
+        lines = [pairing.describe() for pairing in _pairs.pairings()]
+    print(
+        "\n".join(lines) or "this PC is paired with no other. To pair: thinwire share --pair SCRIPT"
+    )

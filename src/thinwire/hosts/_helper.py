@@ -1,0 +1,140 @@
+"""The process in which a joiner of `share` runs the script, up to its training."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import ssl
+import sys
+import time
+from pathlib import Path
+from typing import Literal, NoReturn
+
+import msgspec
+
+from thinwire._base.files import write_whole
+from thinwire._base.observing import one_line
+from thinwire.errors import RendezvousError
+from thinwire.hosts._channel import PATIENCE, EndedError
+from thinwire.hosts._entering import reconnect
+from thinwire.hosts._messages import Hello
+from thinwire.hosts._quiet import keep_quiet
+from thinwire.hosts._watch import say
+from thinwire.run.children import keep_training_here
+from thinwire.run.program import Program, hide_launcher
+from thinwire.serve.invitation import Invitation
+from thinwire.serve.invited import Purpose
+
+ASSIGNMENT = "assignment"
+CONNECTED = "connected"
+OUTCOME = "outcome"
+"""The files in a private folder by which this process and its launcher talk."""
+
+
+class Assignment(msgspec.Struct, kw_only=True, frozen=True):
+    """What the launcher asks of the process. `name` and `first` are the two hosts' names."""
+
+    invitation: str
+    hello: Hello
+    name: str
+    first: str
+    command: list[str]
+    coded: bool
+    patience: float
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """Why the process has ended.
+
+    Attributes:
+        kind: The run is over, the first host has refused this PC or is lost, or the script failed.
+    """
+
+    kind: Literal["over", "refused", "lost", "failed"]
+    reason: str = ""
+
+
+def main() -> NoReturn:
+    """Do the assignment in the folder that the command line names."""
+    _Helper(Path(sys.argv[1])).run()
+
+
+class _Helper:
+    def __init__(self, notes: Path):
+        self._notes = notes
+        self._task = msgspec.json.decode((notes / ASSIGNMENT).read_bytes(), type=Assignment)
+        (notes / ASSIGNMENT).unlink()
+        self._pid = os.getpid()
+
+    def run(self) -> NoReturn:
+        task = self._task
+        if task.coded:
+            from thinwire.share._coded import CodedJoiner
+
+            with CodedJoiner(self._connect, task.name, say, self._leave):
+                self._leave(None)
+        from thinwire.share._joiner import Joiner
+
+        program = Program.of(task.command)
+        questions = keep_quiet(self._notes)
+        keep_training_here(program, until=lambda: False)
+        reason = "has ended before any training"
+        try:
+            program.check()
+            with Joiner(self._connect, task.name, say, self._leave):
+                program.take_over()
+        except BaseException as error:
+            if os.getpid() != self._pid:
+                raise
+            if not isinstance(error, SystemExit):
+                hide_launcher(error)
+                sys.excepthook(type(error), error, error.__traceback__)
+                reason = f"failed with {one_line(error)[:2000]}{self._advice(error)}"
+            elif error.code:
+                reason = f"has ended with sys.exit({error.code!r})"
+        if questions:
+            reason += f". It asked {questions[-1]!r}, and nobody answers on a joiner"
+        verb = "has left" if (self._notes / CONNECTED).exists() else "could not start"
+        self._end(Outcome("failed", f"{task.name} {verb}: {program.name} {reason}"))
+
+    def _advice(self, error: BaseException) -> str:
+        name = self._task.name
+        if isinstance(error, ModuleNotFoundError):
+            return f". Install that package on {name}, and join again"
+        if isinstance(error, FileNotFoundError):
+            if os.path.isabs(str(error.filename)) and os.getcwd() not in str(error.filename):
+                return f". Copy it to that place on {name}, or give its path as an argument"
+            return f". If {self._task.first} has that file, --send there adds it"
+        if any(word in str(error) for word in ("gated repo", "401 Client Error")):
+            return f". A joiner uses its own hub token: run `hf auth login` on {name}"
+        return ""
+
+    def _connect(self) -> ssl.SSLSocket:
+        task = self._task
+        invitation = Invitation.parse(task.invitation)
+        while True:
+            try:
+                channel, _ = reconnect(invitation, Purpose.WORK, task.first, task.patience)
+            except RendezvousError as error:
+                self._end(Outcome("lost", str(error)))  # an error would run the script's handlers
+            with contextlib.suppress(OSError, EndedError):
+                channel.send(task.hello)
+                channel.socket.settimeout(PATIENCE)
+                if channel.socket.recv(1):
+                    channel.socket.settimeout(None)
+                    (self._notes / CONNECTED).touch()
+                    return channel.socket
+            channel.socket.close()
+            time.sleep(1.0)
+
+    def _leave(self, reason: str | None) -> NoReturn:
+        self._end(Outcome("over") if reason is None else Outcome("refused", reason))
+
+    def _end(self, outcome: Outcome) -> NoReturn:
+        """No `finally` and no exit handler of the script runs. The launcher ends its workers."""
+        try:
+            write_whole(self._notes / OUTCOME, msgspec.json.encode(outcome))
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(0)
