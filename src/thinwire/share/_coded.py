@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from thinwire._base.importing import when_imported
@@ -126,14 +128,15 @@ class CodedJoiner:
         from thinwire.share._coded_comm import WorkerComm
 
         device = choose_device("auto", 0)
-        if device.type == "cuda":  # decoding would amplify the rounding of TF32's 10 bits
-            torch.backends.cudnn.allow_tf32 = False
+        # Decoding would amplify the rounding of TF32, which convolutions use by default.
+        without_tf32 = partial(torch.backends.cudnn.flags, enabled=True, allow_tf32=False)
         while True:
             link = Link(self._connect())
             comm = WorkerComm(link)
             self._say(f"multiplying coded blocks on {device}")
             try:
-                serve_coded(comm, device=device)
+                with without_tf32() if device.type == "cuda" else nullcontext():
+                    serve_coded(comm, device=device)
             except (RuntimeError, MemoryError) as error:
                 reason = (
                     f"it can't compute its blocks on {device} ({type(error).__name__}: {error})"
