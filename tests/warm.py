@@ -226,7 +226,9 @@ def _options(command: list[str]) -> tuple[bool, list[str]]:
 
 def _settled(variables: Any, names: tuple[str, ...]) -> frozenset[str]:
     pairs = (f"{name}={value}" for name, value in variables.items() if name.startswith(names))
-    return frozenset(pair for pair in pairs if not pair.startswith(UNSETTLED))
+    # `run --hosts` draws one hash seed for all its ranks. Warm ones have the server's in common.
+    unsettled = (*UNSETTLED, "PYTHONHASHSEED=") if "THINWIRE_SEED" in variables else UNSETTLED
+    return frozenset(pair for pair in pairs if not pair.startswith(unsettled))
 
 
 def _added_folders(variables: Any) -> list[str]:
