@@ -1,5 +1,6 @@
 """Patches come off again in any order, are all in the registry, and never fail in silence."""
 
+import importlib.util
 import pkgutil
 import re
 import sys
@@ -158,6 +159,7 @@ def test_no_file_patches_in_another_way():
 
 @pytest.mark.slow
 def test_the_pinned_releases_have_every_name_of_the_registry():
+    import thinwire.hosts._quiet
     import thinwire.integrations.transformers  # noqa: F401
 
     on_objects = {
@@ -171,6 +173,8 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
     }
     missing = []
     for row in (row for rows in patches.REGISTRY.values() for row in rows):
+        if row.if_missing == "skip" and not importlib.util.find_spec(row.owner.partition(".")[0]):
+            continue  # a tracker that only a user's script would import
         for target in row.targets:
             if ".".join(target.split(".")[-2:]) not in on_objects:
                 owner = pkgutil.resolve_name(row.owner)

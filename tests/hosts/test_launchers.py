@@ -76,6 +76,7 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     assert len(token) >= 32
     assert token != Invitation.parse(invitation).keys.token
     assert len({rank["THINWIRE_HOST_ID"] for rank in ranks}) == 3
+    assert len({(int(rank["PYTHONHASHSEED"]), int(rank["THINWIRE_SEED"])) for rank in ranks}) == 1
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, num_cores() // 5)))
     assert {rank["OMP_NUM_THREADS"] for rank in ranks} == {threads}
     assert "  book.txt  5 B" in a.output
@@ -94,6 +95,60 @@ def test_a_checkpoint_that_the_first_host_has_removed_is_not_resumed_from_a_join
     b.join(a.host("t.py")).ends_with(0, "no longer has")
     assert [name for name in kept + removed if (b.received / name).exists()] == kept
     assert all((b.received / ".set-aside" / name).exists() for name in removed)
+
+
+RESUMES = """
+import os, sys
+own = f"state{os.environ['RANK']}.txt"
+paths = [sys.argv[1], os.path.join(sys.argv[3], "last.pt"), "snekot"[::-1], own]
+print("found", [os.path.exists(path) and open(path).read() for path in paths])
+for path in paths[2:]:
+    open(path, "w").write("old")
+"""
+
+
+def test_all_ranks_start_from_the_files_that_the_first_host_has_at_the_start(pc):
+    a, b, c = pc("a"), pc("b"), pc("c")
+    a.write({"t.py": RESUMES, "data.txt": "1"})
+    words = ["t.py", "data.txt", "--out_dir", "out"]
+    b.join(a.host(*words)).ends_with(0, "found ['1', False, False, False]")
+    invitation = a.host("--silence", 400, *words, hosts=3)
+    b.join(invitation).wait_for("waiting for 1 more")
+    a.write({"data.txt": "5", "out/last.pt": "epoch 3"})
+    (a.folder / "tokens").unlink()
+    c.join(invitation).ends_with(0, "found ['5', 'epoch 3', False, False]")
+    for machine in (a, b):
+        machine.ends_with(0, "found ['5', 'epoch 3', False, 'old']")
+
+
+OUTLASTS = """
+import os, sys, time
+assert float(os.environ["THINWIRE_SILENCE"]) > 400
+open(os.environ["THINWIRE_STARTED_FILE"], "w").close()
+print("training", flush=True)
+while not os.path.exists("stop") or not (code := open("stop").read()):
+    time.sleep(0.05)
+open("model", "w").write(str(os.path.exists(os.environ["THINWIRE_LOST_FILE"])))
+sys.exit(int(code))
+"""
+
+
+@pytest.mark.parametrize(("joiners", "firsts"), [(0, 0), (3, 0), (3, 1)])
+def test_the_first_host_saves_whether_a_joiner_is_done_and_gone_or_has_failed(pc, joiners, firsts):
+    a, b = pc("a"), pc("b")
+    a.write({"t.py": OUTLASTS})
+    for machine in (b.join(a.host("--silence", 400, "t.py")), a):
+        machine.wait_for("(?m)^training")
+    (b.received / "stop").write_text(str(joiners))
+    if joiners:
+        a.wait_for("rank 1 on b ended with exit code 3")
+    else:
+        b.wait_for("may leave")
+        b.process.terminate()
+        b.ends_with(130)
+    a.write({"stop": str(firsts)})
+    a.ends_with(firsts)
+    assert (a.folder / "model").read_text() == str(bool(joiners))
 
 
 def knock(invitation, data):
@@ -239,6 +294,11 @@ def test_the_named_ports_are_the_launchers_and_one_for_each_rank(monkeypatch):
         ("run --send t.py t.py", "--send has no effect without --hosts"),
         ("join {run} --keys k", "--keys has no effect"),
         ("join 127.0.0.1 --yes", "--yes has no effect"),
+        ("join 127.0.0.1 --stay", "--stay is for the invitation"),
+        ("join --stay", "paired with no first host"),
+        ("pairs --revoke bob", "paired with no other"),
+        ("share absent.py", "absent.py: no such file"),
+        ("share --send absent t.py", "--send absent: there is no such"),
         ("serve --send t.py t.py", "are for the invitation"),
     ],
 )

@@ -73,10 +73,10 @@ class LastingStream:
 
     def write(self, text: str) -> int:
         """Write at once. A progress bar of tqdm's that is shown there makes room."""
-        bars = sys.modules.get("tqdm")
+        bars = getattr(sys.modules.get("tqdm"), "tqdm", None)  # another thread may be importing it
         with contextlib.suppress(Exception):
             stream = self._current
-            with bars.tqdm.external_write_mode(file=stream) if bars else contextlib.nullcontext():
+            with bars.external_write_mode(file=stream) if bars else contextlib.nullcontext():
                 _write(stream, text)
         return len(text)
 

@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from thinwire.hosts._imports import Imports
 from thinwire.hosts._mentions import named_in_code
 from thinwire.hosts._selection import Selection
+from thinwire.run._notebook import SUFFIX, read_notebook
 from thinwire.run.program import Program
 
+_Text = tuple[str, Path]
+
 _STATE = re.compile(r".*\.(pt|pth|pth\.tar|ckpt|pkl|pickle|joblib|np[yz]|bin|safetensors|cache)")
+
+_FIELD = r"\{[^{}\n]{0,80}\}|%\d*[sd]"
+_TEMPLATE = re.compile(rf"""["']((?:[\w./-]|{_FIELD}){{0,200}}\.[A-Za-z]\w*)["']""")
+_MAX_STEMS = 1000
 
 _SAVED_DATA_SET = ("dataset_dict.json", "state.json")
 
 
 def named_by(command: Sequence[str]) -> list[Path]:
     """The files and folders that strings and patterns in the code name, alone or joined."""
-    return _inside(_texts(command))
+    written, guessed = _texts(command)
+    return _inside([*written, *guessed])
 
 
 def state_named_by(command: Sequence[str]) -> list[Path]:
@@ -28,15 +36,16 @@ def state_named_by(command: Sequence[str]) -> list[Path]:
     If one host had such a file and another not, each would take its own way without an error. A
     pattern may match anything, so it counts only for the formats in which state is saved.
     """
-    texts = _texts(command)
-    files = [path for path in _inside(texts) if _STATE.fullmatch(path.name)]
+    texts, guessed = _texts(command)
+    files = [path for path in _inside([*texts, *guessed]) if _STATE.fullmatch(path.name)]
     for path in _inside([(text, file) for text, file in texts if "*" not in text]):
         is_cache = "cache" in path.name or any(os.path.exists(path / x) for x in _SAVED_DATA_SET)
         files += sorted(path.rglob("*")) if is_cache and path.is_dir() else [path]
     return [path for path in files if path.is_file()]
 
 
-def _texts(command: Sequence[str]) -> list[tuple[str, Path]]:
+def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
+    """The strings as they are written, and the names that the code may make of them."""
     root = Path.cwd()
     imports = Imports()
     program = Program.of(command)
@@ -48,9 +57,32 @@ def _texts(command: Sequence[str]) -> list[tuple[str, Path]]:
     # An argument may give the folder, and the code the file's name.
     values = [word.rpartition("=")[2] for word in program.arguments]
     folders = [(value, root / "arguments") for value in values if os.path.isdir(value)]
-    return [*imports.texts, *folders]
+    texts = [*imports.texts, *folders]
+    stems = [x for x in (*values, *(text for text, _ in texts)) if re.fullmatch(r"[\w-]{1,60}", x)]
+    patterns = {pattern: file for file in imports.files for pattern in _patterns(file)}
+    guessed: list[_Text] = []
+    for pattern, file in patterns.items():
+        if pattern.startswith("*."):  # it would match every file of its type
+            guessed += [(stem + pattern[1:], file) for stem in stems[:_MAX_STEMS]]
+        else:
+            guessed.append((pattern, file))
+    return texts, guessed
 
 
-def _inside(texts: Sequence[tuple[str, Path]]) -> list[Path]:
+def _patterns(file: Path) -> Iterator[str]:
+    """The names that a file's code fills in, such as epoch*.pt for f"{out}/epoch{number}.pt"."""
+    if file.suffix in (".py", SUFFIX):
+        code = (
+            read_notebook(file).source
+            if file.suffix == SUFFIX
+            else file.read_text("utf-8", "replace")
+        )
+        for template in _TEMPLATE.findall(code):
+            pattern = re.sub(rf"(?:{_FIELD})+|^(?=\.\w+$)", "*", template).removeprefix("*/")
+            if "*" in pattern:
+                yield pattern
+
+
+def _inside(texts: Sequence[_Text]) -> list[Path]:
     selection = Selection(Path.cwd())
     return [path for path in named_in_code(texts, selection) if path.is_relative_to(selection.root)]

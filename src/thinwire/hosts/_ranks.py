@@ -204,6 +204,11 @@ class Ranks:
         """Whether the training has begun, so that there is work to lose."""
         return self._started.exists()
 
+    @property
+    def first_runs(self) -> bool:
+        """Whether this host's first rank has neither ended nor failed."""
+        return self._trees[0].process.poll() is None and not self._error_file(0).exists()
+
     def tell_loss(self, reason: str) -> None:
         """Let the ranks know that another host is gone."""
         with contextlib.suppress(OSError):

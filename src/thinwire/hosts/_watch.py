@@ -97,9 +97,14 @@ class Watch:
         try:
             self._watch()
         except EndedError as error:
-            if error is self._own_failure or not (self._is_first and self._ranks.have_trained):
+            is_own = error is self._own_failure
+            has_work = self._is_first and self._channels and self._ranks.have_trained
+            # Another rank of this host may notice a lost joiner before this launcher does.
+            if not has_work or (is_own and not self._ranks.first_runs):
                 raise
             self._go_on_alone(error)
+            if is_own:
+                raise
 
     def _go_on_alone(self, loss: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
@@ -108,6 +113,7 @@ class Watch:
             channel.end(str(loss))
         self._say(f"{loss}\nthis machine finishes alone if the training is over, or else saves")
         if not self._ranks.outlasts_loss():
+            _, loss.exit_code = self._ranks.failure() or ("", 1)
             raise loss
 
     def _watch(self) -> None:

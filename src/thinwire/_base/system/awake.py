@@ -14,6 +14,9 @@ from thinwire._base.system import kind
 _CONTINUOUS = 0x80000000
 _SYSTEM_REQUIRED = 0x1
 
+_SYSTEMD = "/run/systemd/system"
+"""Exists where systemd runs the machine, and so not in a container."""
+
 _WHY = "a training is running"
 
 # A desktop's timer heeds "sleep", which systemd may refuse to a remote user. Each tool holds its
@@ -37,6 +40,9 @@ def staying_awake() -> Iterator[None]:
             yield
         finally:
             set_state(ctypes.c_uint32(_CONTINUOUS | before))
+        return
+    if not (kind.MACOS or os.path.isdir(_SYSTEMD)):
+        yield
         return
     reading, writing = os.pipe()
     with contextlib.suppress(OSError):
