@@ -1,0 +1,361 @@
+"""The first host in any script without a Trainer: which calls are divided, and how."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from thinwire._base.torch_internals import next_node_number, node_number, view_base
+from thinwire.seeds import seed_for
+from thinwire.share._call_check import CallCheck, CallPlan, Division
+from thinwire.share._check import UndividableError
+from thinwire.share._dealer import MIN_GAIN, Speed, deal_rows, duration
+from thinwire.share._deferred import Deferred
+from thinwire.share._devices import finished
+from thinwire.share._divided import DividedCall, SurpriseError, Tally
+from thinwire.share._following import save_statistics
+from thinwire.share._form import Form
+from thinwire.share._forward import CallTask, Inputs, autocast_type
+from thinwire.share._random import Draws, Generators
+from thinwire.share._replicas import Replicas
+from thinwire.share._rows import NORM_ROWS, cost_of, cuts_of, trial_parts
+from thinwire.share._state import State, structure_of
+from thinwire.share._stream import NotFiniteError
+from thinwire.share._team import Team
+from thinwire.share._trees import detached, outline, tensors_of, with_tensors
+
+Pause = Callable[[], contextlib.AbstractContextManager[None]]
+
+_MAX_FORMS = 64
+
+
+class _Route:
+    """The calls of one form. The first of them stays undivided, to see what the script does."""
+
+    def __init__(self, form: Form, pause: Pause):
+        self.form = form
+        self.plan = CallPlan()
+        self._pause = pause
+        self._draws = Draws()
+        self._counts: list[int] = []
+        self._num_surprises = 0
+        self._num_small = 0
+        self._was_ambiguous = False
+        self._deferred: deque[list[weakref.ref[Deferred]]] = deque()
+
+    def divide(
+        self, model: Callable[..., Any], state: State, inputs: Inputs, tally: Tally
+    ) -> tuple[DividedCall, Division] | None:
+        """Check what is due, and deal the rows. None leaves this call to the first host."""
+        form = self.form
+        plan = self.plan
+        if state.hooked:
+            raise UndividableError(
+                f"the script's hook on {state.hooked[0] or 'it'} would see only some of the rows",
+                "Returning what the hook collects would help",
+            )
+        if not self._has_enough_rows(state, inputs):
+            return None
+        if plan.cut and self._was_ambiguous:
+            trial = Division(plan.cut, inputs, trial_parts(plan.cut.count(inputs)))
+            form.is_due |= plan.is_ambiguous(trial)
+        task = CallTask(inputs=inputs, autocast=autocast_type(state.device))
+        replicas = form.ready(state, CallCheck(model, task, plan, form.team.scale))
+        if not (replicas and plan.cut) or (plan.draws_by_rows and self._draws.wants(inputs)):
+            return None
+        work = cost_of(inputs)
+        speeds = form.speeds(replicas, work, work)
+        counts = self._deal(plan.cut.count(inputs), work, speeds)
+        if not form.pays(speeds, [work * count / sum(counts) for count in counts]):
+            return None
+        edges = [0, *itertools.accumulate(filter(None, counts))]
+        division = Division(plan.cut, inputs, list(map(range, edges, edges[1:])))
+        self._was_ambiguous = plan.is_ambiguous(division)
+        if self._was_ambiguous:
+            return None
+        task = dataclasses.replace(task, withheld=plan.withheld, effects=list(plan.effects))
+        tasks = {}
+        for replica in itertools.compress(replicas, counts[1:]):
+            part = detached(division.parts[1 + len(tasks)])
+            seed = seed_for(torch.initial_seed(), "share", next(form.team.piece_numbers))
+            tasks[replica] = dataclasses.replace(task, inputs=part, seed=seed)
+        return DividedCall(form, plan, model, state, division, tasks, tally), division
+
+    def run_divided(
+        self, call: DividedCall, division: Division, state: State, inputs: Inputs
+    ) -> tuple[Any, list[torch.Tensor]] | None:
+        """The output and its tensors in the graph. None if the call is to be repeated whole."""
+        generators = Generators(state.device)
+        undo_statistics = save_statistics(state)
+        try:
+            output, joined = call.run()
+            whole = with_tensors(output, self._defer(call, tensors_of(output), joined))
+        except Exception as error:  # if it is the script's own, the whole call raises it again
+            state.restore()
+            undo_statistics()
+            generators.restore()
+            if not isinstance(error, NotFiniteError):
+                self._note_surprise(error)
+            return None
+        if self.plan.draws_by_rows:
+            self._draws.skip(generators, inputs, len(division.rows[0]) / division.total)
+        return whole, joined
+
+    def run_whole(self, model: Callable[..., Any], inputs: Inputs, device: torch.device) -> Any:
+        """The plain call."""
+        if not (self.plan.draws_by_rows and self._draws.wants(inputs)):
+            return model(*inputs[0], **inputs[1])
+        generators = Generators(device)
+        output = model(*inputs[0], **inputs[1])
+        self._draws.note(generators, inputs)
+        return output
+
+    def _has_enough_rows(self, state: State, inputs: Inputs) -> bool:
+        cuts = [self.plan.cut] if self.plan.cut else cuts_of(inputs, in_trainer=False)
+        needed = 2 * NORM_ROWS if state.norms else 2
+        if any(cut.count(inputs) >= needed for cut in cuts):
+            self._num_small = 0
+            return True
+        self._num_small += 1
+        if self._num_small == 2:  # one may be an epoch's last
+            team = self.form.team
+            why = f"Batch norm needs {NORM_ROWS} rows on each machine, so a" if state.norms else "A"
+            team.say_once(
+                f"{self.form.replicas.name} trains on {team.name} alone: its batch is too small to "
+                f"divide. {why} batch of {needed} or more would help"
+            )
+        return False
+
+    def _deal(self, rows: int, work: float, speeds: list[Speed]) -> list[int]:
+        """Parts stay while they are nearly as good, since a new shape may need a new compile."""
+        counts = deal_rows(rows, work, speeds, self.form.least_rows)
+        before = self._counts
+        if sum(before) == rows and len(before) == len(counts) and not self.form.team.fixed:
+            old, new = (duration(speeds, [n * work / rows for n in x]) for x in (before, counts))
+            fits = all(n <= speed.max_rows for n, speed in zip(before, speeds, strict=True))
+            if fits and new > (1 - MIN_GAIN) * old:
+                return before
+        self._counts = counts
+        return counts
+
+    def _defer(
+        self, call: DividedCall, own: list[torch.Tensor], joined: list[torch.Tensor]
+    ) -> list[torch.Tensor]:
+        def compute(index: int, mine: torch.Tensor) -> torch.Tensor:
+            with self._pause():
+                return call.compute_withheld(index, mine)
+
+        deferred = {
+            index: Deferred.of(
+                joined[index], functools.partial(compute, index, own[index].detach())
+            )
+            for index in call.withheld
+        }
+        # Outputs that the script collects would each keep a copy of the weights alive.
+        self._deferred.append(list(map(weakref.ref, deferred.values())))
+        for reference in self._deferred.popleft() if len(self._deferred) > 4 else []:
+            if (collected := reference()) is not None:
+                collected.whole()
+        return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
+
+    def _note_surprise(self, error: Exception) -> None:
+        self.form.is_due = True
+        self._num_surprises += 1
+        if self._num_surprises > 3 + self.form.num_divided / 300:
+            is_ours = isinstance(error, SurpriseError)
+            self.form.refuse(UndividableError(str(error)) if is_ours else error)
+
+
+@dataclass(eq=False)
+class _Trace:
+    """A call, as a backward pass finds it in the graph.
+
+    Attributes:
+        route: Weak, since a kept loss must not keep a deleted model's weights alive.
+        sources: The edges of the graph that lead to its inputs.
+    """
+
+    route: weakref.ref[_Route]
+    tally: Tally
+    seconds: float
+    device: torch.device
+    sources: list[tuple[Any, int]]
+
+
+class Calls:
+    """Gets a `Watcher`'s calls and backward passes."""
+
+    def __init__(self, team: Team, pause: Pause):
+        self._team = team
+        self._pause = pause
+        self._models: dict[int, tuple[Replicas, dict[Hashable, _Route]] | None] = {}
+        self._recent: deque[tuple[range, weakref.ref[_Route], bool]] = deque(maxlen=64)
+        self._scaled: tuple[Any, torch.Tensor] | None = None
+
+    def on_call(
+        self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
+    ) -> Any:
+        """See `OnCall`."""
+        team = self._team
+        inputs = (args, kwargs)
+        route = self._route(module, inputs)
+        if route is None or route.form.is_refused:
+            return model(*args, **kwargs)
+        device = next(nn.Module.parameters(module)).device
+        tally = Tally({team.name: cost_of(inputs)})
+        sources = _edges(inputs)
+        began = finished(device) - team.clock.overhead
+        first_node = next_node_number()
+        divided = None
+        if route.plan.used and route.form.is_wanted:
+            divided = self._divide(route, module, model, inputs, tally)
+        if divided:
+            output, tensors = divided
+        else:
+            began = finished(device) - team.clock.overhead
+            output = route.run_whole(model, inputs, device)
+            tensors = tensors_of(output)
+        seconds = finished(device) - team.clock.overhead - began
+        trace = _Trace(weakref.ref(route), tally, seconds, device, sources)
+        nodes = range(first_node, next_node_number())
+        self._recent.append((nodes, trace.route, bool(divided)))
+        for index, tensor in enumerate(tensors):
+            # Writing into a view goes back to its base.
+            for node, slot in _edges((tensor, view_base(tensor))):
+                if node_number(node) in nodes:
+                    node.metadata.setdefault(("thinwire", slot), (trace, []))[1].append(index)
+        return output
+
+    def on_scale(self, plain: Callable[..., Any], scaler: Any, outputs: Any) -> Any:
+        """Wraps `GradScaler.scale`."""
+        if isinstance(outputs, torch.Tensor) and not torch.compiler.is_compiling():
+            self._scaled = scaler, outputs.detach()
+        return plain(scaler, outputs)
+
+    def on_backward(self, run: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+        """See `OnBackward`."""
+        team = self._team
+        roots = tensors_of([arguments.get("tensors"), arguments.get("outputs")])
+        scaler, loss = self._scaled or (None, roots[0].detach() if roots else None)
+        self._scaled = None
+        is_first = not team.has_begun
+        if roots:
+            team.begin(roots[0].device)
+        traces = self._reached(roots, bool(arguments.get("create_graph"))) if self._recent else {}
+        if not team.poll():
+            self._recent.clear()
+        elif not self._models and team.clock.passes > 2:
+            team.say_once(
+                f"the script trains on {team.name} alone: it calls no nn.Module outside compiled "
+                "functions and checkpoints. Calling model(x), or compiling the model, would help"
+            )
+        works: dict[str, float] = defaultdict(float)
+        seconds = 0.0
+        if traces:
+            team.scale = scaler.get_scale() or 1.0 if scaler else 1.0
+            keeps = arguments.get("retain_graph")
+            for trace in traces:
+                trace.tally.keeps_graph = bool(keeps or arguments.get("create_graph"))
+            seconds -= finished(next(iter(traces)).device)
+        result = run()
+        if traces and not is_first:  # which is slow for other reasons
+            seconds += finished(next(iter(traces)).device) + sum(x.seconds for x in traces)
+            for trace in traces:
+                trace.seconds = 0.0
+                for name, work in trace.tally.works.items():
+                    works[name] += work
+        has_loss = loss is not None and loss.numel() == 1 and loss.is_floating_point()
+        loss = (
+            loss.reshape(()).to(torch.float32, copy=True) if loss is not None and has_loss else None
+        )
+        was_sent = any(trace.tally.was_sent for trace in traces)
+        team.end_pass(frozenset(map(id, traces.values())), works, was_sent, seconds, loss)
+        return result
+
+    def _route(self, module: nn.Module, inputs: Inputs) -> _Route | None:
+        """None while there is nobody to share with, and for a model that can't be read."""
+        team = self._team
+        try:
+            if id(module) not in self._models:
+                weakref.finalize(module, self._models.pop, id(module), None)
+                self._models[id(module)] = Replicas(team, State({"": module})), {}
+            known = self._models[id(module)]
+            if known is None or (team.has_begun and not team.poll()):
+                return None
+            replicas, routes = known
+            modes = tuple(part.training for part in nn.Module.modules(module))
+            key = outline(inputs), modes, autocast_type(next(nn.Module.parameters(module)).device)
+            if key not in routes and len(routes) < _MAX_FORMS:
+                routes[key] = _Route(Form(team, replicas), self._pause)
+            return routes.get(key)
+        except Exception as error:
+            self._models[id(module)] = None
+            team.keep_alone(type(module).__name__, error)
+            return None
+
+    def _divide(
+        self, route: _Route, module: nn.Module, model: Any, inputs: Inputs, tally: Tally
+    ) -> tuple[Any, list[torch.Tensor]] | None:
+        try:
+            state = State({"": module})
+            if structure_of(module) != route.form.replicas.structure:
+                self._models[id(module)] = Replicas(self._team, state), {}
+                return None
+            dealt = route.divide(model, state, inputs, tally)
+        except Exception as error:
+            route.form.refuse(error)
+            return None
+        return dealt and route.run_divided(*dealt, state, inputs)
+
+    def _reached(self, roots: list[torch.Tensor], is_double: bool) -> dict[_Trace, _Route]:
+        """The calls that a backward pass goes through. It must enter each by its outputs."""
+        traces: dict[_Trace, _Route] = {}
+        for node, mark in _walk(roots):
+            if mark is None:
+                self._refuse_inner(node_number(node))
+            elif route := mark[0].route():
+                traces[mark[0]] = route
+                route.form.is_due |= not route.plan.used.issuperset(mark[1])
+                route.plan.used.update(mark[1])
+                if is_double and not route.form.is_refused:
+                    route.form.refuse(UndividableError("the script differentiates its gradient"))
+                elif not route.form.is_refused:
+                    route.form.replicas.offer()
+        return traces
+
+    def _refuse_inner(self, number: int) -> None:
+        for nodes, reference, was_divided in reversed(self._recent):
+            if number in nodes and (route := reference()) and not route.form.is_refused:
+                reason = "the loss uses a value from inside its call that it doesn't return"
+                if was_divided:
+                    reason += ". That is new, and this one step has that value from some rows only"
+                route.form.refuse(UndividableError(reason, "Returning the value would help"))
+            if number >= nodes.start:
+                return
+
+
+def _edges(tree: Any) -> list[tuple[Any, int]]:
+    return [(x.grad_fn, x.output_nr) for x in tensors_of(tree) if x.grad_fn is not None]
+
+
+def _walk(roots: list[torch.Tensor]) -> Iterator[tuple[Any, tuple[_Trace, list[int]] | None]]:
+    """The graph's nodes, each with its mark if it is a call's output. The calls are skipped."""
+    pending = _edges(roots)
+    seen = set()
+    while pending:
+        node, slot = edge = pending.pop()
+        if node is not None and edge not in seen:
+            seen.add(edge)
+            mark = node.metadata.get(("thinwire", slot))
+            pending += mark[0].sources if mark else node.next_functions
+            yield node, mark

@@ -1,0 +1,153 @@
+"""From measured times to parts. Host 0 is the first host."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from thinwire.share._settings import BITS
+
+MIN_GAIN = 0.03
+"""The part of a step that a plan must save to be preferred to a simpler one."""
+
+
+@dataclass(frozen=True)
+class Speed:
+    """A host is done with some work after `delay + pace * work` seconds.
+
+    Attributes:
+        delay: What the link and the codecs add, as far as computing doesn't hide it.
+        max_rows: The most rows that its memory holds at once.
+    """
+
+    pace: float
+    delay: float = 0.0
+    max_rows: float = math.inf
+
+    def seconds(self, work: float) -> float:
+        """When it is done."""
+        return self.delay + self.pace * work if work else 0.0
+
+
+@dataclass(frozen=True)
+class Piece:
+    """Some rows of a step's micro-batch, or all of them."""
+
+    batch: int
+    rows: range
+
+
+def duration(speeds: Sequence[Speed], works: Sequence[float]) -> float:
+    """When the last host is done."""
+    return max(speed.seconds(work) for speed, work in zip(speeds, works, strict=True))
+
+
+def deal_rows(rows: int, cost: float, speeds: Sequence[Speed], least: int = 1) -> list[int]:
+    """Each host's number of rows: none, or at least `least`. The first host always gets some.
+
+    >>> deal_rows(12, 12.0, [Speed(1.0), Speed(2.0), Speed(1.0, delay=9.0)])
+    [8, 4, 0]
+    """
+    per_row = cost / rows
+    best = [rows] + [0] * (len(speeds) - 1)
+    able = [host for host in range(1, len(speeds)) if speeds[host].max_rows >= least]
+    able.sort(key=lambda host: speeds[host].seconds(least * per_row))
+    for count in range(1, min(len(able), rows // least - 1) + 1):
+        hosts = [0, *able[:count]]
+        counts = [least if host in hosts else 0 for host in range(len(speeds))]
+        while left := rows - sum(counts):
+            more = max(1, left // (4 * len(hosts)))
+            free = (host for host in hosts if counts[host] + more <= speeds[host].max_rows)
+            counts[min(free, key=lambda h: speeds[h].seconds((counts[h] + more) * per_row))] += more
+        best = min(best, counts, key=lambda plan: duration(speeds, [n * per_row for n in plan]))
+    return best
+
+
+def deal_batches(
+    rows: Sequence[int], costs: Sequence[float], speeds: Sequence[Speed], least: int = 1
+) -> list[list[Piece]]:
+    """Each host's pieces of a step. Micro-batches stay whole, unless a cut ends the step sooner.
+
+    Args:
+        rows: Each micro-batch's number of rows; 1 if it can't be cut.
+        costs: Each micro-batch's work.
+        speeds: Each host's.
+        least: The fewest rows of a piece.
+    """
+
+    def seconds(plan: list[list[Piece]]) -> float:
+        return duration(speeds, [work_of(pieces, rows, costs) for pieces in plan])
+
+    whole: list[list[Piece]] = [[] for _ in speeds]
+    works = [0.0] * len(speeds)
+    for batch in sorted(range(len(rows)), key=lambda batch: -costs[batch]):
+        host = min(range(len(speeds)), key=lambda h: speeds[h].seconds(works[h] + costs[batch]))
+        whole[host].append(Piece(batch, range(rows[batch])))
+        works[host] += costs[batch]
+    # The shortest time in which the rows can be dealt in their order, by bisection.
+    low = 0.0
+    high = seconds(whole) * (1 - MIN_GAIN)
+    plan = whole
+    if _fill(rows, costs, speeds, least, high):
+        for _ in range(12):
+            middle = (low + high) / 2
+            if _fill(rows, costs, speeds, least, middle):
+                high = middle
+            else:
+                low = middle
+        plan = _fill(rows, costs, speeds, least, high)
+    return [_fitted(pieces, speed.max_rows) for pieces, speed in zip(plan, speeds, strict=True)]
+
+
+def work_of(pieces: Sequence[Piece], rows: Sequence[int], costs: Sequence[float]) -> float:
+    """The work of some pieces."""
+    return sum(costs[piece.batch] * len(piece.rows) / rows[piece.batch] for piece in pieces)
+
+
+def _fill(
+    rows: Sequence[int], costs: Sequence[float], speeds: Sequence[Speed], least: int, limit: float
+) -> list[list[Piece]]:
+    """Give each host in turn what it does within the limit. Empty if rows are left over."""
+    plan: list[list[Piece]] = [[] for _ in speeds]
+    batch = start = 0
+    for pieces, speed in zip(plan, speeds, strict=True):
+        room = (limit - speed.delay) / speed.pace
+        while batch < len(rows):
+            per_row = costs[batch] / rows[batch]
+            left = rows[batch] - start
+            if room < left * per_row:
+                if (count := min(int(room / per_row), left - least)) >= least:
+                    pieces.append(Piece(batch, range(start, start + count)))
+                    start += count
+                break
+            pieces.append(Piece(batch, range(start, rows[batch])))
+            room -= left * per_row
+            batch += 1
+            start = 0
+    return plan if batch == len(rows) else []
+
+
+def _fitted(pieces: Sequence[Piece], max_rows: float) -> list[Piece]:
+    """The pieces in their order, each in as many equal parts as a host's memory needs."""
+    fitted = []
+    for piece in sorted(pieces, key=lambda piece: piece.batch):
+        count = max(1, math.ceil(len(piece.rows) / max_rows))
+        edges = [len(piece.rows) * index // count for index in range(count + 1)]
+        fitted += [Piece(piece.batch, piece.rows[edges[i] : edges[i + 1]]) for i in range(count)]
+    return fitted
+
+
+def choose_bits(count: int, rate: float, seconds: float) -> int:
+    """The most bits in which the weights cross the link during a forward pass.
+
+    Args:
+        count: The number of trained values.
+        rate: The link's bytes per second for each joiner.
+        seconds: The time of one piece, of which the forward pass takes about a third.
+
+    >>> choose_bits(42_000_000, 117e6, 2.0), choose_bits(1_000_000, 117e6, 2.0)
+    (8, 32)
+    """
+    hidden = max(seconds / 3, 0.002)
+    return next((bits for bits in BITS if count * bits / 8 / rate <= hidden), 4)

@@ -1,0 +1,364 @@
+"""One call of a model, divided by rows, as a part of autograd's graph.
+
+    weights, inputs ─┬─► the first host's rows ───────────────┬─► _Join ─► each output
+                     └─► _Receive ─────────────► _Send ───────┘
+
+Autograd runs the newest node first. `_Send` is made after the first host's rows and `_Receive`
+before them, so the joiners' backward passes run beside the first host's. Their gradients reach the
+weights through the graph, so hooks and `autograd.grad` see the sum.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from thinwire.share._call_check import CallPlan, Division, Rows, relative_error
+from thinwire.share._devices import finished
+from thinwire.share._following import flat_statistics, merge_statistics, save_statistics
+from thinwire.share._form import Form
+from thinwire.share._forward import CallTask, backward, forward, sources_of
+from thinwire.share._messages import Backward, MalformedError
+from thinwire.share._peer import Request
+from thinwire.share._random import seeded
+from thinwire.share._replicas import Replica
+from thinwire.share._state import State, name_of
+from thinwire.share._still import gradients_aside, weights_as, without_hooks
+from thinwire.share._stream import NotFiniteError, gradients_in, verify_gradient, verify_tensors
+from thinwire.share._trees import detached, outline, tensors_of
+
+
+class SurpriseError(Exception):
+    """The call has done what it didn't do in the check, and must be repeated undivided."""
+
+
+@dataclass
+class Tally:
+    """What outlives a call: who has computed it, and how the present backward pass treats it."""
+
+    works: dict[str, float]
+    was_sent: bool = False
+    keeps_graph: bool = True
+
+
+@dataclass
+class _Part:
+    """A joiner's rows. `call` is the number under which it holds their graph, while it does."""
+
+    index: int
+    replica: Replica
+    task: CallTask
+    work: float
+    request: Request | None = None
+    call: int | None = None
+    slopes: dict[int, torch.Tensor] = field(default_factory=dict)
+    seconds: float = 0.0
+    elapsed: float = 0.0
+
+
+class DividedCall:
+    """Lives as long as a backward pass can reach it, or a withheld output may be read.
+
+    Args:
+        model: Calls the model plainly.
+        state: The model's, before the call.
+        tasks: For each of the division's parts but the first, its joiner and task.
+    """
+
+    def __init__(
+        self,
+        form: Form,
+        plan: CallPlan,
+        model: Callable[..., Any],
+        state: State,
+        division: Division,
+        tasks: dict[Replica, CallTask],
+        tally: Tally,
+    ):
+        self.tally = tally
+        self.withheld = plan.withheld
+        self._form = form
+        self._plan = plan
+        self._merges = plan.merges
+        self._model = model
+        self._state = state
+        self._division = division
+        self._stream = form.replicas.stream
+        per_row = sum(tally.works.values()) / division.total
+        self._own_work = per_row * len(division.rows[0])
+        self._parts = [
+            _Part(index, replica, task, per_row * len(division.rows[index]))
+            for index, (replica, task) in enumerate(tasks.items(), 1)
+        ]
+        self._weights: list[torch.Tensor] = []
+        self._began = 0.0
+        self._own_seconds = 0.0
+        self._scale = 1.0
+
+    def run(self) -> tuple[Any, list[torch.Tensor]]:
+        """Returns the first host's output, and the whole batch's tensors for it. Blocks."""
+        state = self._state
+        self._hand_out()
+        handover: list[DividedCall] = []
+        sources = [x for inputs in self._division.parts[1:] for x in sources_of(inputs)]
+        try:
+            token = _Receive.apply(handover, *state.params, *sources)
+            self._began = finished(state.device)
+            output = self._model(*self._division.parts[0][0], **self._division.parts[0][1])
+            self._own_seconds = finished(state.device) - self._began
+            if outline(output) != self._plan.others:
+                raise SurpriseError("its outputs change from call to call")
+            self._refuse_effects()
+            own = tensors_of(output)
+            values = self._join(own)
+        except BaseException:
+            for part in self._parts:
+                if part.request:
+                    part.replica.peer.abandon(part.request)
+            raise
+        token = _Send.apply(handover, token)
+        joined: list[Any] = [
+            _Join.apply(self, handover, index, value, token, mine) if mine.requires_grad else value
+            for index, (mine, value) in enumerate(zip(own, values, strict=True))
+        ]
+        return output, joined
+
+    def compute_withheld(self, index: int, own: torch.Tensor) -> torch.Tensor:
+        """An output that hasn't travelled. It does from now on."""
+        self._plan.read.add(index)
+        rows = [outputs[index] for outputs in self._replayed]
+        return self._division.join(self._merges[index], [own, *rows])
+
+    @functools.cached_property
+    def _replayed(self) -> list[list[torch.Tensor]]:
+        # The joiners may be gone by now, and the optimizer may have stepped.
+        with weights_as(self._state.params, self._weights):
+            return [self._forward_here(part)[:-1] for part in self._parts]
+
+    def _refuse_effects(self) -> None:
+        if new := [path for path in self._state.changes() if path not in self._plan.effects]:
+            raise SurpriseError(f"its call also sets {name_of(new[0])}")
+
+    def _hand_out(self) -> None:
+        # The outputs' exact sizes are known only later. They may grow with a length's square.
+        growth = max(1.0, sum(self.tally.works.values()) / self._plan.work)
+        size = int(4 * self._plan.size * growth**2)
+        self.tally.was_sent = True
+        tasks = {part.replica: (part.task, size) for part in self._parts}
+        requests = self._form.send(self._state, tasks)
+        for part in self._parts:
+            part.request = requests[part.replica]
+            part.call = part.request.number
+            weakref.finalize(self, part.replica.peer.released.append, part.call)
+            if part.replica.follower and part.task.effects:
+                part.replica.follower.forget(part.task.effects)
+        if self.withheld:
+            self._weights = self._stream.reference.weights()
+
+    def _join(self, own: list[torch.Tensor]) -> list[torch.Tensor]:
+        division = self._division
+        own = [tensor.detach() for tensor in own]
+        answers = [self._outputs_of(part, own) for part in self._parts]
+        values = []
+        for index, (mine, merge) in enumerate(zip(own, self._merges, strict=True)):
+            shape = division.shape(merge, mine.shape, division.total)
+            if index in self.withheld:
+                values.append(mine.new_full((), torch.nan).expand(shape))
+                continue
+            outputs = [mine, *(answer[index].to(mine) for answer in answers)]
+            value = division.join(merge, outputs)
+            if value.shape != shape:
+                raise SurpriseError(f"the size of its output {index} depends on the data")
+            if not isinstance(merge, Rows) and index not in self._plan.used:
+                others = (division.join([weighting], outputs) for weighting in merge[1:])
+                if any(relative_error(x, value, self._plan.epsilon) > 2 for x in others):
+                    raise SurpriseError(f"its output {index} may be a sum or a mean")
+            if not isinstance(merge, Rows) and value.isnan().any():
+                raise NotFiniteError  # a part's mean may be, where the whole's isn't
+            values.append(value)
+        shares = [len(rows) / division.total for rows in division.rows[1:]]
+        merge_statistics(self._state, [(x, y[-1]) for x, y in zip(shares, answers, strict=True)])
+        return values
+
+    def _outputs_of(self, part: _Part, own: list[torch.Tensor]) -> list[torch.Tensor]:
+        """A part's outputs, and last its batch norms' statistics."""
+        request = part.request
+        assert request is not None
+        rows = len(self._division.rows[part.index])
+        shapes = [
+            (0,) if index in self.withheld else self._division.shape(merge, mine.shape, rows)
+            for index, (mine, merge) in enumerate(zip(own, self._merges, strict=True))
+        ]
+        statistics = flat_statistics(self._state)
+        shapes.append(statistics.shape)
+        if self._collect(part, lambda: verify_tensors(request.tensors, shapes, [*own, statistics])):
+            return request.tensors
+        return self._forward_here(part, is_first_time=True)
+
+    def _collect(self, part: _Part, verify: Callable[[], object]) -> bool:
+        request = part.request
+        if request is None:
+            return False
+        rows = len(self._division.rows[part.index])
+        done = self._form.collect(part.replica, request, part.work, rows, verify)
+        part.request = None
+        if done is None:
+            part.call = None
+            return False
+        part.seconds += done.seconds
+        part.elapsed += request.ended - self._began
+        return True
+
+    def split_slope(self, index: int, slope: torch.Tensor) -> torch.Tensor:
+        """Keep the joiners' shares of an output's gradient, and return the first host's."""
+        for part in self._parts:
+            part.slopes[index] = self._division.slope(self._merges[index], slope, part.index)
+        return self._division.slope(self._merges[index], slope, 0)
+
+    def send_slopes(self) -> None:
+        """Start the joiners' backward passes. They can't take part in a double backward."""
+        form = self._form
+        self._scale = form.team.scale
+        is_usual = not torch.is_grad_enabled() and form.replicas.stream is self._stream
+        for part in self._parts:
+            peer = part.replica.peer
+            if part.call is not None and part.slopes and is_usual and not peer.is_late:
+                message = Backward(
+                    call=part.call,
+                    outputs=list(part.slopes),
+                    scale=self._scale,
+                    keep=self.tally.keeps_graph,
+                    bits=form.bits,
+                )
+                slopes = [slope.to("cpu", copy=True) for slope in part.slopes.values()]
+                size = 2 * sum(tensor.nbytes for tensor in sources_of(part.task.inputs))
+                part.request = peer.ask(message, slopes, size + form.replicas.gradient_size)
+                part.call = part.call if message.keep else None
+        self._began = finished(self._state.device)
+
+    def receive_gradients(self) -> list[torch.Tensor | None]:
+        """The other rows' gradients of the parameters, and then of their inputs. Blocks."""
+        params = self._state.params
+        seconds = finished(self._state.device) - self._began
+        self._form.note_own(self._own_work, self._own_seconds + seconds)
+        totals: list[torch.Tensor | None] = [None] * len(params)
+        for part in self._parts:
+            offset = len(totals) - len(params)
+            totals += [None] * len(sources_of(part.task.inputs))
+            for index, gradient in self._gradients_of(part) if part.slopes else []:
+                place = index if index < len(params) else index + offset
+                if gradient is not None:
+                    earlier = totals[place]
+                    totals[place] = gradient if earlier is None else earlier + gradient
+            part.slopes = {}
+        return totals
+
+    def _gradients_of(self, part: _Part) -> Iterator[tuple[int, torch.Tensor | None]]:
+        request: Any = part.request
+        params = self._state.params
+        sources = sources_of(part.task.inputs)
+        spans = self._stream.reference.spans
+
+        def verify() -> None:
+            verify_gradient(spans, request.packets)
+            present = [x for i, x in enumerate(sources) if i in request.reply.present]
+            if request.reply.present != sorted(set(request.reply.present))[: len(present)]:
+                raise MalformedError("gradients of inputs that the call doesn't have")
+            verify_tensors(request.tensors, [x.shape for x in present], present)
+
+        if not self._collect(part, verify):
+            yield from enumerate(self._backward_here(part))
+            return
+        if (name := part.replica.peer.name) not in self.tally.works:
+            self._form.note_part(part.replica, part.work, part.seconds, part.elapsed)
+            self.tally.works[name] = part.work
+            self.tally.works[self._form.team.name] -= part.work
+        yield from gradients_in(spans, request.packets, params, self._scale)
+        for index, gradient in zip(request.reply.present, request.tensors, strict=True):
+            yield len(params) + index, gradient.to(sources[index])
+
+    # The first host in a joiner's place.
+
+    @contextlib.contextmanager
+    def _as_joiner(self, part: _Part) -> Iterator[None]:
+        """With the state before the call and the part's random numbers, and without a trace."""
+        now = self._state.again()
+        undo_statistics = save_statistics(self._state)
+        self._state.restore()
+        try:
+            with seeded(part.task.seed, now.device):
+                yield
+        finally:
+            undo_statistics()
+            now.restore()
+
+    def _forward_here(self, part: _Part, is_first_time: bool = False) -> list[torch.Tensor]:
+        with self._as_joiner(part):
+            output = forward(self._model, part.task, part.task.inputs, self._state.device)
+            if is_first_time:
+                self._refuse_effects()
+        return [*(x.detach() for x in tensors_of(output)), flat_statistics(self._state)]
+
+    def _backward_here(self, part: _Part) -> Sequence[torch.Tensor | None]:
+        params = self._state.params
+        is_double = torch.is_grad_enabled()
+        inputs = self._division.parts[part.index] if is_double else detached(part.task.inputs)
+        leaves = [*params, *sources_of(inputs)]
+        with self._as_joiner(part), gradients_aside(params), without_hooks(params):
+            outputs = tensors_of(forward(self._model, part.task, inputs, self._state.device))
+            if not is_double:
+                backward(outputs, part.slopes)
+                return [leaf.grad for leaf in leaves]
+            used = [outputs[index] for index in part.slopes]
+            slopes = list(part.slopes.values())
+            return torch.autograd.grad(used, leaves, slopes, create_graph=True, allow_unused=True)
+
+
+class _Receive(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, handover: list[DividedCall], *leaves: torch.Tensor) -> torch.Tensor:
+        ctx.handover = handover
+        return leaves[0].new_zeros(())
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> Any:
+        return None, *ctx.handover.pop().receive_gradients()
+
+
+class _Send(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, handover: list[DividedCall], token: torch.Tensor) -> torch.Tensor:
+        ctx.handover = handover
+        return token.clone()
+
+    @staticmethod
+    def backward(ctx: Any, *slopes: Any) -> Any:
+        ctx.handover[0].send_slopes()
+        return None, slopes[0]
+
+
+class _Join(torch.autograd.Function):
+    """Holds the call as a node holds its saved tensors, and hands it to the two nodes above."""
+
+    @staticmethod
+    def forward(ctx: Any, *arguments: Any) -> torch.Tensor:
+        ctx.call, ctx.handover, ctx.index, value, token, _ = arguments
+        ctx.set_materialize_grads(False)
+        ctx.save_for_backward(token.detach())
+        return value.detach()
+
+    @staticmethod
+    def backward(ctx: Any, *slopes: Any) -> Any:
+        (zero,) = ctx.saved_tensors  # raises torch's own error if the graph has been freed
+        call: DividedCall = ctx.call
+        ctx.handover[:] = [call]
+        if not call.tally.keeps_graph:
+            ctx.call = None
+        slope = None if slopes[0] is None else call.split_slope(ctx.index, slopes[0])
+        return None, None, None, None, zero, slope

@@ -1,0 +1,121 @@
+"""The first host: runs the script as `python` would, and has joiners compute parts of its steps."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from thinwire._base.importing import when_imported
+from thinwire._base.observing import one_line
+from thinwire._base.patching import patch
+from thinwire.run.folders import claim_folder
+from thinwire.share._link import Link
+from thinwire.share._report import Outcome
+from thinwire.share._settings import Sharing
+
+if TYPE_CHECKING:
+    from thinwire.share._team import Team
+
+
+class FirstHost:
+    """Shares what trains inside its `with` block.
+
+    Args:
+        name: This host's.
+        say: Prints a line.
+        on_training: Called once, at the script's first training pass.
+    """
+
+    def __init__(
+        self,
+        settings: Sharing,
+        name: str,
+        say: Callable[[str], None],
+        on_training: Callable[[], None],
+    ):
+        self.team: Team | None = None
+        self._settings = settings
+        self._name = name
+        self._say = say
+        self._on_training = on_training
+        self._arrivals: deque[tuple[str, Link]] = deque()
+        self._hooks = contextlib.ExitStack()
+        self._is_over = False
+        self._folder = Path.cwd()
+        self._process = os.getpid()
+        self._began = time.perf_counter()
+
+    def __enter__(self) -> Self:
+        when_imported("torch", self._watch)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_over = True
+        self._hooks.close()
+        if os.getpid() != self._process:
+            return
+        if self.team is not None:
+            self._conclude(self.team)
+            self.team.close()
+        for _name, link in list(self._arrivals):
+            link.close()
+
+    def serve(self, sock: socket.socket, name: str) -> None:
+        """Take a joiner's connection, in any thread. Blocks until the connection is over."""
+        link = Link(sock, limit=0)
+        self._arrivals.append((name, link))
+        if self._is_over:
+            link.close()
+        link.closed.wait()
+
+    def _watch(self, _: object) -> None:
+        if self._is_over:
+            return
+        from thinwire.share._calls import Calls
+        from thinwire.share._team import Team
+        from thinwire.share._trainer import SharedTrainer
+        from thinwire.share._watching import Watcher
+
+        team = Team(self._settings, self._name, self._say, self._arrivals, self._on_training)
+        team.journal.began = self._began
+        self.team = team
+        calls = Calls(team, lambda: watcher.paused())
+        watcher = Watcher(calls.on_call, calls.on_backward)
+        self._hooks.callback(watcher.close)
+        self._hooks.enter_context(patch("torch.GradScaler.scale", calls.on_scale))
+
+        def train(plain: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            run = functools.partial(plain, trainer, *args, **kwargs)
+            if not hasattr(trainer, "get_batch_samples"):  # an old release's calls are divided
+                return run()
+            with watcher.paused():
+                return SharedTrainer(team, trainer).train(run)
+
+        def watch_trainer(module: Any) -> None:
+            if not self._is_over:
+                wrapped = patch("transformers.Trainer.train", train, on=module.Trainer)
+                self._hooks.enter_context(wrapped)
+
+        when_imported("transformers.trainer", watch_trainer)
+
+    def _conclude(self, team: Team) -> None:
+        journal = team.journal
+        if not journal.points:
+            return
+        seconds = time.perf_counter() - self._began
+        saved = team.clock.saved
+        outcome = Outcome(journal=journal, seconds=seconds, saved=saved, traffic=team.traffic)
+        try:
+            with contextlib.chdir(self._folder):
+                report = f"report: {outcome.write(claim_folder(self._settings.out, 'share'))}"
+        except Exception as error:  # the exit code is the script's
+            report = f"no report was written: {one_line(error)}"
+        team.say(f"{outcome.verdict}. {journal.describe(journal.parts(), 'computed')}")
+        self._say(f"thinwire: {report}")

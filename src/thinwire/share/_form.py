@@ -1,0 +1,365 @@
+"""One way in which a script trains a model, and which joiners may take part in it.
+
+A Trainer's step is a *form*. So is a call with the same kinds of inputs and the same modes. Both
+cuts go through these stages in each pass:
+
+    ready ──► speeds ──► (the dealer) ──► send ──► (the first host's part) ──► collect
+    admits and checks                                                         or takes over
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from thinwire._base.torch_internals import accumulation_hooks
+from thinwire.share._check import InconclusiveError, Trial, UndividableError
+from thinwire.share._codec import size_of
+from thinwire.share._dealer import MIN_GAIN, Speed, choose_bits, duration
+from thinwire.share._messages import Done, Failed, MalformedError
+from thinwire.share._peer import Request
+from thinwire.share._replicas import PATIENCE, Replica, Replicas
+from thinwire.share._rows import NORM_ROWS
+from thinwire.share._state import State
+from thinwire.share._still import running_statistics, weights_as
+from thinwire.share._stream import NotFiniteError
+from thinwire.share._team import LOCAL_STEPS, Team
+from thinwire.units import format_time
+
+Check = Callable[[State, float], Trial]
+"""Checks the cut. Returns a piece of at most so many rows, as the first host has computed it."""
+
+STALL = 10.0
+"""Seconds that fixed parts wait at least for a joiner that shows signs of life."""
+
+_SECOND_CHECK = 6
+"""Divided passes after which the weights have moved. At first, half of LoRA's gradients are 0."""
+
+_CHECK_EVERY = 150
+"""The time between later checks, as a multiple of a check's own."""
+
+_MAX_FAILURES = 3
+
+
+@dataclass
+class _Standing:
+    """What is known of one joiner in this form.
+
+    Attributes:
+        trial: A check that it hasn't answered yet.
+        slowness: Its time in the last check over the first host's.
+        times: The pace and the delay of its last parts.
+    """
+
+    trial: tuple[Trial, Request] | None = None
+    has_passed: bool = False
+    slowness: float = 1.0
+    times: deque[Speed] = field(default_factory=lambda: deque(maxlen=5))
+
+
+class Form:
+    """See above.
+
+    Attributes:
+        is_due: Whether the next divided pass needs a check first.
+        num_divided: The passes that were sent out.
+        least_rows: The fewest rows that a piece may have.
+        bits: Those of the present pass.
+    """
+
+    def __init__(self, team: Team, replicas: Replicas):
+        self.team = team
+        self.replicas = replicas
+        self.is_refused = False
+        self.is_due = False
+        self.num_divided = 0
+        self.least_rows = 1
+        self.bits = team.settings.bits or 32
+        self._standings: weakref.WeakKeyDictionary[Replica, _Standing] = weakref.WeakKeyDictionary()
+        self._paces: deque[float] = deque(maxlen=5)
+        self._traffic = 0.0
+        self._has_noise = False
+        self._revision: tuple[int, object] | None = None
+        self._checked_at = 0.0
+        self._check_seconds = 0.0
+        self._divided_at_check = 0
+        self._idle_until = 0
+        self._idle_with: list[object] = []
+        self._idle_for = 2
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether this pass may be divided. It costs next to nothing to ask."""
+        team = self.team
+        if self.is_refused or team.clock.wants_undivided:
+            return False
+        if team.clock.passes < self._idle_until and self._idle_with == [*team.peers.values()]:
+            return False
+        return any(x.peer.is_free or team.waits_for(x.peer) for x in self.replicas.offer())
+
+    def refuse(self, error: Exception) -> None:
+        """Leave this form to the first host, and say why."""
+        self.is_refused = True
+        self.team.keep_alone(self.replicas.name, error)
+
+    def ready(self, state: State, check: Check) -> list[Replica]:
+        """The joiners that may compute a part now, after any check that is due. Blocks.
+
+        Raises:
+            UndividableError: The check says so.
+        """
+        if any(map(accumulation_hooks, state.params)):
+            raise UndividableError("its optimizer steps inside backward", "A usual one would help")
+        began = time.perf_counter()
+        try:
+            self.least_rows = NORM_ROWS if state.norms else 1
+            replicas = self.replicas.admit(state)
+            self._judge(replicas)
+            if self._needs_check(state):
+                for standing in self._standings.values():
+                    standing.has_passed = False
+            if tested := list(filter(self._is_untested, replicas)):
+                self._check(state, check, tested)
+                self._judge(replicas)
+        except InconclusiveError:
+            self._idle()
+            return []
+        finally:
+            self.team.clock.overhead += time.perf_counter() - began
+        return [x for x in replicas if self._standings[x].has_passed and self._is_available(x)]
+
+    def speeds(self, replicas: Sequence[Replica], work: float, piece: float) -> list[Speed]:
+        """Each host's speed, for a pass of this work whose pieces have at most `piece`."""
+        team = self.team
+        pace = statistics.median_low(self._paces)
+        count = self.replicas.stream.reference.count
+        seconds = pace * min(piece, work / (1 + len(replicas)))
+        rate = min(replica.peer.rate for replica in replicas)
+        self.bits = team.settings.bits or choose_bits(count, rate, seconds)
+        if parts := team.settings.parts:
+            fixed = [Speed(1 / team.part_of(x.peer), 0.0, x.max_rows) for x in replicas]
+            return [Speed(1 / parts[0]), *fixed]
+        speeds = [Speed(pace)]
+        for replica in replicas:
+            standing = self._standings[replica]
+            times = list(standing.times)
+            if len(times) < 3:  # a first part may have been slow for a compile
+                exchange = 2 * size_of(count, self.bits) / replica.peer.rate
+                guess = pace * standing.slowness + self._traffic / replica.peer.rate
+                times.append(Speed(guess, max(0.0, exchange - seconds)))
+            delay = statistics.median_low(x.delay for x in times)
+            pace_there = statistics.median_low(x.pace for x in times)
+            speeds.append(Speed(pace_there, delay, replica.max_rows))
+        return speeds
+
+    def pays(self, speeds: Sequence[Speed], works: Sequence[float]) -> bool:
+        """Whether to divide a pass like this. If not, say why, and rest for a while."""
+        alone = speeds[0].seconds(sum(works))
+        if self.team.fixed or duration(speeds, works) < (1 - MIN_GAIN) * alone:
+            return any(works[1:])
+        best = min(speeds[1:], key=lambda speed: speed.seconds(sum(works) / 2))
+        limit = f"the others take {best.pace / speeds[0].pace:.2g} times as long for the same rows"
+        if best.delay > alone / 4:
+            limit = f"an exchange adds {format_time(best.delay)}. {LOCAL_STEPS}"
+        self._idle()
+        if self._idle_for > 4:  # once may be a busy moment, or an epoch's small last batch
+            self.team.say_once(
+                f"{self.replicas.name} trains on {self.team.name} alone for now: its pass takes "
+                f"{format_time(alone)}, and {limit}",
+                ("slow", self.replicas.name),
+            )
+        return False
+
+    def send(
+        self, state: State, tasks: Mapping[Replica, tuple[object, int]]
+    ) -> dict[Replica, Request]:
+        """Hand out the parts, and announce how the training will differ from that of one PC."""
+        differences = {
+            "dropout and noise get other random numbers": self._has_noise,
+            f"batch norm sees each machine's rows, at least {NORM_ROWS} of a divided batch": bool(
+                state.norms
+            ),
+            f"joiners' weights and gradients travel in {self.bits} bits, with error feedback "
+            "(--bits 32 sends exact values)": self.bits < 32,
+        }
+        for text in filter(differences.get, differences):
+            self.team.say_once(f"unlike on one PC, {text}")
+        self.num_divided += 1
+        if self.team.clock.passes > self._idle_until + 50:
+            self._idle_for = 2
+        return self.replicas.send(state, tasks, self.bits)
+
+    def collect(
+        self,
+        replica: Replica,
+        request: Request,
+        work: float,
+        rows: int,
+        verify: Callable[[], object],
+    ) -> Done | None:
+        """Wait for a joiner's result. None means that the first host must compute it. Blocks.
+
+        Args:
+            replica: The joiner's copy.
+            request: Its task.
+            work: The task's work.
+            rows: Those of its largest piece.
+            verify: Raises a MalformedError or a NotFiniteError for a result that may not count.
+        """
+        peer = replica.peer
+        times = self._standings[replica].times
+        # Waiting as long as taking over would take loses at most that time.
+        patience = max(0.05, statistics.median(self._paces) * work)
+        if self.team.fixed:
+            patience = max(STALL, 10 * times[-1].seconds(work)) if times else 12 * STALL
+        if not peer.wait(request, time.perf_counter() + patience):
+            request.on_late = lambda late: self._note_late(replica, late, work)
+            peer.abandon(request)
+            if not peer.gone and (self.team.fixed or peer.is_silent):
+                self.team.say_once(f"{peer.name} doesn't answer, so others compute its part")
+            return None
+        reply = request.reply
+        try:
+            if isinstance(reply, Done):
+                verify()
+                return reply
+        except NotFiniteError:
+            reply = Failed(cause="overflow")
+        except MalformedError as error:
+            reply = Failed(cause="error", text=f"it has sent {error}")
+        self._fail(replica, reply, rows)
+        return None
+
+    def note_own(self, work: float, seconds: float) -> None:
+        """Note the time of the first host's part."""
+        if work:
+            self._paces.append(max(seconds, 1e-9) / work)
+
+    def note_whole(self, work: float, seconds: float) -> None:
+        """Note the time of an undivided pass, which stands in until parts have been timed."""
+        if not self.num_divided or self.team.clock.passes < self._idle_until:
+            self.note_own(work, seconds)
+
+    def note_part(self, replica: Replica, work: float, seconds: float, elapsed: float) -> None:
+        """Note a joiner's time of computing, and the time from the first host's start."""
+        replica.failures = 0
+        speed = Speed(max(seconds, 1e-9) / work, max(0.0, elapsed - seconds))
+        self._standings[replica].times.append(speed)
+
+    def _note_late(self, replica: Replica, request: Request, work: float) -> None:
+        elapsed = request.ended - request.began
+        self.note_part(replica, work, getattr(request.reply, "seconds", elapsed), elapsed)
+
+    def _idle(self) -> None:
+        self._idle_for = min(2 * self._idle_for, 1024)
+        self._idle_until = self.team.clock.passes + self._idle_for - 3
+        self._idle_with = [*self.team.peers.values()]
+        for standing in self._standings.values():
+            standing.times.clear()
+
+    def _is_available(self, replica: Replica) -> bool:
+        has_seat = not self.team.fixed or self.team.part_of(replica.peer) > 0
+        is_resting = time.perf_counter() < replica.rests_until
+        return has_seat and replica.peer.is_free and not (replica.is_refused or is_resting)
+
+    def _is_untested(self, replica: Replica) -> bool:
+        standing = self._standings[replica]
+        return not (standing.has_passed or standing.trial) and self._is_available(replica)
+
+    def _needs_check(self, state: State) -> bool:
+        self.replicas.retrain(state)
+        revision = self.replicas.history.note(state), weakref.ref(self.replicas.stream)
+        self.is_due |= revision != self._revision
+        self._revision = revision
+        self.is_due |= self._divided_at_check < _SECOND_CHECK <= self.num_divided
+        interval = _CHECK_EVERY * self._check_seconds * self.team.num_forms
+        if self.num_divided == self._divided_at_check:
+            interval *= 4  # only to see whether a slow joiner has become faster
+        return self.is_due or time.perf_counter() > self._checked_at + interval
+
+    def _check(self, state: State, check: Check, tested: Sequence[Replica]) -> None:
+        """The first host computes with the joiners' weights, so rounding is no part of a check."""
+        began = time.perf_counter()
+        replicas = self.replicas
+        replicas.send(state, {}, self.bits)
+        with running_statistics(state) as still:
+            with weights_as(state.params, replicas.stream.reference.weights()):
+                trial = check(still, min(replica.max_rows for replica in tested))
+            size = sum(sketch.rows.nbytes for sketch in trial.expected)
+            requests = replicas.send(still, dict.fromkeys(tested, (trial.task, size)), self.bits)
+        for replica, request in requests.items():
+            self._standings[replica].trial = trial, request
+        if not self._paces:
+            self.note_own(trial.work, trial.seconds)
+        self.team.num_forms += not self._checked_at
+        self.is_due = False
+        self._traffic = trial.traffic / trial.work
+        self._has_noise = trial.has_noise
+        self._divided_at_check = self.num_divided
+        self._checked_at = time.perf_counter()
+        self._check_seconds = self._checked_at - began
+
+    def _judge(self, replicas: Sequence[Replica]) -> None:
+        for replica in replicas:
+            standing = self._standings.setdefault(replica, _Standing())
+            if standing.trial is None:
+                continue
+            trial, request = standing.trial
+            if self.team.waits_for(replica.peer):
+                usual = 20 * max(1.0, standing.slowness) * trial.seconds
+                patience = max(STALL, usual) if standing.times else PATIENCE
+                replica.peer.wait(request, request.began + patience)
+            if request.reply is None:
+                continue
+            standing.trial = None
+            if not isinstance(request.reply, Done):
+                self._fail(replica, request.reply, trial.rows, in_check=True)
+            elif problem := trial.mismatch(request.tensors, request.reply.epsilon):
+                self.replicas.refuse(
+                    replica,
+                    f"it fails the check against {self.team.name}, since {problem}",
+                    "Both machines need the same code, packages and model",
+                )
+            else:
+                standing.has_passed = True
+                standing.slowness = max(request.reply.seconds, 1e-9) / trial.seconds
+                while len(standing.times) > 1:  # so that one without a part gets another try
+                    standing.times.popleft()
+                self._welcome(replica, request.reply.epsilon != trial.epsilon)
+
+    def _welcome(self, replica: Replica, has_other_precision: bool) -> None:
+        team = self.team
+        name = replica.peer.name
+        devices = team.journal.devices
+        team.awaited.add(replica.peer)
+        team.say_once(f"{name} ({devices[name]}) has passed the check", replica.peer.serial)
+        if has_other_precision or devices[name].split(",")[0] != devices[team.name].split(",")[0]:
+            team.say_once(f"unlike on one PC, {name}'s part has another device's precision")
+
+    def _fail(self, replica: Replica, reply: object, rows: int, in_check: bool = False) -> None:
+        failure = reply if isinstance(reply, Failed) else Failed(cause="error")
+        name = replica.peer.name
+        if failure.cause == "memory":
+            if rows > replica.max_rows or rows <= self.least_rows:
+                advice = "A smaller batch with more accumulation would help"
+                self.replicas.refuse(replica, "the smallest piece doesn't fit its memory", advice)
+            else:
+                replica.max_rows = max(self.least_rows, 2 * rows // 3)
+                self.team.say_once(f"{name} has run out of memory, and gets smaller pieces")
+            return
+        reason = "its values aren't finite" if failure.cause == "overflow" else failure.text
+        # A GradScaler overflows on purpose, some 16 times in a row at worst.
+        allowed = 10 * _MAX_FAILURES if failure.cause == "overflow" else _MAX_FAILURES
+        replica.failures += allowed // _MAX_FAILURES if in_check else 1
+        self.is_due |= failure.cause == "effects"
+        if replica.failures >= allowed:
+            self.replicas.refuse(replica, reason)
+        elif not in_check and not (failure.cause == "overflow" and self.team.scale != 1):
+            self.team.say_once(
+                f"{self.team.name} computes a part of {name} again: {' '.join(reason.split())}",
+                (name, failure.cause),
+            )

@@ -1,0 +1,262 @@
+"""Trained weights on their way to the joiners, and gradients on their way back, in buckets.
+
+Both ends keep the joiners' weights in main memory, as the *reference*. Below 32 bits, both predict
+the next change from the last one, and only the rounded miss travels. What rounding leaves out is
+part of the next miss. The first host's own weights are only read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+
+import thinwire.share._codec as _codec
+from thinwire._base.flat import is_finite, widened
+from thinwire._base.torch_internals import version
+from thinwire.share._messages import Bucket, MalformedError, as_bytes
+from thinwire.share._state import plain_data
+
+Packet = tuple[Bucket, list[torch.Tensor]]
+
+_MOMENTUM = 0.8
+"""The part of the weights' last change that is expected again."""
+
+_BUCKET = 1 << 18
+"""Values from which a bucket is full."""
+
+_COMPILED_FROM = 1 << 22
+
+
+class NotFiniteError(Exception):
+    """A gradient or an output has NaN or infinity in it."""
+
+
+@dataclass(frozen=True)
+class Span:
+    """The parameters of one bucket. Each begins a block, so no two share a unit."""
+
+    members: list[int]
+    shapes: list[torch.Size]
+    sizes: list[int]
+    dtype: torch.dtype
+
+    def flatten(self, tensors: Sequence[torch.Tensor | None], device: torch.device) -> torch.Tensor:
+        """The members' tensors as a new vector. None gives zeros."""
+        pieces = []
+        for tensor, size in zip(tensors, self.sizes, strict=True):
+            if tensor is not None:
+                pieces.append(plain_data(tensor).to(device).reshape(-1))
+                size -= tensor.numel()
+            if size:
+                pieces.append(torch.zeros(size, dtype=self.dtype, device=device))
+        return torch.cat(pieces)
+
+    def split(self, vector: torch.Tensor) -> list[torch.Tensor]:
+        """The reverse of `flatten`, as views."""
+        pieces = zip(vector.split(self.sizes), self.shapes, strict=True)
+        return [piece[: shape.numel()].view(shape) for piece, shape in pieces]
+
+    def bits(self, wanted: int) -> int:
+        """Types that float32 can't hold stay exact, and so do those that are small enough."""
+        return wanted if wanted < 8 * self.dtype.itemsize <= 32 else 32
+
+
+def spans_of(shapes: Sequence[torch.Size], dtypes: Sequence[torch.dtype]) -> list[Span]:
+    """The buckets, in the order of the parameters, which is mostly that of the forward pass."""
+    full = min(_BUCKET, max(_BUCKET // 4, sum(shape.numel() for shape in shapes) // 16))
+    spans: list[Span] = []
+    for index, (shape, dtype) in enumerate(zip(shapes, dtypes, strict=True)):
+        if not spans or spans[-1].dtype != dtype or sum(spans[-1].sizes) >= full:
+            spans.append(Span([], [], [], dtype))
+        spans[-1].members.append(index)
+        spans[-1].shapes.append(shape)
+        spans[-1].sizes.append(shape.numel() + -shape.numel() % _codec.BLOCK)
+    return spans
+
+
+def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Numbers that change with the tensors' values, also by a write that autograd doesn't see."""
+    sums = []
+    for tensor in tensors:
+        words = as_bytes(plain_data(tensor))
+        words = words.view(torch.int32 if tensor.element_size() > 2 else torch.int16)
+        sums.append(words.sum(dtype=torch.int32).to(tensors[0].device))
+    return torch.stack(sums).tolist() if sums else []
+
+
+class Reference:
+    """The weights with which joiners compute. Every host that has it follows the same packets."""
+
+    def __init__(self, spans: list[Span]):
+        self.spans = spans
+        self.count = sum(sum(span.sizes) for span in spans)
+        self.vectors: dict[int, torch.Tensor] = {}
+        self.trends: dict[int, torch.Tensor] = {}
+
+    def follow(self, bucket: Bucket, buffers: Sequence[torch.Tensor], device: torch.device) -> None:
+        """Apply a packet, with the arithmetic on this device."""
+        index = bucket.index
+        trend = self.trends.pop(index, None)
+        if bucket.bits == 32:
+            self.vectors[index] = buffers[0]
+            return
+        change = _codec.decode([buffer.to(device) for buffer in buffers], bucket.bits)
+        if bucket.predicted and trend is not None:
+            change += trend.to(device)
+        # A new vector, since the old one may still be on its way, or be needed for an output.
+        self.vectors[index] = (self.vectors[index].to(device) + change).cpu()
+        self.trends[index] = change.mul_(_MOMENTUM).cpu()
+
+    def weights(self) -> list[torch.Tensor]:
+        """Each parameter's value. Later packets don't change these tensors."""
+        return [x for i, span in enumerate(self.spans) for x in span.split(self.vectors[i])]
+
+
+class WeightStream:
+    """The first host's end. One encoding serves all joiners.
+
+    Attributes:
+        version: Counts the updates. A joiner that has missed one needs `whole`.
+    """
+
+    def __init__(self, params: Sequence[torch.Tensor]):
+        self.reference = Reference(spans_of([p.shape for p in params], [p.dtype for p in params]))
+        self.version = 0
+        self._fingerprint: list[int] = []
+        self._has_trend = False
+
+    def is_behind(self, params: Sequence[torch.Tensor]) -> bool:
+        """Whether the weights have changed since this was last asked."""
+        before = self._fingerprint
+        self._fingerprint = checksums(params) + list(map(version, params))
+        return self._fingerprint != before
+
+    def update(self, params: Sequence[torch.Tensor], bits: int, gap: int) -> Iterator[Packet]:
+        """The packets that bring the reference to the present weights.
+
+        Args:
+            params: The first host's.
+            bits: The bits for one step's change.
+            gap: The number of passes that the joiners have sat out. Their change is larger, so it
+                gets more bits, and it says little about the next one.
+        """
+        reference = self.reference
+        bits = max(bits, 32 if not self.version else 16 if gap > 64 else 8 if gap > 8 else 0)
+        predicted = self._has_trend
+        self._has_trend = gap <= 4
+        self.version += 1
+        for index, span in enumerate(reference.spans):
+            device = params[span.members[0]].device
+            vector = span.flatten([params[member] for member in span.members], device)
+            packet = self._rounded(index, vector, span.bits(bits), predicted)
+            packet = packet or (Bucket(index=index, bits=32), [vector.cpu()])
+            yield packet
+            reference.follow(*packet, device)
+
+    def whole(self) -> list[Packet]:
+        """The packets that give a joiner the reference."""
+        self._has_trend = False  # this joiner doesn't know the last change
+        return [(Bucket(index=i, bits=32), [x]) for i, x in self.reference.vectors.items()]
+
+    def _rounded(self, index: int, x: torch.Tensor, bits: int, predicted: bool) -> Packet | None:
+        if bits == 32:
+            return None
+        reference = self.reference
+        miss = x.float() - reference.vectors[index].to(x.device)
+        if predicted and index in reference.trends:
+            miss -= reference.trends[index].to(x.device)
+        if not is_finite(miss):
+            return None
+        buffers = _codec.encode(miss, bits, reference.count >= _COMPILED_FROM)
+        bucket = Bucket(index=index, bits=bits, predicted=predicted)
+        return bucket, [buffer.cpu() for buffer in buffers]
+
+
+class GradientStream:
+    """A joiner's end. What rounding leaves out is added to the next gradient."""
+
+    def __init__(self, reference: Reference):
+        self._reference = reference
+        self._residuals: dict[int, torch.Tensor] = {}
+        self._next_residuals: dict[int, torch.Tensor | None] = {}
+
+    def packet(self, index: int, params: Sequence[torch.Tensor], scale: float, bits: int) -> Packet:
+        """A bucket's gradients, divided by a GradScaler's factor.
+
+        Raises:
+            NotFiniteError: A gradient has overflowed.
+        """
+        span = self._reference.spans[index]
+        gradients = [params[member].grad for member in span.members]
+        vector = span.flatten(gradients, params[span.members[0]].device)
+        if not is_finite(torch.view_as_real(vector) if vector.is_complex() else vector):
+            raise NotFiniteError
+        if scale != 1:
+            vector = widened(vector).div_(scale)
+        if index in self._residuals:
+            vector = widened(vector).add_(self._residuals[index].to(vector.device))
+        bucket = Bucket(index=index, bits=span.bits(bits))
+        bucket.unused = [place for place, gradient in enumerate(gradients) if gradient is None]
+        if bucket.bits == 32:
+            self._next_residuals[index] = None
+            return bucket, [vector]
+        vector = vector.float()
+        buffers = _codec.encode(vector, bucket.bits, self._reference.count >= _COMPILED_FROM)
+        self._next_residuals[index] = vector.cpu()
+        return bucket, buffers
+
+    def commit(self) -> None:
+        """Keep the residuals, once all buckets are sent. An overflow thus leaves them alone."""
+        self._residuals = {i: x for i, x in self._next_residuals.items() if x is not None}
+        self._next_residuals = {}
+
+
+def verify_tensors(
+    tensors: Sequence[torch.Tensor], shapes: Sequence[Sequence[int]], own: Sequence[torch.Tensor]
+) -> None:
+    """A joiner's tensors must have these shapes, and be finite where the first host's are."""
+    if [tuple(tensor.shape) for tensor in tensors] != list(map(tuple, shapes)):
+        raise MalformedError("tensors of other sizes than expected")
+    for tensor, mine in zip(tensors, own, strict=True):
+        floats = (torch.float32, torch.float16, torch.bfloat16)
+        if tensor.dtype != mine.dtype and not (tensor.dtype in floats and mine.dtype in floats):
+            raise MalformedError("tensors of other types than expected")
+        is_sound = is_finite(tensor.abs() if tensor.is_complex() else tensor)
+        if not is_sound and (tensor.isnan().any() or mine.isfinite().all()):
+            raise NotFiniteError
+
+
+def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> None:
+    """Raise a MalformedError or a NotFiniteError unless a joiner's gradient is whole and finite."""
+    if sorted(packets) != list(range(len(spans))):
+        raise MalformedError("a gradient with missing layers")
+    for index, (bucket, buffers) in packets.items():
+        count = sum(spans[index].sizes)
+        allowed = [_codec.layouts(count, bucket.bits)]
+        if bucket.bits == 32:
+            dtypes = (spans[index].dtype, torch.float32, torch.float16, torch.bfloat16)
+            allowed = [[(dtype, (count,))] for dtype in dtypes]
+        if [(buffer.dtype, tuple(buffer.shape)) for buffer in buffers] not in allowed:
+            raise MalformedError("a gradient of a wrong size")
+        largest = buffers[0] if bucket.bits == 32 else buffers[1].float() * 2 ** (bucket.bits - 1)
+        if not is_finite(largest.abs() if largest.is_complex() else largest):
+            raise NotFiniteError
+
+
+def gradients_in(
+    spans: Sequence[Span], packets: dict[int, Packet], params: Sequence[torch.Tensor], scale: float
+) -> Iterator[tuple[int, torch.Tensor]]:
+    """Take a verified gradient out of its packets: each used parameter's index and gradient."""
+    while packets:
+        index, (bucket, buffers) = packets.popitem()
+        span = spans[index]
+        buffers = [buffer.to(params[span.members[0]].device) for buffer in buffers]
+        vector = buffers[0] if bucket.bits == 32 else _codec.decode(buffers, bucket.bits)
+        if scale != 1:
+            vector = widened(vector).mul_(scale)
+        unused = set(bucket.unused)
+        for place, gradient in enumerate(span.split(vector.to(span.dtype))):
+            if place not in unused:
+                yield span.members[place], gradient.to(params[span.members[place]].device)

@@ -1,0 +1,169 @@
+"""Finds whether a Trainer's micro-batches may be dealt, and whether one may be cut by rows."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from thinwire._base.observing import one_line
+from thinwire.share._check import InconclusiveError, Trial, UndividableError, tolerance
+from thinwire.share._effects import Kind, classify, merged, mismatch
+from thinwire.share._pieces import PieceTask, Step, StepProbe, StepTask, probe_pieces
+from thinwire.share._rows import Cut, Weighting, agree, cost_of, cuts_of, trial_parts, weightings_of
+from thinwire.share._state import Path, State
+from thinwire.share._trees import outline, tensors_of
+
+
+@dataclass
+class StepPlan:
+    """What the checks have found out about a Trainer's step.
+
+    Attributes:
+        cut: None while micro-batches stay whole.
+        why_whole: Why no cut gives the same gradient, once a check has shown that.
+        batch_outline: That of the batches for which the cut holds.
+    """
+
+    watched: dict[Path, Kind] = field(default_factory=dict)
+    cut: Cut | None = None
+    why_whole: str = ""
+    batch_outline: Any = None
+    weightings: list[Weighting] = field(default_factory=list)
+    epsilon: float = 0.0
+
+    def count(self, batch: Any) -> int:
+        """A micro-batch's number of rows; 1 if it can't be cut."""
+        if self.cut is None or outline(batch) != self.batch_outline:
+            return 1
+        return max(1, self.cut.count(batch))
+
+
+def shares_of(parts: Sequence[Any], rows: Sequence[range]) -> list[float]:
+    """The pieces' weights in a micro-batch's metrics: by tokens with a label, or else by rows."""
+    counts = list(map(len, rows))
+    labels = parts[0].get("labels") if isinstance(parts[0], Mapping) else None
+    if isinstance(labels, torch.Tensor) and labels.ndim == 2 and len(parts) > 1:
+        counts = [int((part["labels"][:, 1:] != -100).sum()) for part in parts]
+    return [count / sum(counts) if any(counts) else 1 / len(counts) for count in counts]
+
+
+class StepCheck:
+    """A `Check` on one micro-batch, which updates the plan."""
+
+    def __init__(self, step: Step, task: StepTask, batch: Any, plan: StepPlan):
+        self._step = step
+        self._task = task
+        self._batch = batch
+        self._plan = plan
+
+    def __call__(self, state: State, max_rows: float) -> Trial:
+        plan = self._plan
+        cuts = [] if plan.why_whole else cuts_of(self._batch, in_trainer=True)
+        cuts.sort(key=lambda cut: cut != plan.cut)
+        self._check_order(state, cuts)
+        inputs = self._batch
+        rows = 1
+        probe = whole = self._probe(state, inputs)
+        problems = []
+        for cut in cuts:
+            try:
+                inputs, probe = self._try(cut, state, whole, max_rows)
+            except InconclusiveError:
+                raise
+            except Exception as error:  # a wrong cut may fail in any way
+                is_ours = isinstance(error, UndividableError)
+                problems.append(str(error) if is_ours else f"it fails with {one_line(error)[:200]}")
+            else:
+                rows = cut.count(inputs)
+                break
+        if cuts and len(problems) == len(cuts):
+            plan.cut = None
+            plan.why_whole = f"the check shows that, cut by rows, {problems[0]}"
+        return Trial(
+            task=self._task_for(inputs),
+            expected=[probe.gradients, probe.loss],
+            rows=rows,
+            work=cost_of(inputs),
+            traffic=sum(tensor.nbytes for tensor in tensors_of(inputs)),
+            seconds=probe.seconds,
+            epsilon=probe.still.epsilon,
+            has_noise=probe.still.has_noise,
+        )
+
+    def _task_for(self, inputs: Any) -> StepTask:
+        piece = PieceTask(inputs=inputs, is_last=self._task.num_batches == 1)
+        watched = self._plan.watched
+        return dataclasses.replace(self._task, pieces=[piece], watched=watched, is_check=True)
+
+    def _probe(self, state: State, inputs: Any) -> StepProbe:
+        (probe,) = probe_pieces(self._step, state, self._task_for(inputs))
+        if not (probe.gradients.is_finite and probe.loss.is_finite):
+            raise InconclusiveError
+        return probe
+
+    def _check_order(self, state: State, cuts: Sequence[Cut]) -> None:
+        """A piece must add the same gradient when it comes again, as the step's last."""
+        # Two rows show that as well as all do, where the model takes them.
+        for inputs in [*(cut.take(self._batch, range(2)) for cut in cuts[:1]), self._batch]:
+            task = self._task_for(inputs)
+            pieces = [*task.pieces, PieceTask(inputs=inputs, is_last=True)]
+            task = dataclasses.replace(task, pieces=pieces, watched={})
+            try:
+                once, twice = probe_pieces(self._step, state, task)
+            except Exception:
+                if inputs is self._batch:
+                    raise
+                continue
+            if twice.gradients.is_finite and once.gradients.rows.any():
+                break
+        else:
+            raise InconclusiveError
+        second = twice.gradients.rows - once.gradients.rows
+        if problem := once.gradients.mismatch([second], once.still.epsilon):
+            raise UndividableError(
+                f"the check shows that a micro-batch depends on those before it ({problem})",
+                "Changing gradients and state in a callback, once in each step, would help",
+            )
+        self._plan.watched = classify(state, once.effects, twice.effects) | self._plan.watched
+
+    def _try(
+        self, cut: Cut, state: State, whole: StepProbe, max_rows: float
+    ) -> tuple[Any, StepProbe]:
+        plan = self._plan
+        rows = trial_parts(cut.count(self._batch))
+        parts = [cut.take(self._batch, part) for part in rows]
+        probes = [self._probe(state, part) for part in parts]
+        epsilon = whole.still.epsilon
+
+        def error_of(weights: Sequence[float]) -> float:
+            total = sum(x * probe.gradients.rows for x, probe in zip(weights, probes, strict=True))
+            error = (whole.gradients.rows - total).norm() / whole.gradients.rows.norm()
+            return max(float(error), 4 * epsilon)
+
+        is_known = plan.cut == cut and plan.batch_outline == outline(self._batch)
+        candidates = plan.weightings if is_known else weightings_of(self._batch, state)
+        weights = {weighting: weighting.weights(parts, rows) for weighting in candidates}
+        ranked = sorted(weights, key=lambda weighting: error_of(weights[weighting]))
+        best = weights[ranked[0]]
+        for name in ("gradients", "loss"):
+            terms = [x * getattr(probe, name).rows for x, probe in zip(best, probes, strict=True)]
+            if problem := getattr(whole, name).mismatch(terms, epsilon):
+                raise UndividableError(problem)
+        for index, (path, kind) in enumerate(plan.watched.items()):
+            if kind == "sum" and all(x.record[index] == whole.record[index] != 0 for x in probes):
+                plan.watched[path] = "count"
+        record = merged([probe.record for probe in probes], shares_of(parts, rows), plan.watched)
+        if name := mismatch(whole.record, record, plan.watched, tolerance(epsilon)):
+            raise UndividableError(f"{name} differs")
+        plan.cut = cut
+        plan.batch_outline = outline(self._batch)
+        plan.weightings = [x for x in ranked if agree(weights[x], best, epsilon)]
+        plan.epsilon = epsilon
+        if len(rows[1]) <= max_rows:
+            return parts[1], probes[1]
+        smaller = cut.take(parts[1], range(int(max_rows)))
+        return smaller, self._probe(state, smaller)

@@ -1,0 +1,195 @@
+"""Runs a script under `python` and under share's engine, each host in a forked process.
+
+One server has imported the libraries, so a scenario costs little more than its own steps. A script
+calls `track(model)` before it trains, and `record(values)` for whatever else must be equal. `HOST`
+is "python", "first", or a joiner's name.
+"""
+
+import contextlib
+import gc
+import json
+import os
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+
+JOINERS = ("bob", "carol", "dave")
+DEADLINE = 300
+
+
+@dataclass
+class Result:
+    folder: Path
+    python: dict
+    shared: dict
+    output: str
+
+    @property
+    def error(self):
+        """The distance from the weights of `python`, as a part of their whole change."""
+        change = self.python["weights"] - self.python["start"]
+        assert change.norm() > 0
+        return float((self.shared["weights"] - self.python["weights"]).norm() / change.norm())
+
+    @property
+    def figures(self):
+        return json.loads((self.folder / "first/report/share.json").read_text())
+
+    def part(self, name="bob"):
+        return self.figures["parts"].get(name, 0.0)
+
+    def is_pythons(self, part=0.25, says=""):
+        """With `part=0` the joiners must have computed nothing."""
+        others = 1 - self.part("first")
+        assert others >= part if part else others == 0, self.output
+        assert says in self.output
+        assert self.error < 1e-4, self.output
+        pairs = zip(self.shared["records"], self.python["records"], strict=True)
+        wrong = [(a, b) for a, b in pairs if a != pytest.approx(b, 1e-4, 1e-5, nan_ok=True)]
+        assert not wrong, wrong
+
+
+class Lab:
+    def __init__(self, setup=""):
+        self._server = subprocess.Popen(
+            [sys.executable, __file__, setup],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=os.environ | {"PYTHONPATH": str(Path(__file__).parent)},
+        )
+
+    def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False):
+        for host in ("python", "first", *JOINERS):
+            (folder / host).mkdir(parents=True, exist_ok=True)
+        (folder / "train.py").write_text("\n".join(map(textwrap.dedent, texts)))
+        settings = dict(parts=parts, bits=bits, hosts=len(parts) if parts else hosts)
+        print(json.dumps([str(folder), settings, restart]), file=self._server.stdin, flush=True)
+        codes = json.loads(self._server.stdout.readline())
+        logs = {path.stem: path.read_text() for path in folder.glob("*.log")}
+        assert codes == [0, 0], "\n".join(f"== {name}\n{text}" for name, text in logs.items())
+        print(logs["first"], logs.get("bob", "")[-3000:] * ("Traceback" in logs.get("bob", "")))
+        results = [torch.load(folder / f"{host}.pt") for host in ("python", "first")]
+        return Result(folder, *results, logs["first"])
+
+    def close(self):
+        self._server.communicate()
+
+
+def _weights(models):
+    params = [param for model in models for param in model.parameters()]
+    return torch.cat([param.detach().cpu().double().flatten() for param in params])
+
+
+def _fork(folder, host, around):
+    if pid := os.fork():
+        return pid
+    try:
+        signal.alarm(DEADLINE)
+        os.chdir(folder / host)
+        log = os.open(folder / f"{host}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        for stream in (1, 2):
+            os.dup2(log, stream)
+        models, starts, records = [], [], []
+
+        def track(model):
+            models.append(model)
+            starts.append(_weights([model]))
+            return model
+
+        def record(*values):
+            for value in values:
+                is_tensor = isinstance(value, torch.Tensor)
+                records.extend(value.detach().flatten().tolist() if is_tensor else [value])
+
+        torch.manual_seed(0)
+        names = dict(HOST=host, track=track, record=record, torch=torch, nn=torch.nn, os=os)
+        with around():
+            runpy.run_path(str(folder / "train.py"), names | {"F": torch.nn.functional}, "__main__")
+        result = dict(weights=_weights(models), start=torch.cat(starts), records=records)
+        torch.save(result, folder / f"{host}.pt")
+        sys.stdout.flush()
+        os._exit(0)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(1)
+
+
+def _run(folder, settings, restart):
+    from thinwire.share._first import FirstHost
+    from thinwire.share._joiner import Joiner
+    from thinwire.share._settings import Sharing
+
+    listeners = {
+        n: socket.create_server(("127.0.0.1", 0)) for n in JOINERS[: settings["hosts"] - 1]
+    }
+
+    def say(text):
+        print(text, flush=True)
+
+    def without_delay(sock):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+
+    def first():
+        host = FirstHost(Sharing(**settings, out=Path("report")), "first", say, lambda: None)
+
+        def accept(name):
+            while True:
+                arguments = without_delay(listeners[name].accept()[0]), name
+                threading.Thread(target=host.serve, args=arguments, daemon=True).start()
+
+        for name in listeners:
+            threading.Thread(target=accept, args=(name,), daemon=True).start()
+        return host
+
+    def join(name):
+        def connect():
+            return without_delay(socket.create_connection(listeners[name].getsockname()))
+
+        return _fork(
+            folder, name, lambda: Joiner(connect, name, say, lambda why: os._exit(bool(why)))
+        )
+
+    codes = [os.waitpid(_fork(folder, "python", contextlib.nullcontext), 0)[1]]
+    if codes[0]:
+        return codes
+    joiners = {join(name): name for name in listeners}
+    leader = _fork(folder, "first", first)
+    while (event := os.wait())[0] != leader:
+        name = joiners.pop(event[0])
+        if os.waitstatus_to_exitcode(event[1]) == 1:
+            time.sleep(1)
+            os.kill(leader, signal.SIGKILL)  # it would wait for this joiner
+        elif restart and event[1]:
+            joiners[join(name)] = name
+    for pid in joiners:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+    for listener in listeners.values():
+        listener.close()
+    return [*codes, event[1]]
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    with contextlib.redirect_stdout(sys.stderr):
+        exec(sys.argv[1])
+    for module in ("_calls", "_trainer", "_session", "_watching"):
+        __import__(f"thinwire.share.{module}")
+    gc.freeze()
+    for line in sys.stdin:
+        path, *job = json.loads(line)
+        print(json.dumps(_run(Path(path), *job)), flush=True)
