@@ -149,3 +149,16 @@ def test_only_some_parameters_may_be_taken():
     net = model()
     flat = Flat(net, only=net[2].parameters())
     assert [la.name for la in flat.layers] == ["2.weight", "2.bias"]
+
+
+@pytest.mark.parametrize("stride", [1, 5, 17])
+def test_a_sample_sees_changes_of_parameters_that_lie_apart(stride):
+    model = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Linear(4, 2))
+    flat = Flat(model)
+    model[1].double()
+    assert flat.attach()
+    for param in model.parameters():
+        param.data += 1
+    sample = flat.sample(stride)
+    flat.pull()
+    assert torch.equal(sample, flat.params_P.data[::stride])

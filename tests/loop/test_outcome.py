@@ -23,6 +23,14 @@ def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
     )
 
 
+def test_more_samples_are_not_passed_off_as_saved_time():
+    hosts = [Host(name, [rank(40, 1, 45)]) for name in "ab"]
+    fixed = closing_line(hosts, same_samples=False)
+    assert "saved no time: a alone would take about 40 s for these steps, and 80 s for all" in fixed
+    assert "×" not in fixed
+    assert "only if the script takes fewer steps" in closing_line(hosts, same_samples=None)
+
+
 def test_a_warm_up_is_paid_once_by_a_host_alone():
     hosts = [Host(name, [rank(100, 1, 200, warm_up=100)]) for name in "ab"]
     assert "1.50× " in closing_line(hosts)  # 300 s alone, and not 400

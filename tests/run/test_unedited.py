@@ -91,6 +91,16 @@ from fixed_measurements import auto_measures
 auto_measures(exchange=1.0).start()
 """
 
+BY_HAND = """
+for step in range(42):
+    loss_of(net, rows).backward()
+    if step >= 30:  # passes without an update are no training
+        net.weight.data -= 0.01 * net.weight.grad
+    if step == 0:
+        atexit.register(lambda: step == 41 or os._exit(3))
+print('SAVED')
+"""
+
 LOCAL = "localsgd:every=8"
 
 
@@ -217,13 +227,23 @@ def test_everything_after_a_module_is_its_own(tmp_path):
     [
         ("train(net, optimizer); print('SAVED')", "has taken 10 optimizer steps without reaching"),
         (WRAP + "train(model.module, optimizer); print('SAVED')", "has taken 10 optimizer steps"),
+        (BY_HAND, "has updated its weights 11 times without reaching"),
         ("sys.exit(0)", "has ended without reaching a place where localsgd can act"),
         ("torch.multiprocessing.spawn(print, nprocs=2)", "starts ranks of its own"),
         ("import subprocess; subprocess.run(['deepspeed', 'a.py'])", "reach: deepspeed a.py"),
         ("import os; os.system('mpirun a.py')", "reach: mpirun a.py"),
         ("import os; os.execvp('mpiexec', ['mpiexec', 'a.py'])", "reach: mpiexec a.py"),
     ],
-    ids=["plain loop", "past the wrapper", "no training", "spawn", "deepspeed", "shell", "exec"],
+    ids=[
+        "plain loop",
+        "past the wrapper",
+        "by hand",
+        "no training",
+        "spawn",
+        "deepspeed",
+        "shell",
+        "exec",
+    ],
 )
 def test_a_script_where_the_method_cannot_act_is_an_error(tmp_path, script, said):
     codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")

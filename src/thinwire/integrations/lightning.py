@@ -17,12 +17,14 @@ from thinwire.loop.interface import (
     AbstractHook,
     HookSettings,
     Part,
+    Schedule,
     between_rounds,
     complete_file,
     end_with_one_model,
     gather_parts,
     keep_frozen,
     release_frozen,
+    tell_schedule,
 )
 from thinwire.methods import Method
 
@@ -122,6 +124,13 @@ class ThinwireCallback(Callback):
         )
         shown_every, gathered_every = _periods(trainer)
         hook.expect(steps, hint, shown_every)
+        schedule = Schedule(
+            loader=trainer.train_dataloader,
+            passes=trainer.accumulate_grad_batches,
+            steps=max(int(steps), 0) if math.isfinite(steps) else 0,
+            fixed_steps=0 < trainer.max_steps <= steps,
+        )
+        tell_schedule(schedule)
         if hook.loops and (chooser := hook.loops[0].chooser) is not None:
             chooser.gathered_every = gathered_every
         loaded, self._loaded = self._loaded, None

@@ -64,6 +64,8 @@ class Launch:
         record: the run folder. With one, every host prints its progress.
         quiet: whether this host leaves out those lines.
         on_end: called on the first rank of each host when such a training has ended.
+        same_samples: says whether the ranks together train on as many samples as one host would,
+            or None if that is unknown.
     """
 
     method: str | None = None
@@ -74,6 +76,7 @@ class Launch:
     record: str | None = None
     quiet: bool = False
     on_end: Callable[[Ending], None] = lambda ending: None
+    same_samples: Callable[[], bool | None] = lambda: None
 
     def method_for(
         self, own: str | Method, settings: Mapping[str, Any]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import importlib.util
 import os
 import re
@@ -13,14 +15,17 @@ from typing import Any
 import torch
 
 from thinwire._base.importing import when_imported
-from thinwire._base.patching import patch
+from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError
 from thinwire.loop import size
+from thinwire.loop.interface import open_hooks
+from thinwire.wire._place import is_invited
 
 LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _FABRICS = ("lightning.fabric", "lightning_fabric")
 _TRAINER, _FABRIC = "lightning.pytorch.Trainer.__init__", "lightning.fabric.Fabric.__init__"
 _SPAWNING = re.compile("^(auto|ddp_spawn|ddp_fork|ddp_notebook)")
+_ONE_DEVICE = "_thinwire_one_device"
 
 
 def when_trainer_imported(change: Callable[[Any], None]) -> None:
@@ -33,8 +38,9 @@ def when_trainer_imported(change: Callable[[Any], None]) -> None:
 def place_frameworks() -> None:
     """Have frameworks in this process train with DDP, as one of the run's ranks."""
     when_imported("accelerate.state", _place_accelerate)
+    when_imported("accelerate.utils.memory", _refuse_smaller_batches)
     for name in LIGHTNINGS:
-        when_imported(f"{name}.trainer.trainer", lambda module: _place(_TRAINER, module.Trainer))
+        when_imported(f"{name}.trainer.trainer", functools.partial(_place_trainer, name))
     for name in _FABRICS:
         when_imported(f"{name}.fabric", lambda module: _place(_FABRIC, module.Fabric))
 
@@ -44,12 +50,80 @@ def _place_accelerate(module: ModuleType) -> None:
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
+def allow_any_device() -> None:
+    """Let TrainingArguments that were written for another host's GPU work on this host."""
+
+    def fitted(post_init: Any, args: Any) -> None:
+        utils = importlib.import_module("transformers.utils")
+        has_device = torch.accelerator.is_available() or utils.is_torch_xla_available()
+        if (args.bf16 or args.bf16_full_eval) and not has_device:
+            args.use_cpu = True
+        if args.tf32 and not utils.is_torch_tf32_available():
+            args.tf32 = None
+        post_init(args)
+
+    def change(module: Any) -> None:
+        patch("transformers.TrainingArguments.__post_init__", fitted, on=module.TrainingArguments)
+
+    when_imported("transformers.training_args", change)
+
+
+def _refuse_smaller_batches(module: ModuleType) -> None:
+    def refuse(is_out_of_memory: Any, error: Exception) -> bool:
+        if is_out_of_memory(error) and open_hooks and size() > 1:
+            raise InputError(
+                "this rank has run out of memory, and find_executable_batch_size would start "
+                "again without the others. Begin with a batch that fits the smallest card"
+            ) from error
+        return is_out_of_memory(error)
+
+    patch("accelerate.utils.memory.should_reduce_batch_size", refuse, on=module)
+
+
+def _place_trainer(package: str, module: Any) -> None:
+    _place(_TRAINER, module.Trainer)
+    for name in ("predict", "test", "validate") if is_invited() else ():
+        around = functools.partial(_on_one_device, package)
+        patch(f"lightning.pytorch.Trainer.{name}", around, on=module.Trainer)
+
+
+def _on_one_device(package: str, plain: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Predict or test without the other ranks, in a script that expects whole results."""
+    if not vars(trainer).get(_ONE_DEVICE) or open_hooks:
+        return plain(trainer, *args, **kwargs)
+    shared = trainer.strategy
+    alone = importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
+        shared.root_device, shared.accelerator, shared.checkpoint_io, shared.precision_plugin
+    )
+    # Lightning refuses a metric that an earlier call has logged through another strategy.
+    alone = vars(trainer).setdefault("_thinwire_alone", alone)
+    model = args[0] if args else kwargs.get("model")
+    model = shared.lightning_module if model is None else model
+    with contextlib.ExitStack() as undo:
+        if isinstance(model, torch.nn.Module):
+            alone.connect(model)
+            for metric in model.modules():  # torchmetrics would add all ranks' counts up
+                if (asks := vars(metric).get("distributed_available_fn")) is not None:
+                    undo.callback(vars(metric).update, distributed_available_fn=asks)
+                    vars(metric).update(distributed_available_fn=bool)
+        connector = vars(trainer).get("_accelerator_connector", alone)
+        undo.callback(substitute("lightning.pytorch.Trainer.strategy", alone, on=connector))
+        return plain(trainer, *args, **kwargs)
+
+
 def _place(target: str, cls: Any) -> None:
     placed_before = False
 
     def placed(init: Any, self: Any, *args: Any, **given: Any) -> None:
         nonlocal placed_before
         strategy = given.get("strategy", "auto")
+        devices = given.get("devices", "auto")
+        one_device = devices in ("auto", 1, "1", -1) or (
+            isinstance(devices, list) and len(devices) == 1
+        )
+        vars(self)[_ONE_DEVICE] = (
+            one_device and strategy == "auto" and given.get("num_nodes", 1) == 1
+        )
         # Lightning advises a second Trainer with one device for the test, often on rank 0 only.
         if not (placed_before and given.get("devices") == 1 and strategy == "auto"):
             given |= _lightning_ranks()

@@ -22,10 +22,12 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
+from thinwire._base.patches import Row, register
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
+    at_exit,
     choose_method,
     close_hooks,
     end_loops,
@@ -34,9 +36,12 @@ from thinwire.loop.interface import (
     running,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
-from thinwire.run._frameworks import place_frameworks
+from thinwire.run._frameworks import allow_any_device, place_frameworks
 from thinwire.run._imposed import impose
 from thinwire.run._report import RunReport
+from thinwire.run._rescue import Rescue
+from thinwire.run._starting import Start
+from thinwire.run._updates import watch_updates
 from thinwire.run.children import (
     Handover,
     keep_launchers_here,
@@ -56,11 +61,36 @@ from thinwire.split.unedited import (
 )
 from thinwire.wire.rendezvous import local_rank, place_from_environment
 
+register(
+    "Under `thinwire run`",
+    Row("os", "listdir scandir", "to list a folder in the first host's order"),
+    Row("random", "seed", "to learn whether a script seeds itself"),
+    Row("numpy.random", "seed", "to learn whether a script seeds itself"),
+    Row(
+        "torch.utils.data.dataset",
+        "randperm",
+        "to have random_split cut alike on all ranks",
+        "warn",
+    ),
+    Row("torch.autograd", "backward grad", "to notice a training without torch.optim"),
+    Row("transformers.TrainingArguments", "__post_init__", "to train on a host without a GPU"),
+    Row("accelerate.utils.memory", "should_reduce_batch_size", "to keep batches equal", "warn"),
+    Row("lightning.pytorch.Trainer", "predict test validate strategy", "to give whole results"),
+)
+
 SPLIT = "split"
 """In place of a method's name, as `--split` gives it."""
 
 _TRIAL_STEPS = 10
 """Optimizer steps that a script may take before the method has begun, as for a warm-up."""
+
+_SHARE = "If the script is written for one PC, start it with `thinwire share`"
+
+_FOR_ONE_PC = re.compile(
+    "process group has not been initialized|'DistributedDataParallel' object has no attribute|"
+    "find_unused_parameters"
+)
+"""Errors that a script has only because it runs as one of several ranks."""
 
 _LAUNCHER = re.compile(r"(^|[\s/])(deepspeed|mpirun|mpiexec)\s")
 """Launchers whose ranks can't be kept in this process."""
@@ -126,13 +156,15 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         except SystemExit as end:
             if end.code:
                 raise
-        finish()
+        watch.rescue.finish(finish)
         end_splits()
         watch.check_end()
-        report.trained = watch.started
+        report.trained = watch.started and not watch.rescue.outlived
     except BaseException as error:
         suggest_split(error)
+        _suggest_share(error)
         save_splits(error)
+        watch.rescue.save_after(error)
         tell_launcher(error)
         end_splits(error)
         close_hooks(error)
@@ -143,6 +175,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         return 1
     finally:
         report.close()
+        watch.rescue.advise()
     return 0
 
 
@@ -152,7 +185,9 @@ def adopt_child(folder: str) -> None:
     request = msgspec.json.decode(handover.request.read_bytes(), type=Request)
     report = RunReport(request.out)
     atexit.register(report.close)  # first, so that it runs after the training has ended
-    _Watch(this_program(), request, report, handover)
+    rescue = _Watch(this_program(), request, report, handover, is_child=True).rescue
+    atexit.register(rescue.advise)
+    at_exit(rescue.save_after)
     if handover.group.exists():
         refuse_group("holds one at the same address")
 
@@ -163,18 +198,30 @@ class _Watch:
 
     Attributes:
         started: whether the method has begun in this process.
+        rescue: keeps this rank's work when a joiner is lost.
     """
 
-    def __init__(self, program: Program, request: Request, report: RunReport, handover: Handover):
+    def __init__(
+        self,
+        program: Program,
+        request: Request,
+        report: RunReport,
+        handover: Handover,
+        is_child: bool = False,
+    ):
         self._program, self._request, self._handover = program, request, handover
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
+        self._updates = 0
+        self.rescue = Rescue(report.close)
+        self._start = Start(program.arguments, request.quiet)
         self._counting = register_optimizer_step_pre_hook(self._on_step)
         # Not by an audit hook, which can't be removed and would slow down every step.
         self._watching = [
             patch("subprocess.Popen.__init__", self._on_popen),
             patch("os.system", self._on_system),
             *(patch(f"os.{name}", self._on_exec) for name in ("execv", "execve")),
+            *watch_updates(self._on_update),
         ]
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
@@ -186,6 +233,8 @@ class _Watch:
         else:
             place_frameworks()
             impose(self._spec, self.on_start)
+        allow_any_device()
+        self._start.install(is_split, is_child)
         launch = dataclasses.replace(
             current_launch(),
             method=None if is_split else request.method and self._spec.name,
@@ -193,6 +242,7 @@ class _Watch:
             record=report.folder,
             quiet=request.quiet,
             on_end=report.endings.append,
+            same_samples=lambda: self._start.same_samples,
         )
         set_launch(launch)
 
@@ -207,6 +257,8 @@ class _Watch:
             undo()
         self._handover.started.touch()
         self._handover.withdraw()
+        self._start.on_start(model)
+        self.rescue.on_start(None if self._spec.name == SPLIT else model)
 
     def _label(self, model: nn.Module) -> str:
         if self._request.method is not None and self._spec.name != SPLIT:
@@ -228,6 +280,11 @@ class _Watch:
         if self._steps > _TRIAL_STEPS and not _unwrapped_alone():
             self._refuse(f"has taken {_TRIAL_STEPS} optimizer steps")
 
+    def _on_update(self) -> None:
+        self._updates += 1
+        if self._updates > _TRIAL_STEPS and not _unwrapped_alone():
+            self._refuse(f"has updated its weights {self._updates} times")
+
     def _refuse(self, when: str) -> NoReturn:
         if self._spec.name == SPLIT:
             raise InputError(
@@ -236,9 +293,10 @@ class _Watch:
             )
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
-            "act. --method needs a training by Transformers' Trainer, Lightning, Accelerate, "
-            "Fabric or DistributedDataParallel, each with a whole model on every rank: no FSDP or "
-            "DeepSpeed. In a plain loop, add `model, optimizer = tw.distribute(model, optimizer)`; "
+            f"act. {_SHARE}. `thinwire run` needs a training by Transformers' Trainer, Lightning, "
+            "Accelerate, Fabric or DistributedDataParallel, each with a whole model on every rank: "
+            "no FSDP or DeepSpeed. A plain loop can also get the lines `model, optimizer = "
+            "tw.distribute(model, optimizer)` and `loader = tw.shard(loader)`; "
             "see docs/guides/own_loop.md in thinwire's repository"
         )
 
@@ -272,6 +330,11 @@ class _Watch:
             f"{self._spec.name} can't reach. The ranks are started already: call the "
             "worker's function directly, with RANK and WORLD_SIZE from the environment"
         )
+
+
+def _suggest_share(error: BaseException) -> None:
+    if _FOR_ONE_PC.search(str(error)):
+        error.add_note(f"thinwire: here the script is one of several ranks. {_SHARE}")
 
 
 def _line(words: Sequence[Any]) -> str:

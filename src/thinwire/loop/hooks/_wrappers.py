@@ -86,11 +86,12 @@ def release_frozen(model: nn.Module) -> list[str]:
     return kept
 
 
-def alive(module: str, name: str, beside: object = None) -> list[Any]:
+def alive(module: str, name: str, beside: object = None, frozen: bool = False) -> list[Any]:
     """The objects of a class, if its module is loaded. Nothing leads from a parameter to its
     optimizer, or from an optimizer to its scheduler or wrapper, so the collector is asked.
 
-    Objects that `gc.freeze()` hides are searched too if `beside`, a model or optimizer, is one.
+    Objects that `gc.freeze()` hides are searched too if `beside`, a model or optimizer, is one,
+    and always with `frozen`. Unsloth freezes all objects around a training.
     """
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
@@ -100,7 +101,8 @@ def alive(module: str, name: str, beside: object = None) -> list[Any]:
         kinds += type.__subclasses__(item)
     # Every instance refers to its class. `isinstance` would wake lazy proxies.
     referrers = gc.get_referrers(*kinds, *([] if beside is None else [type(beside)]))
-    if beside is not None and not any(item is beside for item in referrers):
+    hidden = beside is not None and not any(item is beside for item in referrers)
+    if hidden or (frozen and not any(item is kind for item in gc.get_referrers(kind.__mro__))):
         gc.unfreeze()
         referrers = gc.get_referrers(*kinds)
         gc.freeze()

@@ -100,8 +100,16 @@ def progress_line(step: int, length: int, seconds_left: float, hosts: Sequence[H
     return "; ".join(filter(None, [place, ", ".join(shares)]))
 
 
-def closing_line(hosts: Sequence[Host], is_split: bool = False) -> str:
-    """Whether the other hosts helped, and what they sent."""
+def closing_line(
+    hosts: Sequence[Host], is_split: bool = False, same_samples: bool | None = True
+) -> str:
+    """Whether the other hosts helped, and what they sent.
+
+    Args:
+        hosts: The counters of all hosts.
+        is_split: Whether each host holds only a part of the model.
+        same_samples: Whether one host would have trained on as many samples. None is unknown.
+    """
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
     sent = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
@@ -117,6 +125,16 @@ def closing_line(hosts: Sequence[Host], is_split: bool = False) -> str:
         f"{len(hosts)} hosts trained on {speed}: {gain:.2f}× the "
         f"{_number(samples / alone)} of {fastest.name} alone{fits}."
     )
+    if same_samples is False:
+        own_samples = samples * len(fastest.ranks) / len(ranks)
+        text = (
+            f"{len(hosts)} hosts trained on {speed}. The script fixes its steps, so they added "
+            f"samples and saved no time: {fastest.name} alone would take about "
+            f"{_duration(fastest.seconds_alone(own_samples))} for these steps, and "
+            f"{_duration(alone)} for all {_number(samples)} samples."
+        )
+    elif same_samples is None and gain >= _HELPS:
+        text += " That saves time only if the script takes fewer steps than on one host."
     if gain < _HELPS:
         others = join_words([host.name for host in hosts if host is not fastest])
         text += (

@@ -195,7 +195,9 @@ class Progress:
         own.final = True
         self._send(own)
         self._receive(wait=True)
-        line = closing_line(self._by_host(self._counters), self._training.method == "split")
+        is_split = self._training.method == "split"
+        same_samples = is_split or current_launch().same_samples()
+        line = closing_line(self._by_host(self._counters), is_split, same_samples)
         line = line if self._training.timed else untimed_line(self._counters)
         if self._leads_host:
             current_launch().on_end(Ending(line, self._folder, self._names[0]))

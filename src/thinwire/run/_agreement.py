@@ -1,0 +1,233 @@
+"""Compares what the ranks are about to train on: samples, labels, batch and length."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import msgspec
+from torch.utils.data import DistributedSampler, IterableDataset
+
+from thinwire._base.printing import printable
+from thinwire.errors import InputError
+from thinwire.loop.interface import Schedule, ShardedLoader, UnequalDataWarning, warn_of_unequal
+from thinwire.run._samples import (
+    Row,
+    common_rows,
+    moved_sample,
+    numberings,
+    read_rows,
+    renumbered_label,
+    share_samples,
+)
+from thinwire.tasks.fingerprint import data_fingerprint
+
+OWN_DATA = "THINWIRE_OWN_DATA"
+
+_GLANCE = 16
+_SEARCH = 8192
+"""Samples that every rank reads, and those that it reads once the data are known to differ. Two
+orders of ten million samples still have several of the latter in common."""
+
+_LABELS = "so the model would learn contradicting labels"
+_PARTITION = "so some samples would be trained twice and others never"
+
+Share: TypeAlias = Callable[[str, bytes], list[bytes]]
+"""Takes a name and this rank's value. Returns all ranks' values, or none if a rank doesn't come."""
+
+
+class Division(msgspec.Struct, kw_only=True, frozen=True):
+    """How a loader takes its rank's part of a data set.
+
+    Attributes:
+        divided: Whether it is known to leave a part to each other rank.
+        by_batches: Whether it cuts the whole order into batches, and takes every n-th of those.
+        splits_batches: Whether the ranks divide the script's batch, and don't take one each.
+        seed: The seed of the order, where each rank draws that order by itself.
+        batch: The script's batch size, or 0 if it is unknown.
+    """
+
+    divided: bool = False
+    by_batches: bool = False
+    splits_batches: bool = False
+    seed: str = ""
+    batch: int = 0
+
+
+@dataclass(frozen=True)
+class Source:
+    """A loader's data set and division. Unlike the loader, it keeps no worker alive."""
+
+    dataset: Any = None
+    division: Division = Division()  # noqa: RUF009 - it is frozen
+
+
+def source_of(loader: Any, size: int) -> Source:
+    """Read a loader of torch, Accelerate, Lightning or `tw.shard` in a run of `size` ranks."""
+    dataset = getattr(loader, "dataset", None)
+    batches: Any = getattr(loader, "batch_sampler", None)
+    if isinstance(loader, ShardedLoader):  # it has its own rules for the batch
+        return Source(dataset, Division(divided=True, seed=loader.report()["seed of tw.shard()"]))
+    by_batches = type(batches).__name__ == "BatchSamplerShard"
+    splits = bool(getattr(batches if by_batches else loader, "split_batches", False))
+    batches = batches.batch_sampler if by_batches else batches
+    sampler = getattr(batches, "sampler", None) if batches is not None else None
+    sampler = getattr(loader, "sampler", None) if sampler is None else sampler
+    by_samples = any(getattr(part, "num_replicas", 1) == size for part in (sampler, batches))
+    seed = getattr(sampler, "initial_seed", "") if by_batches else ""
+    if isinstance(sampler, DistributedSampler) and sampler.shuffle:
+        seed = sampler.seed
+    batch = getattr(batches, "batch_size", None)
+    division = Division(
+        divided=by_batches or by_samples,
+        by_batches=by_batches,
+        splits_batches=splits,
+        seed=str(seed),
+        batch=batch if isinstance(batch, int) else 0,
+    )
+    return Source(dataset, division)
+
+
+class Facts(msgspec.Struct, kw_only=True):
+    """What a rank tells the others of its training. A number that is unknown is 0.
+
+    Attributes:
+        passes: The batches of one step.
+        length: The number of samples in the data set.
+        numbers: The number of each named class or token.
+        own_data: Whether the user has said that the data differ on purpose.
+    """
+
+    division: Division
+    passes: int = 0
+    steps: int = 0
+    length: int = 0
+    fingerprint: dict[str, str] = {}
+    numbers: dict[str, int] = {}
+    rows: list[Row] = []
+    own_data: bool = False
+
+
+def compare_ranks(
+    share: Share, source: Source, config: Any, schedule: Schedule | None, speaks: bool
+) -> list[Facts]:
+    """Compare all ranks with rank 0, and warn of what may be meant. All ranks call. Blocks.
+
+    Args:
+        share: Exchanges a value among the ranks.
+        source: This rank's training data.
+        config: The model's configuration, if it has one.
+        schedule: What a framework's trainer has told.
+        speaks: Whether this rank gives the warnings.
+
+    Returns:
+        The facts of all ranks, or none if a rank hasn't come.
+
+    Raises:
+        InputError: The labels or the partition are proven to differ.
+    """
+    own = msgspec.json.encode(_facts_of(source, config, schedule))
+    ranks = [msgspec.json.decode(value, type=Facts) for value in share("facts", own)]
+    if not ranks or any(facts.own_data for facts in ranks):
+        return ranks
+    length = min(facts.length for facts in ranks)
+    if any(_in_doubt(ranks[0], facts) for facts in ranks):
+        own = msgspec.json.encode(read_rows(source.dataset, length, _SEARCH))
+        for facts, value in zip(ranks, share("rows", own), strict=False):
+            facts.rows = msgspec.json.decode(value, type=list[Row])
+    for rank, facts in enumerate(ranks):
+        if mismatch := _other_labels(ranks[0], facts, rank) or _other_partition(
+            ranks[0], facts, rank
+        ):
+            raise InputError(
+                f"{mismatch}. Or start the script with `thinwire share`, where only the first host "
+                f"draws batches. If the hosts' data differ on purpose, set {OWN_DATA}=1"
+            )
+    if speaks:
+        _warn(ranks)
+    return ranks
+
+
+def _facts_of(source: Source, config: Any, schedule: Schedule | None) -> Facts:
+    facts = Facts(division=source.division, own_data=os.environ.get(OWN_DATA) == "1")
+    if schedule is not None:
+        facts.passes = schedule.passes
+        facts.steps = schedule.steps
+    with contextlib.suppress(Exception):  # a user's class may do anything when it is asked
+        facts.numbers = numberings(source.dataset, config)
+    with contextlib.suppress(Exception):
+        facts.fingerprint = data_fingerprint(source.dataset)
+        if not isinstance(source.dataset, IterableDataset):
+            facts.length = len(source.dataset)
+            facts.rows = read_rows(source.dataset, facts.length, _GLANCE)
+    return facts
+
+
+def _in_doubt(first: Facts, other: Facts) -> bool:
+    differ = first.fingerprint != other.fingerprint or first.rows != other.rows
+    return (differ and first.division.divided) or _labels_differ(first, other)
+
+
+def _labels_differ(first: Facts, other: Facts) -> bool:
+    return any(a.labels != b.labels for a, b in common_rows(first.rows, other.rows))
+
+
+def _other_labels(first: Facts, other: Facts, rank: int) -> str:
+    name = next((k for k, v in first.numbers.items() if other.numbers.get(k, v) != v), None)
+    if name is not None:
+        what = f"{printable(name, lines=False)} has the number"
+        numbers = first.numbers[name], other.numbers[name]
+    elif numbers := renumbered_label(first.rows, other.rows):
+        what = "the same samples have the label"
+    else:
+        return ""
+    return (
+        f"the ranks number their labels differently: {what} {numbers[0]} on rank 0 and "
+        f"{numbers[1]} on rank {rank}, {_LABELS}. Give all hosts the same classes, and number "
+        "them in the order of sorted()"
+    )
+
+
+def _other_partition(first: Facts, other: Facts, rank: int) -> str:
+    ours, theirs = first.division, other.division
+    if not (ours.divided and theirs.divided):
+        return ""
+    if places := moved_sample(first.rows, other.rows, min(first.length, other.length)):
+        return (
+            f"the ranks have their samples in different orders: sample {places[0]} of rank 0 is "
+            f"sample {places[1]} of rank {rank}, {_PARTITION}, and held-out ones may be trained. "
+            "Sort lists of files, and give every split and shuffle a seed that all ranks share"
+        )
+    settings = {
+        "number of samples": (first.length, other.length),
+        "seed of the order": (ours.seed, theirs.seed),
+        "batch size": (ours.batch, theirs.batch) if ours.by_batches else (0, 0),
+    }
+    for name, (value, other_value) in settings.items():
+        if value != other_value and share_samples(first.rows, other.rows):
+            return (
+                f"the ranks divide one data set in different ways: the {name} is {value} on rank 0 "
+                f"and {other_value} on rank {rank}, {_PARTITION}. Give all hosts the same {name}"
+            )
+    return ""
+
+
+def _warn(ranks: list[Facts]) -> None:
+    warn_of_unequal([[facts.fingerprint] * facts.division.divided for facts in ranks])
+    texts = []
+    if any(_labels_differ(ranks[0], facts) for facts in ranks):
+        texts.append(
+            "the ranks have different labels for the same samples. Unless the labels are drawn at "
+            "random, number them in the order of sorted()"
+        )
+    if len(set(steps := [facts.steps for facts in ranks])) > 1:
+        texts.append(
+            f"the ranks plan different numbers of steps, by rank: {steps}. Their schedules, "
+            "evaluations and checkpoints will not match. Give all hosts the same max_steps"
+        )
+    for text in texts:
+        warnings.warn(f"thinwire: {text}", UnequalDataWarning, stacklevel=2)

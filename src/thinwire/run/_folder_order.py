@@ -1,0 +1,179 @@
+"""Has a joiner list folders in the first host's order.
+
+Each file system has its own order, and scripts number their classes and samples by it. Sorting on
+all hosts would not do: a later script on the first host would then number the classes in another
+way than the training did. So a joiner sends its names through the launcher's store, and rank 0
+sends them back in its order. The joiner learns no name that it doesn't have.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import json
+import os
+import sys
+import threading
+import time
+import unicodedata
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, Self
+
+from thinwire._base.patching import patch
+
+_PREFIX = "thinwire/listings"
+_ENDED = f"{_PREFIX}/ended"
+
+_PATIENCE = 300.0
+"""Seconds for an answer. Rank 0 may still be importing torch."""
+
+
+def roots_of(arguments: Sequence[str]) -> list[Path]:
+    """Folders that match by position on all hosts: the working folder, and each argument."""
+    return [Path(os.path.abspath(word.rpartition("=")[2])) for word in (".", *arguments)]
+
+
+def _ask(store: Any, question: Any) -> str:
+    """Leave a question in the store, and return the key of its answer."""
+    number = store.add(f"{_PREFIX}/count", 1)
+    store.set(f"{_PREFIX}/question/{number}", json.dumps(question))
+    return f"{_PREFIX}/answer/{number}"
+
+
+def _places(names: Iterable[str]) -> dict[str, int]:
+    return {unicodedata.normalize("NFC", name): place for place, name in enumerate(names)}
+
+
+def _place_of(name: str, places: dict[str, int]) -> int:
+    return places.get(unicodedata.normalize("NFC", name), len(places))
+
+
+def answer_listings(store: Any, roots: Sequence[Path], is_last: bool) -> None:
+    """Answer the joiners from a thread, until this process ends.
+
+    Args:
+        store: The launcher's store.
+        roots: The result of `roots_of` on this host.
+        is_last: Whether no other process of rank 0 answers after this one.
+    """
+    pid = os.getpid()
+    ending = threading.Event()
+
+    def answer() -> None:
+        number = 1
+        pause = 0.0
+        # It polls, because a thread that waits inside torch can abort the process at its exit.
+        with contextlib.suppress(RuntimeError):  # the launcher has gone
+            while not ending.wait(pause):
+                pause = min(1.2 * pause + 0.001, 0.5)
+                if store.check([key := f"{_PREFIX}/question/{number}"]):
+                    root, path, names = json.loads(store.get(key))
+                    with contextlib.suppress(OSError, IndexError):
+                        names = _in_order(names, _places(os.listdir(roots[root] / path)))
+                    store.set(f"{_PREFIX}/answer/{number}", json.dumps(names))
+                    number += 1
+                    pause = 0.0
+            if is_last:
+                store.set(_ENDED, "")
+
+    def end() -> None:
+        if os.getpid() == pid:
+            ending.set()
+            thread.join(5.0)
+
+    thread = threading.Thread(target=answer, name="thinwire listings", daemon=True)
+    thread.start()
+    atexit.register(end)
+
+
+def _in_order(names: Iterable[str], places: dict[str, int]) -> list[str]:
+    return sorted(names, key=lambda name: _place_of(name, places))
+
+
+class FirstHostsOrder:
+    """A joiner's side. It asks once for each folder.
+
+    Args:
+        store: The launcher's store.
+        roots: The result of `roots_of` on this host.
+    """
+
+    def __init__(self, store: Any, roots: Sequence[Path]):
+        self._store = store
+        self._roots = roots
+        self._pid = os.getpid()
+        self._answered = True
+        self._orders: dict[Path, dict[str, int]] = {}
+
+    def install(self) -> None:
+        """Patch the two functions on which `glob`, `os.walk` and `pathlib` are built."""
+        for name, around in ("listdir", self._listdir), ("scandir", self._scandir):
+            takes_descriptors = getattr(os, name) in os.supports_fd
+            patch(f"os.{name}", around)
+            getattr(os, name).__module__ = "os"  # so that a pool can pickle it
+            if takes_descriptors:
+                os.supports_fd.add(getattr(os, name))
+
+    def _listdir(self, plain: Any, path: Any = None) -> list[Any]:
+        names = plain(path)
+        folder = self._shared_folder(path)
+        return names if folder is None else _in_order(names, self._order(folder, names))
+
+    def _scandir(self, plain: Any, path: Any = None) -> Any:
+        if (folder := self._shared_folder(path)) is None:
+            return plain(path)
+        with plain(path) as listing:
+            entries = {entry.name: entry for entry in listing}
+        names = _in_order(entries, self._order(folder, list(entries)))
+        return _Listing(entries[name] for name in names)
+
+    def _shared_folder(self, path: Any) -> Path | None:
+        """The absolute path, if the first host has this folder too."""
+        if isinstance(path, int) or not isinstance(text := os.fspath(path or "."), str):
+            return None
+        folder = Path(os.path.abspath(text))
+        is_shared = any(map(folder.is_relative_to, self._roots))
+        return folder if is_shared and "site-packages" not in folder.parts else None
+
+    def _order(self, folder: Path, names: list[str]) -> dict[str, int]:
+        # A forked worker must not use its parent's connection.
+        can_ask = self._answered and os.getpid() == self._pid and not sys.is_finalizing()
+        if folder not in self._orders and len(names) > 1 and can_ask:
+            root = max(filter(folder.is_relative_to, self._roots), key=lambda x: len(x.parts))
+            question = self._roots.index(root), folder.relative_to(root).as_posix(), names
+            self._orders[folder] = _places(self._answer_to(question))
+        return self._orders.get(folder, {})
+
+    def _answer_to(self, question: Any) -> list[str]:
+        until = time.monotonic() + _PATIENCE
+        with contextlib.suppress(RuntimeError):  # the launcher has gone
+            key = _ask(self._store, question)
+            while time.monotonic() < until and not self._store.check([_ENDED]):
+                if self._store.check([key]):
+                    return json.loads(self._store.get(key))
+                time.sleep(0.005)
+        self._answered = False
+        return []
+
+
+class _Listing:
+    """Entries, with the methods of what `os.scandir` returns."""
+
+    def __init__(self, entries: Iterable[os.DirEntry[str]]):
+        self._entries = iter(entries)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> os.DirEntry[str]:
+        return next(self._entries)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())

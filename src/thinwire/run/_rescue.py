@@ -1,0 +1,207 @@
+"""What the first host's ranks do when a joiner is lost.
+
+No rank knows which exchange is the script's last. So the script goes on until it needs the lost
+rank. If it never does, it ends well. Otherwise rank 0 saves its weights before it ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import FrameType
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+
+from thinwire._base.observing import one_line, tell
+from thinwire.errors import (
+    DeadlineError,
+    PeerDiedError,
+    RendezvousError,
+    ThinwireError,
+    WorkerFailedError,
+)
+from thinwire.loop import rank
+from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
+from thinwire.run.failure import LOST_FILE, STARTED_FILE, tell_launcher
+
+_WAITING = (
+    "thinwire.wire.",
+    "thinwire._backend.",
+    "thinwire.loop.hooks._buckets",
+    "thinwire.run._starting",
+    "torch.distributed.distributed_c10d",
+    "torch.distributed.utils",
+)
+"""Modules in which a script waits for other ranks."""
+
+_TURN = 0.5
+
+_WAITING_TURNS = 10
+"""Turns in a row in those modules, after which the script is taken to wait for the lost rank."""
+
+_STILL_TURNS = 600
+"""The same for standing at any one line. NCCL's waits show wherever a result is read."""
+
+
+class _LostError(ThinwireError):
+    """The training needs a rank that the launcher has reported as lost."""
+
+
+class Rescue:
+    """Keeps a rank of the first host from losing its work. Elsewhere it does nothing.
+
+    Args:
+        before_exit: Called before a process ends whose script can't be woken from its wait.
+
+    Attributes:
+        outlived: Whether the script has ended well, and the method has then missed a rank.
+    """
+
+    def __init__(self, before_exit: Callable[[], None]):
+        is_first_host = os.environ.get("GROUP_RANK") == "0"
+        self._lost_file = os.environ.get(LOST_FILE, "") if is_first_host else ""
+        self._before_exit = before_exit
+        self._folder = Path.cwd()
+        self._models: list[weakref.ref[nn.Module]] = []
+        self._watching = False
+        self._script_ended = False
+        self.outlived = False
+        self._passes = 0
+        self._reason = ""
+        self._saving = threading.Lock()
+        self._advice: list[str] = []
+
+    def on_start(self, model: nn.Module | None) -> None:
+        """A method has begun to train this model. None is a split model, which no rank holds."""
+        if not self._lost_file:
+            return
+        if model is not None:
+            ddp = ddp_in(model)
+            reference = weakref.ref(model if ddp is None else ddp.module)
+            self._models += [] if reference in self._models else [reference]
+        if not self._watching:
+            self._watching = True
+            watch_losses(self._on_backward)
+            script = threading.get_ident()
+            threading.Thread(target=self._watch, args=[script], daemon=True).start()
+            Path(os.environ[STARTED_FILE]).touch()
+
+    def finish(self, finish: Callable[[], None]) -> None:
+        """The script has ended well, so nothing is lost if the method's end fails. Blocks."""
+        self._script_ended = True
+        try:
+            finish()
+        except Exception as error:
+            if not self._follows_from_loss(error):
+                raise
+            self.outlived = True
+            tell(f"the script has run to its end on this host, although {error}")
+
+    def save_after(self, error: BaseException | None) -> None:
+        """Save the weights if this error comes from another rank's end."""
+        if error is not None and self._follows_from_loss(error):
+            self._save()
+
+    def advise(self) -> None:
+        """Say what was saved, and how to go on."""
+        for line in self._advice:
+            tell(line)
+
+    def _follows_from_loss(self, error: BaseException) -> bool:
+        if not self._watching or not isinstance(error, Exception):
+            return False
+        of_wire = PeerDiedError | WorkerFailedError | DeadlineError | RendezvousError
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        of_torch = isinstance(error, RuntimeError) and (_waits(frames) or "gloo" in str(error))
+        return bool(self._reason) or isinstance(error, of_wire) or of_torch
+
+    def _on_backward(self, _: torch.Tensor) -> None:
+        self._passes += 1
+        if self._reason and (open_hooks or running):  # the round's end may be minutes away
+            raise _LostError(self._reason)
+
+    def _watch(self, script: int) -> None:
+        """A host that sleeps closes no connection, and nothing wakes a wait of gloo or NCCL. So
+        this thread looks where the script stands, and ends the process in its place."""
+        while not self._reason:
+            time.sleep(_TURN)
+            with contextlib.suppress(OSError):
+                self._reason = Path(self._lost_file).read_text("utf-8", "replace")
+        waiting = still = 0
+        before = None
+        while (frame := sys._current_frames().get(script)) is not None:
+            stack = list(traceback.walk_stack(frame))[::-1]
+            waiting = waiting + 1 if _waits([frame for frame, _ in stack]) else 0
+            still = still + 1 if stack == before else 0
+            before = stack
+            is_training = bool(open_hooks or running)
+            if waiting >= _WAITING_TURNS or (still >= _STILL_TURNS and is_training):
+                self._exit()
+            if still == _STILL_TURNS:  # it may as well be a long upload, so the script goes on
+                self._save()
+                self.advise()
+            time.sleep(_TURN)
+
+    def _exit(self) -> NoReturn:
+        try:
+            if not self._script_ended:
+                self._save()
+                self.advise()
+                tell_launcher(_LostError(self._reason))
+            self._before_exit()
+            sys.stdout.flush()
+        finally:
+            os._exit(0 if self._script_ended else 1)
+
+    def _save(self) -> None:
+        with self._saving:
+            if rank() or self._advice or self._passes < 2:
+                return
+            models = [model for reference in self._models if (model := reference()) is not None]
+            name = time.strftime("rescued-%Y%m%d-%H%M%S")
+            for number, model in enumerate(models, start=1):
+                path = self._folder / (f"{name}-{number}" if len(models) > 1 else name)
+                self._advice.append(save_weights(model, path))
+
+
+def _waits(frames: Sequence[FrameType]) -> bool:
+    """Whether a stack, with its innermost frame last, is inside an exchange."""
+    modules = [str(frame.f_globals.get("__name__")) for frame in frames]
+    # DDP's frames also lie around every forward pass, so they count only as the innermost.
+    in_ddp = modules[-1:] == ["torch.nn.parallel.distributed"]
+    return in_ddp or any(module.startswith(_WAITING) for module in modules)
+
+
+def save_weights(model: Any, path: Path) -> str:
+    """Save a model in the form that its library loads, and return what to tell the user."""
+    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    kind = type(model).__name__
+    library = {base.__module__.partition(".")[0] for base in type(model).__mro__}
+    try:
+        weights = model.state_dict()
+        if library & {"peft", "transformers"} and hasattr(model, "save_pretrained"):
+            model.save_pretrained(path, state_dict=weights)
+            line = f'{kind}.from_pretrained("{path.name}")'
+            if hasattr(model, "peft_config"):
+                line = f'PeftModel.from_pretrained(base_model, "{path.name}", is_trainable=True)'
+        else:
+            path = path.with_suffix(".pt")
+            torch.save(weights, path)
+            line = f'model.load_state_dict(torch.load("{path.name}", map_location="cpu"))'
+    except Exception as error:
+        return f"the weights of {kind} couldn't be saved in {path}: {one_line(error)}"
+    return (
+        f"the script can't go on without the lost rank, so the weights of {kind} are saved in "
+        f"{path}. To go on from them, have the script call {line} before it trains, and start it "
+        f"with --send {path.name}. The optimizer and the schedule then begin anew, so prefer a "
+        "recent checkpoint of the script, if it has one. Under `thinwire share`, joiners may leave"
+    )

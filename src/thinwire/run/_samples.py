@@ -1,0 +1,178 @@
+"""Proves that two ranks number their labels differently, or have shared samples in other places.
+
+A fingerprint only shows that data differ, and that may be meant: by random augmentation, or because
+each host brings its own samples. A proof needs the same sample, bit for bit, on both ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import random
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Subset
+
+from thinwire.loop.interface import Generators
+
+_LABEL = re.compile(r"(.*_)?(labels?|targets?|tags?|class|category|y)(_ids?|_idx)?")
+_NUMBERINGS = ("classes", "class_names", "class_to_idx", "label2id", "stoi", "vocab")
+
+_MAX_LABELS = 16
+"""Labels that are kept of a sample that has one for each token."""
+
+_MAX_NAMES = 2000
+
+_SECONDS = 5.0
+"""The time after which no further sample is read."""
+
+_SHARED = 0.25
+"""The share of common samples from which two ranks are taken to have one data set."""
+
+
+class Row(NamedTuple):
+    """A sample's place in its data set, the digest of its input, and its class numbers."""
+
+    place: int
+    digest: str
+    labels: list[int]
+
+
+def read_rows(dataset: Any, length: int, count: int) -> list[Row]:
+    """Up to `count` of the first `length` samples, at the same places on every rank."""
+    rows: list[Row] = []
+    until = time.monotonic() + _SECONDS
+    generators = Generators()
+    # What fails here either fails in the training too, or needs a loader's worker.
+    with generators.at(generators.states()), contextlib.suppress(Exception):
+        twin = _twin(dataset)
+        for place in random.Random(0).sample(range(length), min(count, length)):
+            for seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
+                seed(0)  # so a sample gets one augmentation, wherever it lies
+            rows.append(_row(place, twin[place]))
+            if time.monotonic() > until:
+                break
+    return rows
+
+
+def _twin(dataset: Any) -> Any:
+    """A shallow copy, so that a loader's workers inherit no file that reading has opened."""
+    if hasattr(dataset, "with_format"):  # Hugging Face's can be read by all
+        return dataset
+    if hasattr(dataset, "__del__"):  # a copy would close the files of the original
+        return ()
+    twin = copy.copy(dataset)
+    if isinstance(twin, Subset):
+        twin.dataset = _twin(twin.dataset)
+    elif isinstance(twin, ConcatDataset):
+        twin.datasets = list(map(_twin, twin.datasets))
+    return twin
+
+
+def _row(place: int, sample: Any) -> Row:
+    inputs, label = sample, None
+    if isinstance(sample, Mapping):
+        keys = sorted(sample, key=str)
+        label = [sample[key] for key in keys if _LABEL.fullmatch(str(key))]
+        inputs = [sample[key] for key in keys if not _LABEL.fullmatch(str(key))] or label
+    elif isinstance(sample, tuple | list) and len(sample) > 1:
+        inputs = list(sample)
+        integers = [
+            index for index, part in enumerate(inputs) if isinstance(part, int | np.integer)
+        ]
+        label = inputs.pop(integers[-1] if integers else -1)
+    digest = hashlib.blake2b(digest_size=8)
+    for array in _arrays(inputs):
+        digest.update(array.tobytes())
+    numbers = [
+        number
+        for array in _arrays(label)
+        if array.dtype.kind == "f"
+        for number in array.ravel()[:_MAX_LABELS].tolist()
+    ]
+    are_classes = all(number.is_integer() for number in numbers)
+    return Row(
+        place, digest.hexdigest(), list(map(int, numbers[:_MAX_LABELS])) if are_classes else []
+    )
+
+
+def _arrays(value: Any) -> Iterator[np.ndarray]:
+    """The texts and numbers in a sample. Numbers become float64: their width varies by system."""
+    if isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value, key=str)]
+    if isinstance(value, torch.Tensor):
+        yield value.detach().cpu().double().numpy()
+    elif isinstance(value, str | bytes):
+        yield np.asarray(value)
+    elif isinstance(value, list | tuple) and not all(isinstance(x, int | float) for x in value):
+        for part in value:
+            yield from _arrays(part)
+    elif isinstance(value, list | tuple | int | float) or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        if array.dtype.kind in "biuf":
+            yield array.astype(np.float64)
+
+
+def common_rows(first: Sequence[Row], second: Sequence[Row]) -> list[tuple[Row, Row]]:
+    """The pairs of rows with one input. An input that a rank has twice proves nothing."""
+
+    def by_digest(rows: Sequence[Row]) -> dict[str, Row]:
+        counts = Counter(row.digest for row in rows)
+        return {row.digest: row for row in rows if counts[row.digest] == 1}
+
+    others = by_digest(second)
+    return [(row, others[digest]) for digest, row in by_digest(first).items() if digest in others]
+
+
+def renumbered_label(first: Sequence[Row], second: Sequence[Row]) -> tuple[int, int] | None:
+    """A class's numbers on two ranks, if they differ by a rule. Random labels follow none."""
+    pairs = Counter(
+        pair
+        for row, other in common_rows(first, second)
+        for pair in zip(row.labels, other.labels, strict=False)
+    )
+    is_rule = len({label for label, _ in pairs}) == len(pairs)
+    changed = [pair for pair, count in pairs.most_common() if pair[0] != pair[1] and count > 1]
+    return changed[0] if is_rule and changed else None
+
+
+def moved_sample(
+    first: Sequence[Row], second: Sequence[Row], length: int
+) -> tuple[int, int] | None:
+    """A sample's places on two ranks, if they have one data set of this length in two orders."""
+    moved = [(a.place, b.place) for a, b in common_rows(first, second) if a.place != b.place]
+    if_shuffled = len(first) * len(second) / max(length, 1)
+    return min(moved) if len(moved) >= max(3, _SHARED * if_shuffled) else None
+
+
+def share_samples(first: Sequence[Row], second: Sequence[Row]) -> bool:
+    """Whether two ranks have many of these samples in common."""
+    return len(common_rows(first, second)) > _SHARED * min(len(first), len(second))
+
+
+def numberings(dataset: Any, config: Any) -> dict[str, int]:
+    """The number of each class or token that a data set or a model's configuration names."""
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    tables = {name: getattr(dataset, name, None) for name in _NUMBERINGS}
+    tables["config.label2id"] = getattr(config, "label2id", None)
+    if isinstance(features := getattr(dataset, "features", None), Mapping):
+        tables |= {name: getattr(feature, "names", None) for name, feature in features.items()}
+    numbers: dict[str, int] = {}
+    for title, table in tables.items():
+        # A list with repetitions has an entry for each sample, and numbers nothing.
+        if isinstance(table, list | tuple) and len(set(map(str, table))) == len(table):
+            table = {name: number for number, name in enumerate(table) if isinstance(name, str)}
+        if not isinstance(table, Mapping) or not all(type(x) is int for x in table.values()):
+            continue
+        if len(set(table.values())) == len(table):  # counts of words would repeat
+            names = sorted(table, key=str)[:_MAX_NAMES]
+            numbers |= {f"{str(name)!r} in {title}": table[name] for name in names}
+    return numbers

@@ -1,0 +1,198 @@
+"""The start of a rank of `run --hosts`: it begins as the others do, checks that, and says what
+several ranks change about the training."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from thinwire._base.observing import tell
+from thinwire._base.patching import patch
+from thinwire.loop import rank, size
+from thinwire.loop.interface import (
+    Schedule,
+    add_forward_pre_hook,
+    ddp_in,
+    open_hooks,
+    running,
+    schedule_watchers,
+    sharded_loaders,
+    watch_losses,
+)
+from thinwire.run._agreement import Facts, Source, compare_ranks, source_of
+from thinwire.run._folder_order import FirstHostsOrder, answer_listings, roots_of
+from thinwire.run._seeding import Seeding, launchers_seed
+from thinwire.wire.rendezvous import local_rank
+from thinwire.wire.store import launchers_store
+
+_PATIENCE = 120.0
+"""Seconds for which a rank waits for the others' first batches. One that has no batch never comes.
+One that comes later still finds the others' facts in the store, and compares them."""
+
+
+class Start:
+    """Follows a script up to the first pass of each of its trainings.
+
+    Args:
+        arguments: The arguments of the script.
+        quiet: Whether to leave out the lines about the batch and the steps.
+
+    Attributes:
+        same_samples: Whether the ranks together train on as many samples as one host would. It is
+            None where that is unknown, as in a script's own loop.
+    """
+
+    def __init__(self, arguments: Sequence[str], quiet: bool):
+        self._arguments = arguments
+        self._quiet = quiet
+        self._store: Any = None
+        self._seeding: Seeding | None = None
+        self._sources: weakref.WeakKeyDictionary[Any, Source] = weakref.WeakKeyDictionary()
+        self._hooks = contextlib.ExitStack()
+        self._pending = False
+        self._config: Any = None
+        self._number = 0
+        self._said: list[str] = []
+        self.same_samples: bool | None = None
+
+    def install(self, is_split: bool, is_child: bool) -> None:
+        """Prepare this process, before the script's first line. Blocks."""
+        # A pool's workers must not all draw the same numbers.
+        if size() == 1 or "--multiprocessing-fork" in sys.orig_argv:
+            return
+        seed = launchers_seed()
+        seeding = None if seed is None else Seeding(seed, rank())
+        if seeding is not None:
+            seeding.install()
+        store = launchers_store()
+        if store is not None and rank() == 0:
+            answer_listings(store, roots_of(self._arguments), is_last=not is_child)
+        elif store is not None and os.environ.get("GROUP_RANK") != "0":
+            FirstHostsOrder(store, roots_of(self._arguments)).install()
+        # A split's ranks must go on drawing alike, and they compare every batch themselves.
+        if is_split or (seeding is None and store is None):
+            return
+        self._seeding = seeding
+        self._store = store
+        patch("torch.utils.data.DataLoader.__iter__", self._on_loader)
+        patch("torch.nn.parallel.DistributedDataParallel.__init__", self._on_wrap)
+        watch_losses(lambda _: self._begin(None))  # a script may call only parts of its model
+        schedule_watchers.append(self._begin)
+
+    def on_start(self, model: nn.Module) -> None:
+        """A method has begun to train this model."""
+        if self._seeding is not None:
+            self._seeding.on_wrap()
+        elif self._store is None:
+            return
+        if not self._pending:
+            # Only a training of all ranks is compared. The store counts across child processes.
+            self._number = 0
+            if self._store is not None and (open_hooks or running):
+                self._number = self._store.add(f"thinwire/start/{rank()}", 1)
+        self._pending = True
+        ddp = ddp_in(model)
+        self._config = getattr(model if ddp is None else ddp.module, "config", None)
+        self._hooks.callback(add_forward_pre_hook(model, self._on_forward, prepend=True))
+
+    def _on_wrap(self, init: Any, *args: Any, **kwargs: Any) -> None:
+        init(*args, **kwargs)
+        if self._seeding is not None:
+            self._seeding.on_wrap()
+
+    def _on_loader(self, plain: Any, loader: Any) -> Any:
+        if self._seeding is not None:
+            self._seeding.on_batches()
+        iterator = plain(loader)
+        with contextlib.suppress(TypeError):  # a subclass's iterator may allow no weak reference
+            self._sources[iterator] = source_of(loader, size())
+        return iterator
+
+    def _on_forward(self, *_: Any) -> None:
+        if torch.is_grad_enabled():
+            self._begin(None)
+
+    def _begin(self, schedule: Schedule | None) -> None:
+        if not self._pending:
+            return
+        self._pending = False
+        self._hooks.close()
+        if self._seeding is not None:
+            self._seeding.on_training()
+        if not self._number:
+            return
+        speaks = local_rank(rank()) == 0
+        ranks = compare_ranks(self._share, self._source(schedule), self._config, schedule, speaks)
+        self.same_samples = same_samples(ranks, schedule)
+        text = describe_change(ranks, schedule) if ranks else ""
+        if text and speaks and not self._quiet and text not in self._said:
+            self._said.append(text)
+            tell(text)
+
+    def _source(self, schedule: Schedule | None) -> Source:
+        """The trainer's data, or else the largest data set of the loaders that are being read."""
+        if schedule is not None and hasattr(schedule.loader, "dataset"):
+            return source_of(schedule.loader, size())
+        sharded = [
+            source_of(loader, size()) for loader in sharded_loaders.values() if loader.in_use
+        ]
+        return max(sharded or self._sources.values(), key=_weight, default=Source())
+
+    def _share(self, name: str, value: bytes) -> list[bytes]:
+        keys = [f"thinwire/start/{other}/{self._number}/{name}" for other in range(size())]
+        self._store.set(keys[rank()], value)
+        until = time.monotonic() + _PATIENCE
+        while not self._store.check(keys):
+            if time.monotonic() > until:
+                return []
+            time.sleep(0.02)
+        return self._store.multi_get(keys)
+
+
+def _weight(source: Source) -> tuple[bool, int]:
+    with contextlib.suppress(Exception):  # a stream has no length
+        return source.division.divided, len(source.dataset)
+    return source.division.divided, 0
+
+
+def same_samples(ranks: Sequence[Facts], schedule: Schedule | None) -> bool | None:
+    """See `Start.same_samples`."""
+    if ranks and ranks[0].division.splits_batches:
+        return True
+    if not ranks or schedule is None:
+        return None
+    return False if schedule.fixed_steps else ranks[0].division.divided or None
+
+
+def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
+    """How these ranks change the batch and the steps of one rank alone."""
+    first = ranks[0]
+    count = len(ranks)
+    batches = [facts.division.batch * max(facts.passes, 1) for facts in ranks]
+    if first.division.splits_batches:
+        return f"the {count} ranks divide each batch, so the batch and the steps stay as they are"
+    text = f"each of the {count} ranks takes a batch of its own"
+    if all(batches):
+        text += f", so the batch grows from {batches[0]} to {sum(batches)} samples"
+    if schedule is not None and schedule.fixed_steps:
+        text += (
+            f". The script's {first.steps} steps stay, so it trains on more samples, and does not "
+            "end sooner"
+        )
+    elif first.division.divided and first.length and all(batches):
+        alone = -(-first.length // batches[0])
+        together = -(-first.length // (batches[0] * count))
+        text += f". An epoch has {together} {'steps' if schedule else 'batches'} instead of {alone}"
+    else:
+        text += ". A fixed number of steps then covers more samples, and does not end sooner"
+    if schedule is not None or "accelerate.accelerator" in sys.modules:
+        text += ". If the script is written for one PC, `thinwire share` keeps its batch and steps"
+    return text

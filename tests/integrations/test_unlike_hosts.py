@@ -1,0 +1,43 @@
+"""Settings that a user or a framework may choose differently on each host."""
+
+import pytest
+import torch
+from framework_hosts import network, trainer_for
+from torch.nn.parallel import DistributedDataParallel
+
+import thinwire as tw
+from thinwire.errors import InputError
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        (
+            {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2},
+            "per_device_train_batch_size=2 and gradient_accumulation_steps=2",
+        ),
+        ({"per_device_eval_batch_size": 3}, "per_device_eval_batch_size=3"),
+        ({"auto_find_batch_size": True}, "Turn it off"),
+    ],
+    ids=["batch", "evaluation", "search"],
+)
+def test_unequal_batches_are_refused_before_the_first_step(settings, advice):
+    trainer = trainer_for(**settings if tw.rank() else {})
+    with pytest.raises(InputError, match=advice):
+        trainer.train()
+    assert trainer.state.global_step == 0
+    tw.finish()
+
+
+@pytest.mark.parametrize("method", ["ssgd", "topk"])
+def test_buckets_never_add_scaled_gradients_to_unscaled_ones(method):
+    model = DistributedDataParallel(network())
+    scaler = torch.GradScaler("cpu", enabled=tw.rank() == 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("THINWIRE_HOST_ID", str(tw.rank()))
+        patch.setenv("THINWIRE_HOSTS", "1")
+        hook = tw.ddp_hook(model, method=method, interface="127.0.0.1")
+    with hook, pytest.raises(InputError, match="only rank 1 has an enabled GradScaler"):
+        scaler.scale(model(torch.ones(4)).sum()).backward()

@@ -1,0 +1,100 @@
+"""Which differences between two ranks' data stop a run, which warn, and which are fine."""
+
+import contextlib
+import itertools
+import random
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
+
+from thinwire.errors import InputError
+from thinwire.run._agreement import compare_ranks, source_of
+
+X = torch.randn(400, 3, generator=torch.Generator().manual_seed(0))
+ROWS = [(x, number % 4) for number, x in enumerate(X[:200])]
+OTHERS = [(x, number % 3) for number, x in enumerate(X[200:350])]
+
+
+def compared(*datasets, seeds=(0, 0), divided=True, configs=(None, None)):
+    """Rank 0's warnings. Each rank is run again until it finds all that the other one says."""
+    board = {}
+    for _, rank in itertools.product(range(3), (1, 0)):
+
+        def share(name, value, rank=rank):
+            board[name, rank] = value
+            return [board[name, 0], board[name, 1]]
+
+        data = datasets[rank]
+        sampler = DistributedSampler(data, 2, rank, seed=seeds[rank]) if divided else None
+        source = source_of(DataLoader(data, 4, sampler=sampler), 2)
+        with (
+            warnings.catch_warnings(record=True, action="always") as said,
+            contextlib.suppress(KeyError),
+        ):
+            compare_ranks(share, source, configs[rank], None, speaks=True)
+            return [str(warning.message) for warning in said]
+    raise AssertionError("the ranks never met")
+
+
+class Augmented(Dataset):
+    def __init__(self, number=lambda label: label):
+        self.rows, self.number = ROWS, number
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, place):
+        x, label = self.rows[place]
+        return {"x": x + torch.randn(3) * random.random(), "labels": self.number(label)}
+
+
+def split(seed):
+    return Subset(Augmented(), random.Random(seed).sample(range(200), 160))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "options", "cause"),
+    [
+        (ROWS, [(x, 3 - y) for x, y in ROWS], {}, "the same samples have the label"),
+        (Augmented(), Augmented(lambda y: y ^ 1), {"divided": False}, "samples have the label"),
+        (split(0), split(1), {}, "different orders"),
+        (ROWS, ROWS[::-1], {}, "sample 0 of rank 0 is sample 199 of rank 1"),
+        (ROWS, ROWS[:-1], {}, "samples is 200 on rank 0 and 199 on rank 1"),
+        (ROWS, ROWS, {"seeds": (0, 1)}, "seed of the order is 0 on rank 0 and 1 on rank 1"),
+    ],
+    ids=["labels", "labels made late", "split", "order", "length", "seed"],
+)
+def test_a_proven_mismatch_stops_the_run(first, second, options, cause, monkeypatch):
+    with pytest.raises(InputError, match=f"{cause}.*thinwire share"):
+        compared(first, second, **options)
+    monkeypatch.setenv("THINWIRE_OWN_DATA", "1")
+    assert compared(first, second, **options) == []
+
+
+def test_hosts_with_their_own_samples_must_still_number_their_classes_alike():
+    configs = [SimpleNamespace(label2id=ids) for ids in ({"cat": 0, "dog": 1}, {"dog": 0})]
+    with pytest.raises(InputError, match=r"'dog' in config\.label2id has the number 1 on rank 0"):
+        compared(ROWS, OTHERS, divided=False, configs=configs)
+
+
+def test_random_augmentation_and_own_data_pass_and_draw_no_random_number():
+    before = random.getstate(), torch.get_rng_state().tolist()
+    assert compared(Augmented(), Augmented()) == []
+    assert compared(ROWS, OTHERS, divided=False) == []
+    assert (random.getstate(), torch.get_rng_state().tolist()) == before
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        OTHERS + ROWS[:5],
+        [(-x if y else x, y) for x, y in ROWS],
+        [(x, random.Random(place).randrange(4)) for place, (x, _) in enumerate(ROWS)],
+    ],
+    ids=["own data", "stored augmentation", "random labels"],
+)
+def test_a_difference_that_may_be_meant_only_warns(second):
+    assert "divide different data" in compared(ROWS, second)[0]
