@@ -158,7 +158,9 @@ def test_llama_factorys_data_sets_are_found_by_their_names(project):
     project({"data/dataset_info.json": json.dumps(catalogue), "t.py": ""})
     project({f"data/{name}.json": "[]" for name in "abc"} | {"a.yaml": "dataset: a, hub,b"})
     names = ["a.yaml", "data/a.json", "data/b.json", "data/dataset_info.json", "t.py"]
-    assert sent(make_bundle(["t.py", "a.yaml"])) == names
+    for read in ([], [Path("data/dataset_info.json"), Path("data/a.json")]):
+        bundle = make_bundle(["t.py", "a.yaml"], read=read)
+        assert (sent(bundle), bundle.remarks) == (names, [])
 
 
 def test_an_output_file_inside_a_sent_folder_stays_here(project):
@@ -457,7 +459,7 @@ def test_folders_that_the_script_writes_into_are_made_unless_it_makes_them(proje
     code = "save(f'results/sample_{n}.png'); exists('data')"
     project({"t.py": code, "ck/a": "", "results/a": "", "data/a": "", "u.py": f"{code}; mkdir(x)"})
     assert make_bundle(["t.py", "--save_dir", "ck"]).folders == ["ck", "results"]
-    assert make_bundle(["u.py", "--save_dir", "ck"], read=[Path("u.py")]).folders == []
+    assert make_bundle(["u.py", "--save_dir", "ck"]).folders == ["ck"]
 
 
 def test_of_what_the_script_has_read_only_the_working_folders_files_go(risky, project):
@@ -503,3 +505,14 @@ def test_a_digest_is_kept_until_its_file_changes(project, monkeypatch):
     file.write_text("2")
     os.utime(file, (1, 1))
     assert _bundle.described("a", file) == _bundle.described("a", b"2")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_text_in_code_settings_or_tables_fails_or_selects_the_project(project, seed):
+    pieces = [*"./~*?[],\\\0\n '\"", "..", "**", "${x}", "d", "größe", "x" * 200, "\udc80", ".jpg"]
+    chance = random.Random(seed)
+    texts = ["".join(chance.choices(pieces, k=chance.randint(1, 4))) for _ in range(150)]
+    settings = {f"{chance.choice(['data', 'x'])}{i}": text for i, text in enumerate(texts)}
+    project({"t.py": ascii(texts), "a.json": json.dumps(settings), "private.txt": "", "d/a": ""})
+    project({"a.csv": "\n".join(texts).replace("\0", "").encode(errors="replace")})
+    assert "private.txt" not in sent(make_bundle(["t.py", "a.json"], read=[Path("a.csv")]))

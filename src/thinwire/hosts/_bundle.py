@@ -180,7 +180,7 @@ class _Collector:
             sources=sources,
             packages=self._packages(command),
             remarks=[*remarks_on(selection, named, self._doubtful), *self._token_warning()],
-            folders=self._folders(named, has_run=bool(read)),
+            folders=self._folders(named),
             import_folders=list(map(selection.name_of, self._on_path)),
         )
 
@@ -395,11 +395,10 @@ class _Collector:
             return text
         return self._selection.name_of(path) + "/" * text.endswith(("/", os.sep))
 
-    def _folders(self, named: Sequence[Path], *, has_run: bool) -> list[str]:
+    def _folders(self, named: Sequence[Path]) -> list[str]:
+        folders = list(self._written)
         # A script's own `mkdir` may fail if the folder is there.
-        makes_its_own = not self._imports.names.isdisjoint(["mkdir", "makedirs"])
-        folders = [] if makes_its_own and has_run else list(self._written)
-        if not makes_its_own:
+        if self._imports.names.isdisjoint(["mkdir", "makedirs"]):
             heads = (re.match(r"(\./)?(\w[\w/-]*)/", text) for text, _ in self._imports.texts)
             for path in [*named, *(self._root / head[2] for head in heads if head)]:
                 if self._root in path.parents and os.path.isdir(path):

@@ -67,10 +67,7 @@ def with_companions(
             if is_needed or _SAVED_TOGETHER.fullmatch(file.name):
                 files.append(file)
     files += (path for path in named if OPENED_UNSEEN.fullmatch(path.name) and path.is_file())
-    for file in own(named_in_tables(data, selection)):
-        is_like_one_read = file.parent != root and (file.parent, file.suffix) in opened
-        if is_like_one_read or _SAMPLE.fullmatch(file.name):
-            files.append(file)
+    files += own(file for file in named_in_tables(data, selection) if _SAMPLE.fullmatch(file.name))
     return list(dict.fromkeys(files))
 
 

@@ -12,6 +12,7 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 from thinwire.errors import InputError
+from thinwire.run._notebook import read_notebook
 
 _MAX_SOURCE = 4 << 20
 
@@ -101,8 +102,6 @@ def _parsed(file: Path) -> ast.Module:
     failures = OSError, SyntaxError, ValueError, RecursionError, MemoryError, InputError
     with contextlib.suppress(*failures), warnings.catch_warnings(action="ignore"):
         if file.suffix.lower() == ".ipynb":
-            from thinwire.run._notebook import read_notebook
-
             return ast.parse(read_notebook(file).source)
         if file.stat().st_size <= _MAX_SOURCE:
             return ast.parse(file.read_bytes())

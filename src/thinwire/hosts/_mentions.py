@@ -58,6 +58,7 @@ def named_in_code(texts: Iterable[tuple[str, Path]], selection: Selection) -> li
 def named_in_tables(files: Iterable[Path], selection: Selection) -> Iterator[Path]:
     """The existing files that the tables and lists among these files name."""
     tables = [file for file in files if file.name.lower().endswith(_TABLES)]
+    tables = [file for file in tables if file.name != "dataset_info.json"]  # it lists unused sets
     # A data set's index lies above its samples, which may be texts too.
     for table in sorted(tables, key=lambda file: len(file.parts))[:_MAX_TABLES]:
         near = [selection.root, table.parent]
