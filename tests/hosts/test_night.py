@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import os
 import random
+import threading
 import time
 
 import pytest
@@ -15,6 +16,7 @@ from thinwire.hosts._channel import EndedError
 from thinwire.hosts._entering import Entrance
 from thinwire.hosts._messages import Done, File, Help, Ready
 from thinwire.hosts._named import state_named_by
+from thinwire.hosts.joiner import Joining, join_run
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Kind
 from thinwire.serve.listener import hang_up
@@ -61,6 +63,14 @@ def test_a_transfer_that_breaks_again_and_again_sends_each_byte_once(lobby, monk
     receiver = enter(lobby.invitation)
     assert ((receiver.folder / "data").read_bytes(), receiver.received) == (DATA, len(DATA))
     assert list(receiver.folder.glob(".partial*")) == []
+
+
+def test_a_shared_training_that_ends_in_mid_transfer_is_no_error(lobby, monkeypatch, capsys):
+    closing = threading.Thread(target=lobby.close)
+    monkeypatch.setattr(_sending, "_send_file", lambda *_: closing.start())
+    monkeypatch.setattr(_entering, "_REFUSALS", 1)
+    join_run(Joining(invitation=lobby.invitation, yes=True))
+    assert "the run is over. Its results are on a" in capsys.readouterr().err
 
 
 def test_a_stalled_transfer_names_the_mtu(lobby, monkeypatch):

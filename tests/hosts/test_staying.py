@@ -6,6 +6,7 @@ import psutil
 import pytest
 
 from thinwire.hosts._pairs import pairings
+from thinwire.hosts._reads import Reads
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose, call
 
@@ -76,6 +77,17 @@ def test_another_host_an_old_invitation_and_a_revoked_pairing_get_nothing(paired
     b.start("join", "--stay", env=state(b)).ends_with(2, "has revoked the pairing")
     assert sorted(b.folder.rglob("*")) == before
     assert "has connected" not in a.output
+
+
+def test_a_pairings_secret_does_not_count_as_read_by_the_script(project, monkeypatch):
+    folder = project({"state/thinwire/pairs/joiner-1.json": "{}", "book.txt": ""})
+    monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
+    reads = Reads(folder)
+    reads.start()
+    pairings()
+    (folder / "book.txt").read_text()
+    reads.stop()
+    assert {*reads.paths(), *reads.opened_by_anybody()} == {folder / "book.txt"}
 
 
 def test_a_pairing_needs_both_users(pc):

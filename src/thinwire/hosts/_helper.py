@@ -13,6 +13,7 @@ from typing import Literal, NoReturn
 import msgspec
 
 from thinwire._base.files import write_whole
+from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
 from thinwire.errors import RendezvousError
 from thinwire.hosts._channel import PATIENCE, EndedError
@@ -59,6 +60,12 @@ def main() -> NoReturn:
     _Helper(Path(sys.argv[1])).run()
 
 
+def _allow_any_device(_: object) -> None:
+    from thinwire.run._frameworks import allow_any_device  # imports torch, as the script has by now
+
+    allow_any_device()
+
+
 class _Helper:
     def __init__(self, notes: Path):
         self._notes = notes
@@ -77,6 +84,7 @@ class _Helper:
 
         program = Program.of(task.command)
         questions = keep_quiet(self._notes)
+        when_imported("transformers.training_args", _allow_any_device)
         keep_training_here(program, until=lambda: False)
         reason = "has ended before any training"
         try:

@@ -16,7 +16,7 @@ from thinwire._base.system.processes import ProcessTree
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import RendezvousError, ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LostError
-from thinwire.hosts._entering import Entrance, connect
+from thinwire.hosts._entering import Entrance, GoneError, connect
 from thinwire.hosts._helper import ASSIGNMENT, CONNECTED, OUTCOME, Assignment, Outcome
 from thinwire.hosts._messages import Done, Help, Ready
 from thinwire.hosts._ranks import memory_hint, python_path, reads_utf8
@@ -47,21 +47,12 @@ def help_run(entrance: Entrance, card: Mapping[str, str], patience: float) -> No
         ThinwireError: this PC can't take part, the run has failed, or the first host is gone.
     """
     helping = _Helping(entrance, card, patience)
-    for restarts in range(_RESTARTS + 1):
-        with telling(lambda: [entrance.channel], entrance.receiver.hello.name):
-            order = entrance.enter(Ready(processes=1, machine=""), Help)
-        if order is None:
-            break
-        try:
-            with telling(helping.listeners, order.name):
-                helping.run(order)
-            break
-        except _DiedError as error:
-            if restarts == _RESTARTS:
-                raise
-            say(f"{error}. Starting it again")
-            entrance.call_again()
-    say(f"the run has ended well. Its results are on {entrance.channel.peer}")
+    try:
+        helping.run()
+    except GoneError:  # the first host waits for no joiner that is still getting the files
+        helping.is_cut = True
+    ending = "is over" if helping.is_cut else "has ended well"
+    say(f"the run {ending}. Its results are on {entrance.channel.peer}")
 
 
 class _Helping:
@@ -69,15 +60,32 @@ class _Helping:
         self._entrance = entrance
         self._card = card
         self._patience = patience
-        self._is_cut = False
+        self.is_cut = False
         self._first_knows = False
 
-    def listeners(self) -> list[Channel]:
+    def run(self) -> None:
+        """Enter the run, and again whenever the script's process dies at its work. Blocks."""
+        entrance = self._entrance
+        for restarts in range(_RESTARTS + 1):
+            with telling(lambda: [entrance.channel], entrance.receiver.hello.name):
+                order = entrance.enter(Ready(processes=1, machine=""), Help)
+            try:
+                if order is not None:
+                    with telling(self._listeners, order.name):
+                        self._run_script(order)
+                return
+            except _DiedError as error:
+                if restarts == _RESTARTS:
+                    raise
+                say(f"{error}. Starting it again")
+                entrance.call_again()
+
+    def _listeners(self) -> list[Channel]:
         """The connection over which the first host learns why this PC leaves, if it has to."""
         entrance = self._entrance
         if self._first_knows:
             return []
-        if self._is_cut:
+        if self.is_cut:
             with contextlib.suppress(ThinwireError):
                 channel, _ = connect(entrance.invitation, Purpose.FAREWELL)
                 channel.peer = entrance.channel.peer
@@ -86,10 +94,10 @@ class _Helping:
                 channel.send(entrance.receiver.hello)
         return [entrance.channel]
 
-    def run(self, order: Help) -> None:
+    def _run_script(self, order: Help) -> None:
         """Start the script, and return when the run has ended well. Blocks."""
         receiver = self._entrance.receiver
-        self._is_cut = False
+        self.is_cut = False
         assignment = Assignment(
             invitation=str(self._entrance.invitation),
             hello=receiver.hello,
@@ -124,9 +132,9 @@ class _Helping:
 
     def _is_done(self) -> bool:
         try:
-            return not self._is_cut and isinstance(self._entrance.channel.poll(), Done)
+            return not self.is_cut and isinstance(self._entrance.channel.poll(), Done)
         except LostError:
-            self._is_cut = True  # the script's process finds out whether the run is still there
+            self.is_cut = True  # the script's process finds out whether the run is still there
             return False
 
     def _conclude(self, notes: Path, code: int, name: str) -> None:
@@ -136,8 +144,10 @@ class _Helping:
         outcome = msgspec.json.decode((notes / OUTCOME).read_bytes(), type=Outcome)
         self._first_knows = outcome.kind != "failed"
         if outcome.kind == "over":
-            with contextlib.suppress(LostError):  # the first host says whether it has ended well
-                self._entrance.channel.receive(Done, 30.0)
+            try:
+                self._entrance.channel.receive(Done, 30.0)  # or how the script has failed
+            except LostError:
+                self.is_cut = True
         elif outcome.kind != "lost":
             raise EndedError(outcome.reason)
         elif not self._is_done():

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.system.files import state_folder
 from thinwire._base.system.opened import OpenedFiles
 from thinwire._base.system.processes import files_in_use
 
@@ -58,9 +59,9 @@ class Reads:
         self._hook: Any = functools.partial(self._on_event)
         self._of_workers = None
         self._by_anybody: OpenedFiles | None = None
-        # An environment may lie in the working folder, and imports read thousands of its files.
-        is_inside = sys.prefix.startswith(self._prefix)
-        self._installed = (os.path.join(sys.prefix, ""),) if is_inside else ()
+        # Imports read thousands of an environment's files, and the lobby reads pairings' secrets.
+        folders = [sys.prefix, os.path.realpath(state_folder())]
+        self._ignored = tuple(x + os.sep for x in folders if x.startswith(self._prefix))
 
     def start(self) -> None:
         """Begin to watch."""
@@ -90,7 +91,9 @@ class Reads:
     def opened_by_anybody(self) -> list[Path]:
         """Files that a C library may have read, but also another program, such as a backup."""
         opened = self._by_anybody.finish() if self._by_anybody else []
-        return [path for path in opened if str(path) not in self._written]
+        return [
+            path for path in opened if str(path) not in self._written and self._is_inside(str(path))
+        ]
 
     def is_new(self, path: Path) -> bool:
         """Whether the script made it. A joiner's script makes its own, and may insist on it."""
@@ -120,7 +123,7 @@ class Reads:
             self._of_workers.write(os.fsencode(path) + b"\0")
 
     def _is_inside(self, path: str) -> bool:
-        return path.startswith(self._prefix) and not path.startswith(self._installed)
+        return path.startswith(self._prefix) and not path.startswith(self._ignored)
 
 
 def _nearest_folders(root: Path) -> Iterator[Path]:

@@ -79,7 +79,7 @@ def stay(join: Callable[[Invitation], None]) -> None:
             say(str(error))
             time.sleep(_ASK_EVERY)
             continue  # the same run may be reached again
-        except ThinwireError as error:
+        except (ThinwireError, OSError) as error:
             say(f"error: {error}")
         finished.add(invitation.keys.token)
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
+from thinwire.errors import InputError
 from thinwire.hosts._bundle import Bundle, make_bundle
 from thinwire.hosts._channel import Channel, EndedError
 from thinwire.hosts._leftovers import removed_here
@@ -135,14 +136,18 @@ def host_run(request: Hosting) -> None:
 def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
     if request.hosts == 1:
         return Bundle(command=[])
-    return make_bundle(
+    bundle_with = partial(
+        make_bundle,
         request.command,
         request.send or (),
         request.out,
         options=options,
         files=request.send is not None,
-        read=state_named_by(request.command),
     )
+    try:
+        return bundle_with(read=state_named_by(request.command))
+    except (InputError, OSError):  # too many, or unreadable. The list then names them as not sent
+        return bundle_with()
 
 
 def _before_torch() -> None:
