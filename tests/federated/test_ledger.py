@@ -5,6 +5,7 @@ import json
 import random
 import shutil
 from collections import Counter, defaultdict
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,13 +17,14 @@ from PIL.PngImagePlugin import PngInfo
 from promises import promise
 
 from thinwire.federated.privacy import gate as gates
-from thinwire.federated.privacy import head, noise
+from thinwire.federated.privacy import head, inventory, noise
 from thinwire.federated.privacy.budget import Budget, epsilon_of
 from thinwire.federated.privacy.gate import Field, Gate
 from thinwire.federated.privacy.image_list import ImageList
 from thinwire.federated.privacy.inventory import content_digest
 from thinwire.federated.privacy.ledger import Ledger, ledger_file
 from thinwire.federated.privacy.masks import FixedPoint
+from thinwire.federated.privacy.patients import split_by_patient
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.sums import EndedEarlyError, Event, Sums, TooFewSitesError
 from thinwire.federated.privacy.terms import Limits, Terms
@@ -253,19 +255,20 @@ def test_two_runs_add_up_and_the_ledger_names_nobody():
 
 
 @promise("Version 0.4.0 recorded a spent budget without the images")
-def test_a_budget_without_hashes_goes_to_the_next_images_of_its_name():
+def test_a_budget_without_hashes_counts_against_all_images_of_its_name():
     releases = [{"run": "old", "noise": within("").budget.noise, "release": x} for x in "12"]
     old = "".join(json.dumps(line) + "\n" for line in [{"secret": "00" * 32}, *releases])
     ledger_file("north").parent.mkdir(parents=True)
     ledger_file("north").write_text(old)
     Network(stranger := Site("south", draw("south", [9]), epsilon=4)).total(within("one"))
     assert any("'north'" in line and "north.jsonl" in line for line in stranger.said)
+    Network(Site("north", draw("samples", [7]))).total(PLAIN)
     folder = draw("photos", range(3))
     for name in ("north", "renamed"):
         site = Site(name, folder, epsilon=4)
         assert Network(site).refusals(within("two")) == {name: Kind.BUDGET}
         assert not any("0.4.0" in line for line in site.said)
-    Network(Site("north", draw("others", [8]), epsilon=4)).total(within("three"))
+    assert Network(Site("north", draw("others", [8]), epsilon=4)).refusals(within("three"))
     with ledger_file("south").open("a") as file:  # as the warning advises
         file.write(old)
     assert Network(Site("south", "south", epsilon=4)).refusals(within("four"))
@@ -312,6 +315,55 @@ def test_a_site_can_ask_for_a_least_number_of_sites():
     assert (two := network("b")).refusals(SECURE) == {"a": Kind.FEW}
     assert any("each can work out the other's" in line for line in two.sites["b"].said)
     assert network("cd").total(SECURE).sites == ["a", "c", "d"]
+
+
+def scans(folder, numbers):
+    """Uncompressed, and equal in the first and the last 16 kB."""
+    Path(folder).mkdir(exist_ok=True)
+    for number in numbers:
+        (scan := Image.new("RGB", (128, 128))).paste(picture(number).resize((16, 16)), (56, 56))
+        scan.save(Path(folder, f"{number}.png"), "BMP")
+    return Path(folder)
+
+
+def test_scans_with_black_margins_are_different_images():
+    spend(site := Site("north", scans("north", range(30)), epsilon=4), "one")
+    spend(Site("south", scans("south", [99]), epsilon=4), "two")
+    assert 0 < len(split_by_patient(site.list.images)[1]) < 15
+    assert len(split_by_patient(replace(site.list.images, rules=3))[1]) in (0, 30)
+    shutil.copy(scans("other", [98]) / "98.png", "north/0.png")
+    with pytest.raises(EndedEarlyError, match="no longer has all the images"):
+        spend(Site("north", "north"), "one")
+
+
+def test_lines_with_the_digest_of_both_ends_still_know_their_images(monkeypatch):
+    folder = scans("a", range(3))
+    with monkeypatch.context() as patch:
+        patch.setattr(inventory, "content_digest", inventory.ends_digest)
+        patch.setattr(inventory, "_marks", lambda path: [inventory.ends_digest(path)])
+        Network(Site("a", folder), *sites("b")).total(PLAIN)
+        Network(Site("a", folder)).total(within("one"))
+    assert Network(Site("a", folder), *sites("b")).total(SECURE).sites == ["a", "b"]
+    assert Network(Site("a", folder)).total(within("one"), question=1).sites == ["a"]
+    assert Network(Site("z", folder, epsilon=4)).refusals(within("two")) == {"z": Kind.BUDGET}
+
+
+@promise("An acceptance holds for later runs")
+def test_an_acceptance_ends_when_the_images_or_the_sites_change():
+    Network(*sites("abcd")).total(PLAIN)
+    draw("a", [1])
+    Network(*sites("a", accept_disclosure=True), *sites("bc")).total(SECURE, "one")
+    assert Network(*sites("abc")).total(SECURE, "two").sites == ["a", "b", "c"]
+    assert Network(*sites("abcd")).refusals(SECURE, run="three") == {"a": Kind.OTHERS}
+    draw("a", [2])
+    assert Network(*sites("abc")).refusals(SECURE, run="four") == {"a": Kind.OTHERS}
+
+
+def test_newcomers_are_not_summed_alone_when_the_others_refuse():
+    Network(*sites("ab")).total(SECURE)
+    assert sorted(Network(*sites("abcd")).refusals(SECURE, run="two")) == ["a", "b"]
+    network = Network(*sites("ab", accept_disclosure=True), *sites("cd"))
+    assert len(network.total(SECURE, "three").sites) == 4
 
 
 class Killed(Exception):

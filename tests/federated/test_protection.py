@@ -634,3 +634,39 @@ def test_an_unfinished_skin_run_of_the_last_version_keeps_its_id(run):
     with pytest.raises(Killed):
         run("run", hook=once("north", "sum", "kill the server"), skin=True, epsilon=3.0)
     assert Ledger(ledger_file("north")).has_spent_on(stored)
+
+
+@promise("A pilot in the clear", "A site joins later")
+@pytest.mark.parametrize("skin", [False, True])
+@pytest.mark.parametrize("pilot", [False, True])
+def test_every_way_on_that_a_refusal_names_gives_a_model(run, skin, pilot):
+    before = {"names": THREE} if pilot else {"names": TWO, "secure": True}
+    wanted = {"names": THREE, "secure": True, "skin": skin}
+    run("first", skin=skin, **before)
+    draw("north/train", first=50, red=int(pilot))
+    with pytest.raises(ThinwireError, match=r"same sites.*--accept-disc.*--epsilon") as caught:
+        run("second", **wanted)
+    refusing = [name for name in THREE if f"  {name} has" in str(caught.value)]
+    assert refusing == (["north"] if pilot else list(TWO))
+
+    Path("north/train/red/JaneDoe50.png").unlink(missing_ok=True)
+    assert tuple(run("as before", skin=skin, **before).results["sites"]) == before["names"]
+    draw("north/train", first=50, red=int(pilot))
+
+    for name in THREE:
+        shutil.move(f"site-{name}", f"earlier-{name}")
+    assert tuple(run("noised", epsilon=8, rounds=1, **wanted).results["sites"]) == THREE
+
+    accepting = {name: {"accept_disclosure": True} for name in refusing}
+    results = run("second", sites=accepting, **wanted).results
+    assert [own["missing"] for own in results["sites"].values()] == [""] * 3
+    assert list(results["answers"]) == ["balanced", "probable"]
+
+
+def test_withheld_scores_come_by_the_way_that_the_summary_names(run):
+    run("first", secure=True)
+    assert "--accept-disclosure" in run("second", THREE, secure=True, seed=1).page
+    assert "--epsilon" not in run.text("north")
+    accepting = {name: {"accept_disclosure": True} for name in TWO}
+    results = run("third", THREE, sites=accepting, secure=True, seed=1).results
+    assert tuple(results["scored_by"]) == THREE

@@ -136,6 +136,9 @@ def test_secure_rounds_equal_plain_and_simulated_ones(deploy, data, options):
     plain, secure = (deploy(f"{x}", rounds=1, secure=x, **options) for x in (False, True))
     assert_same(secure.weights, plain.weights, 1e-5)
     assert secure.results["scores"] == {"all sites": plain.results["scores"]["all sites"]}
+    assert secure.results["answers"] == plain.results["answers"]
+    accuracy = plain.results["scores"]["all sites"]["overall"]["accuracy"]
+    assert plain.results["answers"]["balanced"]["accuracy"][0] == accuracy
     assert secure.results["rounds"][0]["loss"] == pytest.approx(plain.results["rounds"][0]["loss"])
     own = [
         (request["step"], reply["body"]) for name, request, reply in secure.tapped if name == "east"

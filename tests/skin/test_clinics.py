@@ -94,6 +94,8 @@ def test_secure_sums_give_the_plain_model_and_scores_despite_restarts(deploy, bl
             assert ours["models"][name][split]["auc"] == pytest.approx(brief["auc"], abs=0.005)
     for key in ("census", "confusion", "chosen_member", "no_box", "unfamiliar"):
         assert ours[key] == theirs[key]
+    for rule, figures in theirs["answers"].items():
+        assert ours["answers"][rule]["accuracy"] == pytest.approx(figures["accuracy"])
     assert ours["box_iou"]["test"] == pytest.approx(theirs["box_iou"]["test"], abs=1e-3)
     assert list(ours["sites"]) == list(theirs["sites"]) == ["a", "b", "c"]
     for _, request, reply in secure.tapped:

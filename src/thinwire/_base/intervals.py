@@ -22,6 +22,11 @@ def wilson(share: float, count: float) -> Interval:
     return max(0.0, min(low, share)), min(1.0, max(high, share))
 
 
+def share_with_ends(hits: float, trials: float, independent: float) -> list[float] | None:
+    """A share and the ends of its interval, if only so many trials count; None without trials."""
+    return [hits / trials, *wilson(hits / trials, independent)] if trials else None
+
+
 def mean_of_shares(shares: Sequence[float], counts: Sequence[float]) -> Interval:
     """The interval of the mean of independent shares, such as a balanced accuracy.
 

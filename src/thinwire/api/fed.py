@@ -9,13 +9,14 @@ import json
 import os
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire._base.interrupts import handling
 from thinwire._base.system.files import lock
+from thinwire.api._scoring import score as score
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
 from thinwire.extras import needs
@@ -232,13 +233,16 @@ def join(
 
     try:
         check_some_task(images := read_by(RULES))
-    except InputError as refusal:
+    except InputError:
         if not (folder / "sent.jsonl").exists():
             raise
-        try:  # the server may resume a run of version 0.4. A new run is refused once it is known.
-            images = read_by(2)
-        except InputError:
-            raise refusal from None
+        # The server may resume a run of an earlier version. A new run is refused once it is known.
+        for rules in range(RULES - 1, 1, -1):
+            with suppress(InputError):
+                check_some_task(images := read_by(rules))
+                break
+        else:
+            raise
     _check_name(name)
     ledger, offered = Ledger(ledger_file(name)), Terms()
     if dry_run:
@@ -321,6 +325,29 @@ def _own_folder(folder: Path) -> Iterator[None]:
         yield
 
 
+def read_for_manifest(
+    read: Callable[[], ImageSet], path: Path, file: Path, task: str | None
+) -> ImageSet:
+    """Write what `read` makes of `path` as a manifest. A refused layout gives one to fill in."""
+    from thinwire.vision import ImageSet, image_files
+    from thinwire.vision._manifest_writer import check_new, write_manifest
+    from thinwire.vision.images import TO_MANIFEST, LayoutError
+
+    check_new(file)
+    try:
+        images = read()
+    except LayoutError as error:
+        root = path if path.is_dir() else path.parent
+        if not (files := image_files([root.absolute()])):
+            raise
+        write_manifest(ImageSet(root, "", (), unlabelled=tuple(files)), file)
+        written = f"{file} now lists the {len(files):,} images without labels. Fill them in"
+        raise InputError(str(error).replace(TO_MANIFEST, written)) from None
+    images.for_task(task or images.tasks[0])
+    write_manifest(images, file, task)
+    return images
+
+
 def save_picture(images: ImageSet, summary: dict[str, Any], path: Path) -> None:
     """Draw samples, and the split of a `vision.summary.summarize`."""
     from thinwire.vision.summary import draw_summary
@@ -367,6 +394,21 @@ def scores_table(scores: dict[str, Scores], only: Sequence[str] = ()) -> Table:
     from thinwire.federated.flower import results
 
     return results.scores_table(scores, only)
+
+
+def answers_of_run(out: Path) -> Table | None:
+    """The scores under both rules for answering, if `serve` has scored a classifier."""
+    from thinwire.report.scores import answers_table
+
+    answers = json.loads((out / "results.json").read_bytes()).get("answers")
+    return answers_table(answers) if answers else None
+
+
+def score_tables(results: dict[str, Any]) -> list[tuple[str, str, Table]]:
+    """The tables of a result of `score`, each with its title and a sentence."""
+    from thinwire.report._scored import sections
+
+    return list(sections(results, page=False))
 
 
 def closing_lines(out: Path) -> tuple[list[str], list[str]]:

@@ -11,6 +11,7 @@ from http.server import HTTPServer
 from pathlib import Path
 from typing import Any
 
+from thinwire.api._scoring import score as score
 from thinwire.errors import InputError
 from thinwire.report.table import Table
 from thinwire.report.words import score_words
@@ -43,7 +44,11 @@ def train(
 
 
 def predict(
-    folder: Path, images: Sequence[Path], device: str = "auto", progress: Progress = silent
+    folder: Path,
+    images: Sequence[Path],
+    device: str = "auto",
+    progress: Progress = silent,
+    answer: str = "balanced",
 ) -> Iterator[dict[str, Any]]:
     """The answer of the model in `folder` for each image. `images` are files or folders."""
     device = _prepare(device)
@@ -52,19 +57,21 @@ def predict(
 
     if not (files := image_files(images)):
         raise InputError(f"no images in {', '.join(map(str, images))}")
-    for done, result in enumerate(load_model(folder, device).predict(files), start=1):
+    for done, result in enumerate(load_model(folder, device, answer).predict(files), start=1):
         yield result
         if len(files) > 100:
             progress("Classifying", done, len(files))
 
 
-def open_page(folder: Path, port: int = 0, device: str = "auto") -> HTTPServer:
+def open_page(
+    folder: Path, port: int = 0, device: str = "auto", answer: str = "balanced"
+) -> HTTPServer:
     """The server of the page for the model in `folder`. It listens, but doesn't serve yet."""
     device = _prepare(device)
     from thinwire.skin.model import load_model
     from thinwire.skin.page import page_server
 
-    return page_server(load_model(folder, device), port)
+    return page_server(load_model(folder, device, answer), port)
 
 
 def _prepare(device: str) -> str:

@@ -20,6 +20,7 @@ from rich.text import Text
 from thinwire._base.files import check_file
 from thinwire._base.printing import page, printable, progress
 from thinwire._base.system.shell import quote
+from thinwire.cli._scoring import Answer, score
 from thinwire.cli.columns import (
     AcceptLoss,
     GroupColumn,
@@ -199,13 +200,15 @@ def add_to(app: typer.Typer) -> None:
         rich_markup_mode="markdown",
         help="Train one model on images that stay at their sites.",
     )
-    for verb in (data, train, server, client, predict):
+    for verb in (data, train, server, client, predict, score):
         group.command()(verb)
     app.add_typer(group, name="fed", rich_help_panel="Images")
 
 
 def data(
-    path: Annotated[Path, typer.Argument(help="Give a folder, or a CSV, COCO or YAML label file.")],
+    path: Annotated[
+        Path, typer.Argument(help="Give a folder, a manifest, or a CSV, COCO or YAML label file.")
+    ],
     task: Annotated[str | None, typer.Option(help=_TASK)] = None,
     split: Annotated[
         str | None,
@@ -221,6 +224,14 @@ def data(
     picture: Annotated[
         Path | None,
         typer.Option(metavar="FILE.png", help="Draw samples and the split in this file."),
+    ] = None,
+    manifest: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE.csv",
+            help="Write what was read as one table, CSV or .xlsx, to check and correct. Reading "
+            "that table turns all guessing off.",
+        ),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON, with every flaw.")] = False,
     label: LabelColumn = None,
@@ -239,6 +250,7 @@ def data(
     Example: `thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png`
     """
     check_file("--picture", picture, ".png", ".jpg")
+    check_file("--manifest", manifest, ".csv", ".xlsx")
     from thinwire.api import fed
     from thinwire.vision.splits import column_of
     from thinwire.vision.summary import summarize
@@ -251,13 +263,20 @@ def data(
         patients_per_site=patients_per_site,
         accept_loss=accept_loss,
     )
-    images = _read_with_progress(path, client=column_of(split), **options)
+    read = functools.partial(_read_with_progress, path, client=column_of(split), **options)
+    images = fed.read_for_manifest(read, path, manifest, task) if manifest else read()
     with _bar("Comparing training and test images") as advance:
         summary = summarize(images, task or images.tasks[0], split, clients, seed, advance)
     if json_:
         print(json.dumps(summary))
     else:
         _print_summary(images, summary)
+    if manifest:
+        blank = f" Its last rows have no labels yet: {images.num_unlabelled:,}."
+        _say(
+            f"\nManifest: {manifest}.{blank if images.unlabelled else ''} Check it, then run: "
+            f"thinwire fed train {quote(str(manifest))} --task {summary['task']}"
+        )
     if picture:
         fed.save_picture(images, summary, picture)
         progress().print(f"Picture: {picture}")
@@ -529,6 +548,8 @@ def server(
         lines, only = fed.closing_lines(out)
         if scores:
             page().print(fed.scores_table(scores, only))
+        if answers := fed.answers_of_run(out):
+            page().print(answers)
         print(printable("\n".join(lines)))
         print(f"Report: {out / 'report.html'}\nRounds, and scores by class: {out / 'results.json'}")
         _print_model(out)
@@ -674,6 +695,7 @@ def predict(
         ),
     ] = None,
     device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
+    answer: Answer = None,
 ) -> int:
     """Give each image's class, findings, areas or boxes, with a model that `fed` trained.
 
@@ -684,7 +706,8 @@ def predict(
     from thinwire.api import fed
 
     results = []
-    for result in fed.predict(folder, images, device, masks=masks, confidence=confidence):
+    options = {"masks": masks, "confidence": confidence, "answer": answer}
+    for result in fed.predict(folder, images, device, **options):
         results.append(result)
         if not json_:
             print(printable(f"{result['image']}: {_answer(result)}"))

@@ -11,6 +11,7 @@ import typer
 
 from thinwire._base import printing
 from thinwire._base.system.shell import quote
+from thinwire.cli._scoring import Answer, score
 from thinwire.cli.columns import (
     AcceptLoss,
     GroupColumn,
@@ -49,7 +50,7 @@ def add_to(app: typer.Typer) -> None:
         rich_markup_mode="markdown",
         help=f"Train and try a skin-disease classifier on your images.\n\n{NOTICE}",
     )
-    for verb in (train, predict, page):
+    for verb in (train, predict, score, page):
         group.command(epilog=NOTICE)(verb)
     app.add_typer(group, name="skin")
 
@@ -247,11 +248,12 @@ def predict(
     images: Annotated[list[Path], typer.Argument(help="Give image files, or folders of them.")],
     json_: Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")] = False,
     device: Device = "auto",
+    answer: Answer = None,
 ) -> int:
     """Give calibrated probabilities, the lesion's box, and a warning for unfamiliar pictures.
 
-    The answer is the most probable class if all were equally common, so a rare class may be named
-    although a common one is more probable.
+    By default the answer allows for a class's rarity, so a rare class may be named although a
+    common one is more probable.
 
     The exit code is 0 if all images were read, 1 if some could not be read, and 2 for bad input.
     """
@@ -259,10 +261,13 @@ def predict(
 
     results = []
     with shown() as progress:
-        for result in skin.predict(folder, images, device, progress if json_ else silent):
+        bars = progress if json_ else silent
+        for result in skin.predict(folder, images, device, bars, answer or "balanced"):
             results.append(result)
             if not json_:
                 print(printing.printable(_line(result)))
+    if caution := next((result["caution"] for result in results if "caution" in result), None):
+        printing.progress().print(f"Warning: {caution}")
     print(json.dumps(results, indent=2) if json_ else NOTICE)
     return int(any("error" in result for result in results))
 
@@ -289,6 +294,7 @@ def page(
         typer.Option(min=0, max=65535, help="Listen on this port. With 0, a free one is chosen."),
     ] = 0,
     device: Device = "auto",
+    answer: Answer = None,
 ) -> None:
     """Serve a page on which you drop a photo and see its box and probabilities.
 
@@ -296,6 +302,7 @@ def page(
     """
     from thinwire.api import skin
 
-    with skin.open_page(folder, port, device) as server, suppress(KeyboardInterrupt):
+    server = skin.open_page(folder, port, device, answer or "balanced")
+    with server, suppress(KeyboardInterrupt):
         print(f"Open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops)\n{NOTICE}", flush=True)
         server.serve_forever()

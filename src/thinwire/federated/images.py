@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -14,6 +15,10 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.federated.settings import Settings
 from thinwire.report.scores import uneven
+from thinwire.vision._answers import (
+    ANSWERS,
+    least_count,
+)
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
@@ -24,13 +29,19 @@ _MAX_AVERAGES = 16
 
 
 class ImageWorkload:
-    """A `Workload` whose model is always `task.model`, which `task.save` writes."""
+    """A `Workload` whose model is always `task.model`, which `task.save` writes.
+
+    Attributes:
+        num_pooled: The training images of all clients. With 0, as in runs of 0.5.0, balancing
+            favours even the rarest class in full.
+    """
 
     def __init__(self, task: VisionTask, train: Iterable[Record], test: Iterable[Record] = ()):
         self._task, self._train, self._test = task, list(train), list(test)
         self._initial = {key: x.to("cpu", copy=True) for key, x in task.model.state_dict().items()}
         self._log_shares: torch.Tensor | None = None
         self._alone = False
+        self.num_pooled = 0
 
     def for_one_client(self) -> ImageWorkload:
         """The same workload, for a model that serves only the client that trains it."""
@@ -47,11 +58,32 @@ class ImageWorkload:
         self._log_shares = None
         if index is None:
             return
-        labels = Counter(self._train[i].label for i in index.tolist())
-        lacking = max(labels.values()) if self._alone else 0.5
-        counts = [labels[name] or lacking for name in self._task.settings.classes]
+        counts = self._counts([self._train[i] for i in index.tolist()])
         if uneven(counts):
             self._log_shares = (torch.tensor(counts) / sum(counts)).log()
+
+    def _counts(self, records: Sequence[Record]) -> list[float]:
+        """What the balanced rule divides by. A client takes its part of the least count."""
+        classes = self._task.settings.classes
+        labels = Counter(record.label for record in records)
+        lacking = max(labels.values()) if self._alone else 0.5
+        least = least_count(len(classes)) * len(records) / (self.num_pooled or math.inf)
+        return [max(labels[name] or lacking, least) for name in classes]
+
+    def answer_shifts(self, settings: Settings) -> dict[str, list[float]]:
+        """What each rule for answering adds to a classifier's logits. The trained rule is first.
+
+        The other rule needs the classes' shares, which a server lacks and no budget covers.
+        """
+        if self._task.settings.task != "classification":
+            return {}
+        own, other = ANSWERS if settings.balance else ANSWERS[::-1]
+        counts = self._counts(self._train)
+        shifts = {own: [0.0] * len(counts)}
+        if self._train and settings.epsilon is None:
+            sign = (1 if settings.balance else -1) * uneven(counts)
+            shifts[other] = [round(sign * math.log(count / max(counts)), 4) for count in counts]
+        return shifts
 
     def model(self) -> nn.Module:
         """The task's model, reset to its initial weights."""

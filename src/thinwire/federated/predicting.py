@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from PIL import Image
 
 from thinwire.errors import InputError
 from thinwire.vision import image_files
+from thinwire.vision._answers import (
+    check_answer,
+    shifted,
+)
 from thinwire.vision.decode import ImageError
 from thinwire.vision.predictions import Prediction
 from thinwire.vision.task import VisionTask
@@ -24,6 +30,7 @@ def predict(
     device: str = "cpu",
     masks: Path | None = None,
     confidence: float | None = None,
+    answer: str | None = None,
 ) -> Iterator[dict[str, Any]]:
     """One result for each image, in order. An unreadable image has an "error".
 
@@ -33,12 +40,14 @@ def predict(
         device: where the model computes.
         masks: a folder for a segmenter's masks, as PNG files of class numbers.
         confidence: the least that a detector's boxes need, or a finding to be named.
+        answer: a classifier's rule, "balanced" or "probable"; by default that of its training.
     """
     if (folder / "skin.json").is_file():
         raise InputError(f"{folder} holds a model of `skin`: use `thinwire skin predict`")
     if not (files := image_files(images)):
         raise InputError(f"no images in {', '.join(map(str, images))}")
-    task = VisionTask.load(folder / "model" if (folder / "model").is_dir() else folder, device)
+    task = load_task(folder, device)
+    rule, shifts = shifts_of(task, answer)
     kind, classes = task.settings.task, task.settings.classes
     for option, value, needed in (
         ("--masks", masks, ["segmentation"]),
@@ -55,6 +64,9 @@ def predict(
         except ImageError as error:
             yield {"image": str(file), "error": error.problem}
             continue
+        if answer and found.probabilities is not None:
+            by_rule = shifted(found.probabilities.numpy(), shifts)
+            found = replace(found, probabilities=torch.from_numpy(by_rule[rule]))
         result = {"image": str(file), **_plain(found, classes, least)}
         if kind == "findings":
             del result["label"]
@@ -64,6 +76,29 @@ def predict(
             names.add(name := f"{name}-{len(names)}" if name in names else name)
             result["mask"] = str(_save(Image.fromarray(found.mask.numpy()), masks, name, files))
         yield result
+
+
+def load_task(folder: Path, device: str, frozen: bool | None = None) -> VisionTask:
+    """The model in a run's folder, or in its own. Only a frozen one caches features."""
+    return VisionTask.load(
+        folder / "model" if (folder / "model").is_dir() else folder, device, frozen
+    )
+
+
+def shifts_of(task: VisionTask, answer: str | None) -> tuple[str, dict[str, list[float]]]:
+    """The chosen rule for answering, and what each rule of a saved model adds to its logits."""
+    check_answer(answer)
+    if answer and (kind := task.settings.task) != "classification":
+        raise InputError(f"--answer is for classification, and this is a model for {kind}")
+    unshifted = {"as trained": [0.0] * len(task.settings.classes)}
+    shifts = task.network.spec.get("answer_shifts") or unshifted
+    if answer and answer not in shifts:
+        raise InputError(
+            f"--answer {answer}: this model doesn't know how common its classes are, so it answers "
+            "only as it was trained. Leave the option out. Both rules are in the global model that "
+            "`fed train` or `fed client` saves without --epsilon"
+        )
+    return answer or next(iter(shifts)), shifts
 
 
 def _plain(found: Prediction, classes: Sequence[str], least: float) -> dict[str, Any]:

@@ -52,11 +52,19 @@ from thinwire.report.scores import uneven
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.tasks.digits import load_digits
 from thinwire.vision import ImageSet, read_images, usage
-from thinwire.vision.assessment import assess, leading_metric, parts_of, with_constant_from
+from thinwire.vision._answers import (
+    shifted,
+)
+from thinwire.vision.assessment import (
+    assess,
+    assess_classifier,
+    leading_metric,
+    parts_of,
+    with_constant_from,
+)
 from thinwire.vision.examples import write_examples
 from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
 from thinwire.vision.images import OWN_EXTREMES, RULES
-from thinwire.vision.metrics import tally_labels
 from thinwire.vision.readers.account import SPLIT_NOT_READ
 from thinwire.vision.splits import (
     LIKE_IID,
@@ -81,13 +89,16 @@ _CHECKSUM = "data checksum"
 
 _BALANCED = (
     "The model is trained to answer as if all classes were equally common, and so are its "
-    "probabilities. --no-balance keeps the classes' own shares."
+    "probabilities. A class of very few images is favoured less. --no-balance keeps the classes' "
+    "own shares."
 )
 
 _DIGITS_MODEL = {"model": "small", "size": 8}
 
 _COVERED = ("model", "checkpoints/federated")
 """The weights in a run's folder that its budget covers."""
+
+_Shifts: TypeAlias = Mapping[str, Sequence[float]]
 
 Progress: TypeAlias = Callable[[str, int, int, str], None]
 """Takes a stage's name, how much of it is done, its total, and a remark."""
@@ -250,6 +261,8 @@ def train_images(
             vision.levels = OWN_EXTREMES
 
         workload = ImageWorkload(vision, train, test)
+        workload.num_pooled = len(train) if rules > 3 else 0
+        log.shifts = workload.answer_shifts(settings)
         tests = _test_parts(test, task, split, counts, seed)
         options = {
             "tests": tests,
@@ -292,7 +305,7 @@ def train_images(
         if not any(each.clients for each in federated.rounds):
             raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
         if folder:
-            _export(vision, federated, test, folder, with_pictures=not private)
+            _export(vision, federated, test, folder, log.shifts, with_pictures=not private)
             if client_models.remove_earlier(folder) and not how:
                 warn("The personalized models of the earlier run in this folder are removed.")
         pooled, singles, own = None, {}, None
@@ -477,9 +490,15 @@ def _test_parts(
 
 
 def _export(
-    vision: VisionTask, result: Result, test: ImageSet, folder: Path, *, with_pictures: bool
+    vision: VisionTask,
+    result: Result,
+    test: ImageSet,
+    folder: Path,
+    shifts: _Shifts,
+    *,
+    with_pictures: bool,
 ) -> None:
-    vision.save(folder / "model", test.category_ids)
+    vision.save(folder / "model", test.category_ids, shifts)
     if result.local:
         torch.save(result.local, folder / "model" / "local_layers.pt")
     if with_pictures:
@@ -496,16 +515,14 @@ def _by_client(results: Iterable[Result], metric: str) -> dict[str, float]:
     return _known({name: scores["overall"].get(metric) for name, scores in pairs})
 
 
-def _assessed(vision: VisionTask, test: ImageSet, run: str) -> Scores:
+def _assessed(vision: VisionTask, test: ImageSet, run: str, shifts: _Shifts) -> Scores:
     """The scores of the task's model as it is now, with their intervals."""
     task, classes = vision.settings.task, vision.settings.classes
     if task != "classification":
         parts = [vision.evaluate(part) for part in parts_of(test)]
         return assess(parts[0].merge(*parts[1:]), classes, run, test=test, parts=parts)
-    truth, answers = test.labels(), vision.probabilities(test).argmax(1).numpy()
-    scores = assess(tally_labels(task, truth, answers, len(classes)), classes, run, test=test)
-    pairs = Counter(zip(truth.tolist(), answers.tolist(), strict=True))
-    return msgspec.structs.replace(scores, confusion=[(*p, n) for p, n in sorted(pairs.items())])
+    by_rule = shifted(vision.probabilities(test).numpy(), shifts)
+    return assess_classifier(test, by_rule, next(iter(shifts)), run)
 
 
 class _Log:
@@ -524,6 +541,7 @@ class _Log:
         self._task, self._settings, self._progress, self._warn = task, settings, progress, warn
         self.recorder: Recorder | None = None
         self.header: Header | None = None
+        self.shifts: _Shifts = {}
         self.names, self._private_notes = Names(()), list[str]()
 
     def without_names(self, table: Clients) -> Clients:
@@ -626,7 +644,7 @@ class _Log:
                 metric=self._metric,
             )
         task.model.load_state_dict(result.model.state_dict())
-        scores = _assessed(task, self._test, run)
+        scores = _assessed(task, self._test, run, self.shifts)
         if self._networked:
             scores = with_constant_from(scores, self._train, self._test, task.settings.task)
         return scores

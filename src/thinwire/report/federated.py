@@ -20,7 +20,15 @@ from thinwire.report.html import record_page
 from thinwire.report.private_notes import read_private_notes
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Clients, Scores
-from thinwire.report.scores import doubts, ends, result, share, yardstick
+from thinwire.report.scores import (
+    ON_ANSWERS,
+    answers_table,
+    doubts,
+    ends,
+    result,
+    share,
+    yardstick,
+)
 from thinwire.report.table import Cell, Table, plain
 from thinwire.units import format_count, format_size, format_time
 
@@ -108,6 +116,8 @@ class FederatedReport:
             runs.append({"run": run.start.label, **scores.overall, **costs})
             if scores.intervals:
                 runs[-1] |= {"test images": scores.images, "intervals": scores.intervals}
+            if scores.answers:
+                runs[-1] |= {"answers": scores.answers}
             if kind == "federated" and scores.constant_scores:
                 runs[-1] |= {"constant answer": scores.constant_scores}
             for i, (name, row) in enumerate(clients.items()):
@@ -137,6 +147,13 @@ class FederatedReport:
         if first and first.constant_scores:
             constant = (share(first.constant_scores.get(name)) for name in names)
             table.add_row(f"always {first.constant_answer}", *constant, *[""] * 3)
+        return table
+
+    def _answers(self) -> Table | None:
+        if not (self._scores and self._scores.answers):
+            return None
+        table = answers_table(self._scores.answers)
+        table.caption = ON_ANSWERS if len(self._scores.answers) > 1 else None
         return table
 
     def _clients_table(self, most: int) -> Table:
@@ -206,6 +223,8 @@ class FederatedReport:
         console.print(Text(plain(f"\n{self.verdict()}\n", console), style="bold"))
         if self._scores:
             console.print(Text("Scores on all test images:"), self._runs_table(page=False), Text())
+        if answers := self._answers():
+            console.print(answers, Text())
         title = f"Each model's {self.clients.metric} on each client's test images:"
         console.print(Text(title), self._clients_table(_PRINTED_ROWS), Text())
         for note in self._notes():
@@ -251,6 +270,7 @@ class FederatedReport:
             tables={
                 "runs": self._scores and self._runs_table(page=True),
                 "clients": self._clients_table(_PAGE_ROWS),
+                "answers": self._answers(),
                 "classes": self._classes_table(),
                 "confusion": self._confusion(),
             },

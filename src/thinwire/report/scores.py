@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from thinwire.report.record import Scores
-from thinwire.report.words import join_words
+from thinwire.report.table import Table
+from thinwire.report.words import join_words, score_words
 
+ON_ANSWERS = (
+    "The rule 'balanced' favours rare classes, and 'probable' names the most probable class. "
+    "`predict` and `score` take either as --answer."
+)
+
+_TITLES = {
+    "accuracy": "top-1 accuracy",
+    "top5_accuracy": "top-5 accuracy",
+    "balanced_accuracy": "balanced accuracy",
+    "auc": "mean AUC",
+}
 _MAX_NAMED = 5
 
 _UNEVEN = 1.5
@@ -31,6 +43,20 @@ def ends(interval: Sequence[float] | None) -> str:
     '40.0 to 62.5'
     """
     return f"{100 * interval[0]:.1f} to {100 * interval[1]:.1f}" if interval else ""
+
+
+def figure_words(metric: str, figure: Sequence[float] | None) -> str:
+    """A score and the ends of its interval: an AUC as a fraction, and all else in per cent."""
+    return score_words(figure, ".3f" if "AUC" in metric else ".1%")
+
+
+def answers_table(answers: Mapping[str, Mapping[str, Sequence[float]]]) -> Table:
+    """A classifier's scores, with a column for each rule for answering."""
+    table = Table("rule for answering", *answers)
+    for key, title in _TITLES.items():
+        if any(figures := [own.get(key) for own in answers.values()]):
+            table.add_row(title, *(figure_words(title, figure) for figure in figures))
+    return table
 
 
 def result(scores: Scores) -> str:

@@ -80,7 +80,8 @@ _SUMMED: Steps = {
     "validate": _HISTOGRAMS,
     "test": _HISTOGRAMS
     | dict.fromkeys(
-        ("confusion", "groups", "calibration", "boxes", "unfamiliar"), Field(_TESTED, summed=_REALS)
+        ("answers", "patients", "confusion", "groups", "calibration", "boxes", "unfamiliar"),
+        Field(_TESTED, summed=_REALS),
     ),
     "variances": {"sums": Field("the sums that give the scores' intervals", summed=_REALS)},
 }

@@ -17,6 +17,9 @@ from thinwire.skin.clinic import Clinic
 from thinwire.skin.folds import NUM_FOLDS
 from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member
+from thinwire.vision._answers import (
+    least_count,
+)
 
 Ask = Callable[..., Iterable[Any]]
 """Calls the named method of every `Clinic` with keyword arguments, and gives their replies."""
@@ -39,6 +42,11 @@ class Blend(NamedTuple):
         """From members × images × classes, for classes as common as `counts` says."""
         mixed = torch.tensordot(self.weights, logits, 1) + self.offsets
         return (mixed.double() + counts.log()).softmax(1)
+
+
+def divisors(counts: Tensor) -> Tensor:
+    """What the balanced rule divides each class's probability by."""
+    return counts.clamp(min=max(1, least_count(int(counts.count_nonzero()))))
 
 
 @dataclass(frozen=True)
@@ -128,10 +136,12 @@ def fit_heads(
     *,
     fine_tuned: bool = False,
     frozen: int = 0,
+    shrink_means: bool = True,
 ) -> Fit:
     """Two rounds: sums, then validation. Fine-tuned backbones have seen all folds but fold 0.
 
     With `fine_tuned`, the first `frozen` members are not, and their heads learn from fold 0 too.
+    A training that an earlier version began ends without `shrink_means`, as it would have.
     """
     moments = [heads.Moments() for _ in members]
     for reply in ask("head_sums"):
@@ -140,7 +150,7 @@ def fit_heads(
     folds, last = (range(1), 0) if fine_tuned else (range(NUM_FOLDS), None)
     candidates = []
     for total in moments:
-        candidates.append(torch.stack([total.heads(fold) for fold in folds]))
+        candidates.append(torch.stack([total.heads(fold, shrink_means) for fold in folds]))
         progress("Fitting the heads", len(candidates), len(members))
     gaussians = torch.stack([moments[0].gaussian(fold) for fold in folds])
     replies = list(ask("validate", candidates=candidates, gaussians=gaussians))
@@ -156,7 +166,7 @@ def fit_heads(
         best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
         scale, offsets, _ = calibrations[best]
         blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
-        final.append(moments[i].heads(None if i < frozen else last)[best].clone())
+        final.append(moments[i].heads(None if i < frozen else last, shrink_means)[best].clone())
         chosen.append(options[best].clone())
         progress("Calibrating", i + 1, len(members))
     logits = torch.stack(chosen)

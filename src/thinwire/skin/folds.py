@@ -32,11 +32,11 @@ class Case(NamedTuple):
 
 def check_images(images: ImageSet) -> None:
     """Raise `InputError` for several findings an image, or if much could not be read."""
-    if images.findings_table:
+    if images.findings_table and not (images.label_chosen and images.classes):
         raise InputError(
             f"{images.root}: {images.findings_table} gives several findings an image, and skin "
             "answers with one diagnosis. Train them with `thinwire fed train`, or name a column "
-            "with one class an image with --label"
+            f"with one class an image with --label{images.advice}"
         )
     check_loss(images, "classification")
 
@@ -78,7 +78,7 @@ def split_cases(
             "Training images left out for sharing a patient, lesion or picture with the test set: "
             f"{leaked:,}."
         )
-    if not any(record.group for record in records):
+    if not any(record.patient for record in records):
         notes.append(NO_PATIENTS)
     hashes = prints.hashes.astype(np.float32)
     folds = np.full(len(records), TEST)

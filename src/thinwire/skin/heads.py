@@ -1,8 +1,9 @@
 """Classifier heads and the novelty check, computed from sums that clinics can add.
 
 A head is a linear discriminant with a shrunk covariance and equal priors, so a rare class counts
-as much as a common one. Features are dealt into blocks whose discriminants are averaged; time and
-bytes then grow with the number of features, not with its square.
+as much as a common one. The mean of a class of few images is mostly noise, so it is shrunk too.
+Features are dealt into blocks whose discriminants are averaged; time and bytes then grow with the
+number of features, not with its square.
 
 Shapes: N images, D features, M blocks of K features, C classes, F folds, S shrinkages.
 """
@@ -86,7 +87,7 @@ class Moments:
         self.counts_FC, self.sums_FMCK = self.counts_FC + counts_FC, self.sums_FMCK + sums_FMCK
 
     def _without(self, fold: int | None) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-        """Class shares, the mean, centred class means, the covariance and its shrinkage target."""
+        """Class counts, the mean, centred class means, the covariance and its shrinkage target."""
         kept = [f for f in range(NUM_FOLDS) if f != fold]
         counts, sums = self.counts_FC[kept].sum(0), self.sums_FMCK[kept].sum(0)
         total, (blocks, _, side) = counts.sum().clamp(min=1), sums.shape
@@ -98,15 +99,17 @@ class Moments:
         variance = covariance.diagonal(dim1=1, dim2=2).clamp(min=0)
         target = torch.diag_embed(variance + 1e-3 * variance.mean() + 1e-10)
         means = (sums / counts.clamp(min=1)[:, None] - mean) * (counts > 0)[:, None]
-        return counts / total, mean, means, covariance, target
+        return counts, mean, means, covariance, target
 
-    def heads(self, fold: int | None) -> Tensor:
+    def heads(self, fold: int | None, shrink_means: bool = False) -> Tensor:
         """S × (D + 1) × C: weights and bias for each shrinkage, fitted without `fold`."""
-        shares, mean, means, covariance, target = self._without(fold)
-        within = covariance - means.mT @ (shares[:, None] * means)
+        counts, mean, observed, covariance, target = self._without(fold)
+        shares = counts / counts.sum().clamp(min=1)
+        within = covariance - observed.mT @ (shares[:, None] * observed)
         heads = []
         for shrinkage in SHRINKAGES:
             root = torch.linalg.cholesky((within + shrinkage * target).float())
+            means = _shrunk(observed, counts, within, root) if shrink_means else observed
             weights_MKC = torch.cholesky_solve(means.mT.float(), root) / len(means)
             bias = -((mean + means / 2).mT * weights_MKC).sum((0, 1))
             bias = bias.masked_fill(shares == 0, _ABSENT).float()
@@ -117,6 +120,29 @@ class Moments:
         """M × (K + 1) × K: the covariance's Cholesky factor and the mean, without `fold`."""
         _, mean, _, covariance, target = self._without(fold)
         return torch.cat([torch.linalg.cholesky(covariance + 0.1 * target), mean], 1).float()
+
+
+def _shrunk(means_MCK: Tensor, counts_C: Tensor, within: Tensor, root: Tensor) -> Tensor:
+    """Each class's expected mean given its images, as in probabilistic LDA.
+
+    The noise in a rare class's mean lowers its logit for every image, and more so in a fold than
+    in the final head. Calibration would make up for the fold's, at the common classes' expense.
+    `root` is the Cholesky factor of the shrunk covariance `within` the classes.
+    """
+    size, num_classes = counts_C.sum().clamp(min=1), counts_C.count_nonzero()
+    used = (torch.cholesky_inverse(root) * within).sum((1, 2))  # degrees of freedom
+    root = root.double()
+    whitened = torch.linalg.solve_triangular(root, means_MCK.mT, upper=False).mT
+    weighted = (counts_C / size).sqrt()[:, None] * whitened
+    _, deviations, axes = torch.linalg.svd(weighted, full_matrices=False)
+    directions = torch.linalg.solve_triangular(root.mT, axes.mT, upper=True)
+    # Along these directions new images vary more than those that the covariance was fitted on.
+    optimism = size / (size - num_classes - used).clamp(min=1)
+    noise = (directions * (within @ directions)).sum(1).clamp(min=0) * optimism[:, None]
+    # A little always stays, so that classes which hardly differ are still ranked.
+    between = (deviations**2 - noise * num_classes / size).maximum(1e-3 * deviations**2)[:, None]
+    trust = between / (between + noise[:, None] / counts_C.clamp(min=1)[:, None] + 1e-12)
+    return (whitened @ axes.mT * trust) @ axes @ root.mT
 
 
 def logits(x_ND: Tensor, head: Tensor) -> Tensor:

@@ -16,7 +16,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from thinwire.skin.fitting import Blend, Fit
+from thinwire._base.intervals import share_with_ends
+from thinwire.skin.fitting import Blend, Fit, divisors
+from thinwire.vision._answers import (
+    ANSWERS,
+    count_hits,
+    figures_of_hits,
+)
 
 _BINS = 1024
 _FINEST, _REACH = 0.01, 9.3  # bins are 2 % wide in the log odds, from ±0.01 to ±55
@@ -30,7 +36,7 @@ def _binned(blend: Blend, logits_MNC: Tensor, counts_C: Tensor) -> tuple[Tensor,
     p_NC = blend.probabilities(logits_MNC, counts_C)
     odds = p_NC.logit(1e-300) - (counts_C / counts_C.sum()).logit(1e-12)
     bins = ((odds / _FINEST).asinh() / _REACH + 1) * _BINS / 2
-    return p_NC, bins.clamp(0, _BINS - 1).long(), (p_NC / counts_C.clamp(min=1)).argmax(1)
+    return p_NC, bins.clamp(0, _BINS - 1).long(), (p_NC / divisors(counts_C)).argmax(1)
 
 
 def _counted(cells: Tensor, *shape: int, weights: Tensor | None = None) -> Tensor:
@@ -73,7 +79,10 @@ def further_counts(
     bins = (top * _TOP_BINS).long().clamp(max=_TOP_BINS - 1)
     sums = torch.ones_like(top), (best == labels).double(), top
     overlaps = [x for own in reply["overlaps"].values() for x in (sum(own), len(own))]
+    by_rule = (p_NC / divisors(counts_C)).numpy(), p_NC.numpy()
     return {
+        "answers": torch.from_numpy(count_hits(by_rule, labels.numpy())),
+        "patients": torch.tensor([len(groups.unique())]),
         "confusion": _counted(labels * size + calls, size, size),
         "groups": torch.tensor(
             [
@@ -149,14 +158,6 @@ def _rates(total: Mapping[str, Tensor]) -> Tensor:
     return total["hits"] / total["histograms"][:, :, 1].sum(-1)
 
 
-def _wilson(hits: float, images: float, groups: float) -> list[float] | None:
-    if not images:
-        return None
-    share, ratio = hits / images, _Z**2 / groups
-    half = (ratio * share * (1 - share) + ratio**2 / 4) ** 0.5
-    return [share, *(max(0, share + ratio / 2 + side) / (1 + ratio) for side in (-half, half))]
-
-
 def _roc(histograms_2K: Tensor) -> list[list[float]]:
     used = histograms_2K[:, histograms_2K.sum(0) > 0].flip(1)
     return F.pad(used.cumsum(1) / used.sum(1, keepdim=True), (1, 0)).round(decimals=3).tolist()
@@ -173,7 +174,7 @@ def _calibration(sums_3K: Tensor) -> dict[str, Any]:
     ]
     return {
         "stated": [stated / count for count, _, stated in rows],
-        "observed": [_wilson(right, count, count) for count, right, _ in rows],
+        "observed": [share_with_ends(right, count, count) for count, right, _ in rows],
         "error": sum(abs(stated - right) for _, right, stated in rows) / size,
     }
 
@@ -215,8 +216,10 @@ def evaluate(
         )
         row = {
             "groups": round(groups),
-            "sensitivity": _wilson(right, own, groups),
-            "specificity": _wilson(images - own - called + right, images - own, other_groups),
+            "sensitivity": share_with_ends(right, own, groups),
+            "specificity": share_with_ends(
+                images - own - called + right, images - own, other_groups
+            ),
             "auc": (auc := interval(3 + c)),
             "roc": auc and _roc(test["histograms"][three[0], c]),
         }
@@ -226,7 +229,10 @@ def evaluate(
         by_class.append(row)
     *overlaps, no_box = test["boxes"].tolist()
     boxes = zip(("val", "test"), overlaps[::2], overlaps[1::2], strict=True)
+    tested = confusion.sum(1).numpy(), test["groups"][:, 1].numpy(), float(test["patients"])
+    hits = zip(ANSWERS, test["answers"].numpy(), strict=True)
     return {
+        "answers": {rule: figures_of_hits(own, *tested) for rule, own in hits},
         "auc": interval(0),
         "balanced_accuracy": interval(1),
         "accuracy": float(confusion.trace()) / images,

@@ -20,6 +20,9 @@ def for_small_counts(results: dict[str, Any]) -> dict[str, Any]:
     if balanced := results["balanced_accuracy"]:
         low, high = mean_of_shares([row["sensitivity"][0] for row in tested], counts)
         wider["balanced_accuracy"] = [balanced[0], min(low, balanced[1]), max(high, balanced[2])]
+        if answers := results.get("answers"):  # one figure has one interval
+            own = answers["balanced"] | {"balanced_accuracy": wider["balanced_accuracy"]}
+            wider["answers"] = answers | {"balanced": own}
     # An image counts in the AUC of its own class and in those of the others, hence the half.
     wider["auc"] = _widened(results["auc"], len(counts) ** 2 / sum(1 / n for n in counts) / 2)
     for row in wider["by_class"]:

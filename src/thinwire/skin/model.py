@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,12 @@ from thinwire._base.files import read_text, write_whole
 from thinwire.errors import InputError
 from thinwire.skin import heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
-from thinwire.skin.fitting import Blend, Fit
+from thinwire.skin.fitting import Blend, Fit, divisors
 from thinwire.skin.object_detector import detections, load_detector, save_detector
 from thinwire.skin.settings import NOTICE, Member
+from thinwire.vision._answers import (
+    check_answer,
+)
 from thinwire.vision.ahead import InOrder
 from thinwire.vision.backbones import load_backbone, read_config, save_backbone
 from thinwire.vision.decode import ImageError, image_size
@@ -30,16 +34,37 @@ __all__ = ["SkinModel", "load_model", "save_model"]
 _FORMAT = 1
 _BATCH = 8
 _WARNING = "This picture is unlike the training images. Its probabilities are unreliable."
+_CAUTION = (
+    "This model is from an earlier version, which favours rare classes so much that it often "
+    "misnames common ones. Train it again, or give --answer probable."
+)
 
 
 @dataclass(frozen=True)
 class SkinModel:
-    """The ensemble, the lesion detector, the novelty check, and the detector of `--detector`."""
+    """The ensemble, the lesion detector, the novelty check, and the detector of `--detector`.
+
+    `answer` is the rule that chooses the label: "balanced" or "probable".
+    """
 
     classes: Sequence[str]
     encoders: Encoders
     tensors: dict[str, Tensor]
     object_detector: VisionTask | None = None
+    answer: str = "balanced"
+
+    def __post_init__(self) -> None:
+        check_answer(self.answer)
+
+    @cached_property
+    def caution(self) -> str | None:
+        """A warning if the model was stored with a rule that suits its classes badly."""
+        if "divisors" in self.tensors or self.answer != "balanced":
+            return None
+        counts = self.tensors["counts"]
+        weights = (counts / divisors(counts))[counts > 0]
+        # The stored rule weighs all classes alike. Today's would give the commonest a quarter more.
+        return _CAUTION if weights.max() >= 1.25 * weights.mean() else None
 
     def predict(self, images: Sequence[str | Path | bytes]) -> Iterator[dict[str, Any]]:
         """One result per path or file content, in order. An unreadable one has an "error"."""
@@ -73,14 +98,18 @@ class SkinModel:
         logits = torch.stack([heads.logits(x, stored[f"head.{i}"]) for i, x in enumerate(features)])
         blend = Blend(stored["weights"], stored["offsets"])
         usual = blend.probabilities(logits, stored["counts"])
-        balanced = blend.probabilities(logits, stored["counts"].sign())
+        weights = stored["counts"].sign()
+        if "divisors" in stored:  # 0.5.0 stored none
+            weights = stored["counts"] / stored["divisors"]
+        balanced = blend.probabilities(logits, weights)
+        deciding = balanced if self.answer == "balanced" else usual
         novelty: list[float | None] = [None] * batch.count
         if "gaussian" in stored:
             novelty = (heads.distances(features[0], stored["gaussian"]) / stored["limit"]).tolist()
         for i, size in enumerate(sizes):
             pixels = (torch.tensor(boxes[i]).view(-1, 4) * torch.tensor(size * 2)).round().int()
             yield {
-                "label": self.classes[int(balanced[i].argmax())],
+                "label": self.classes[int(deciding[i].argmax())],
                 "probabilities": dict(zip(self.classes, usual[i].tolist(), strict=True)),
                 "balanced": dict(zip(self.classes, balanced[i].tolist(), strict=True)),
                 "size": list(size),
@@ -89,7 +118,7 @@ class SkinModel:
                 "novelty": novelty[i],
                 "warning": _WARNING if (novelty[i] or 0) > 1 else None,
                 "notice": NOTICE,
-            }
+            } | ({"caution": self.caution} if self.caution else {})
 
 
 def save_model(
@@ -109,6 +138,7 @@ def save_model(
     tensors = {f"head.{i}": head for i, head in enumerate(fit.heads)}
     tensors |= fit.blends["ensemble"]._asdict()
     tensors["counts"] = fit.counts
+    tensors["divisors"] = divisors(fit.counts)
     if fit.gaussian.numel():
         tensors |= {"gaussian": fit.gaussian, "limit": torch.tensor(fit.limit)}
     tensors |= {} if detector is None else {"detector": detector}
@@ -126,8 +156,8 @@ def save_model(
     write_whole(folder / "skin.json", json.dumps(config, indent=2).encode())
 
 
-def load_model(folder: str | Path, device: str = "cpu") -> SkinModel:
-    """The model that `thinwire skin train` wrote to a folder."""
+def load_model(folder: str | Path, device: str = "cpu", answer: str = "balanced") -> SkinModel:
+    """The model that `thinwire skin train` wrote to a folder. See `SkinModel` for `answer`."""
     folder = Path(folder).absolute()
     if not (folder / "skin.json").is_file():
         raise InputError(f"{folder} has no skin.json. Give the --out folder of a finished training")
@@ -154,4 +184,4 @@ def load_model(folder: str | Path, device: str = "cpu") -> SkinModel:
         raise InputError(f"{folder} can't be loaded; copy or train it again ({error})") from error
     backbones = [loaded[number] for number in config["backbones"]]
     encoders = Encoders(members, backbones, loaded.get(config["detector"]), device)
-    return SkinModel(config["classes"], encoders, tensors, named)
+    return SkinModel(config["classes"], encoders, tensors, named, answer)

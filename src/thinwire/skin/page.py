@@ -24,7 +24,9 @@ _TOO_LARGE = f"larger than the limit of {MAX_BYTES // 10**6} MB"
 
 def page_server(model: SkinModel, port: int) -> ThreadingHTTPServer:
     """A server that listens on 127.0.0.1; port 0 takes a free one. Call its `serve_forever`."""
-    page = render("skin_page.html", classes=model.classes, limit=MAX_BYTES, too_large=_TOO_LARGE)
+    page = render(
+        "skin_page.html", model=model, classes=model.classes, limit=MAX_BYTES, too_large=_TOO_LARGE
+    )
     one_at_a_time, uploads = threading.Lock(), threading.BoundedSemaphore(MAX_UPLOADS)
 
     class Handler(BaseHTTPRequestHandler):

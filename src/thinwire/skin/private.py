@@ -115,7 +115,7 @@ def scores_of(site: Clinic, fits: Mapping[str, Fit]) -> dict[str, Any]:
     }
     figures = evaluate(replace(fit, logits=logits, labels=labels), [reply])
     figures |= for_small_counts(figures)
-    kept = "auc", "balanced_accuracy", "accuracy", "by_class", "confusion"
+    kept = "auc", "balanced_accuracy", "accuracy", "answers", "by_class", "confusion"
     return {key: figures[key] for key in kept} | {
         "census": census(site.cases),
         "models": {name: {"test": brief(fit, *tested[name])} for name, fit in fits.items()},

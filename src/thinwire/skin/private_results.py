@@ -15,6 +15,7 @@ from thinwire.errors import InputError
 from thinwire.federated.attendance import Attendance
 from thinwire.federated.page import sites_page, sites_table
 from thinwire.federated.privacy.terms import Terms
+from thinwire.report.scores import ON_ANSWERS, answers_table
 from thinwire.report.table import Table
 from thinwire.report.words import score_words
 from thinwire.skin.encoders import Encoders
@@ -60,6 +61,8 @@ def write_private_folder(
             auc, accuracy = (row["test"][key] for key in ("auc", "balanced_accuracy"))
             table.add_row(name, score_words(auc), score_words(accuracy, ".1%"))
         sections.insert(0, ("Scores", "The clinics are simulated, with one test set.", table))
+    if "answers" in results:
+        sections.insert(1, ("Answers", ON_ANSWERS, answers_table(results["answers"])))
     page = sites_page(
         "thinwire skin",
         results["verdict"],

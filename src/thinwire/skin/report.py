@@ -13,6 +13,7 @@ from PIL import Image
 from thinwire.report import svg
 from thinwire.report.charts import Axis, Scale, frame
 from thinwire.report.pages import fill
+from thinwire.report.scores import ON_ANSWERS, answers_table
 from thinwire.report.table import Cell, Table
 from thinwire.report.words import score_words
 from thinwire.skin.clinic import Clinic
@@ -30,7 +31,19 @@ _X, _Y = Scale(low=0, high=1, start=46, end=420), Scale(low=0, high=1, start=338
 
 def headline(results: dict[str, Any]) -> str:
     """The result, and what a constant answer would score."""
-    return f"{_result(results)} {_yardstick(results)}"
+    return "\n".join([f"{_result(results)} {_yardstick(results)}", *_answers(results)])
+
+
+def _answers(results: dict[str, Any]) -> list[str]:
+    titles = {
+        "balanced": "Favouring rare classes, the default",
+        "probable": "With --answer probable",
+    }
+    return [
+        f"{titles[rule]}: top-1 accuracy {own['accuracy'][0]:.1%}, top-5 "
+        f"{own['top5_accuracy'][0]:.1%}, balanced {own['balanced_accuracy'][0]:.1%}."
+        for rule, own in results.get("answers", {}).items()
+    ]
 
 
 def _yardstick(results: dict[str, Any]) -> str:
@@ -172,6 +185,8 @@ def report_page(results: dict[str, Any], examples: dict[str, list[dict[str, Any]
         detector=detector_comparison(results),
         headline=_result(results),
         yardstick=_yardstick(results),
+        answers=answers_table(results.get("answers", {})),
+        on_answers=ON_ANSWERS,
         classes=classes,
         cells=cells,
         examples=examples,

@@ -13,10 +13,13 @@ import torch
 from sklearn.metrics import roc_curve
 from torch import Tensor
 
-from thinwire.skin.fitting import Fit
+from thinwire._base.intervals import share_with_ends
+from thinwire.skin.fitting import Fit, divisors
+from thinwire.vision._answers import (
+    figures_by_rule,
+)
 
 _RESAMPLES = 500
-_Z = 1.96
 
 
 def resamples(groups: np.ndarray) -> np.ndarray:
@@ -48,7 +51,8 @@ class Scores:
         self, fit: Fit, blend: str, logits: Tensor, labels: Tensor, draws: np.ndarray | None = None
     ):
         self.probabilities = fit.blends[blend].probabilities(logits, fit.counts).numpy()
-        self.calls = (self.probabilities / fit.counts.clamp(min=1).numpy()).argmax(1)
+        self.balanced = self.probabilities / divisors(fit.counts).numpy()
+        self.calls = self.balanced.argmax(1)
         self.labels = labels.numpy()
         weights = np.ones((len(labels), 1)) if draws is None else draws
         self.auc, self.sensitivity = np.full((2, len(fit.counts), weights.shape[1]), np.nan)
@@ -71,11 +75,7 @@ def _auc(scores: np.ndarray, positive: np.ndarray, weights: np.ndarray) -> np.nd
 
 def _wilson(hits: np.ndarray, groups: np.ndarray) -> list[float] | None:
     """A share's interval, counting each group once. Resampling 3 hits of 3 would show no doubt."""
-    if not len(hits):
-        return None
-    share, ratio = float(hits.mean()), _Z**2 / len(np.unique(groups))
-    half = (ratio * share * (1 - share) + ratio**2 / 4) ** 0.5
-    return [share, *(max(0, share + ratio / 2 + side) / (1 + ratio) for side in (-half, half))]
+    return share_with_ends(int(hits.sum()), len(hits), len(np.unique(groups)))
 
 
 def _number(value: Any) -> float | None:
@@ -117,7 +117,9 @@ def evaluate(fit: Fit, replies: Sequence[dict[str, Any]]) -> dict[str, Any]:
                 row["auc_gain"] = interval(ensemble.auc[c] - whole.auc[c])
                 row["sensitivity_gain"] = interval(ensemble.sensitivity[c] - whole.sensitivity[c])
     overlaps = {s: [x for r in replies for x in r["overlaps"][s]] for s in ("val", "test")}
+    by_rule = {"balanced": ensemble.balanced, "probable": ensemble.probabilities}
     return {
+        "answers": figures_by_rule(by_rule, ensemble.labels, groups.tolist()),
         "auc": interval(mean_of(ensemble.auc)),
         "balanced_accuracy": interval(mean_of(ensemble.sensitivity)),
         "accuracy": float((ensemble.calls == ensemble.labels).mean()),

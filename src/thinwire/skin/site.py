@@ -46,7 +46,7 @@ class ClinicSite:
         model: its own names for the server's backbones, such as folders, separated by commas.
         say: prints a line.
         gate: all replies pass it.
-        read_by: reads the images again by other `RULES`, for a run that 0.4.0 has begun.
+        read_by: reads the images again by other `RULES`, for a run that an earlier version began.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class ClinicSite:
     def answer(self, request: Mapping[str, Any]) -> Any:
         """The reply to one request."""
         budget = Terms.of(request).budget
-        rules = 2 if budget and self._gate.ledger.began_without_hashes(budget.run) else RULES
+        rules = (budget and self._gate.ledger.rules_of(budget.run)) or RULES
         if self._read_by and rules != self._images.rules:
             self._images = self._read_by(rules)
             self._list = ImageList(self._images, self._gate, self._say)
@@ -111,7 +111,7 @@ class ClinicSite:
         cases, subject = self._cases(terms), {"subject": subject_of(step)}
         names = {"classes": sorted({str(case.record.label) for case in cases})}
         if step in ("census", "test_census") and not terms.secure:
-            unnamed = sum(not case.record.group for case in cases if case.fold != TEST)
+            unnamed = sum(not case.record.patient for case in cases if case.fold != TEST)
             return names | census(cases) | {"no_patient": unnamed} | subject
         summands = self._summands_for(request, cases)
         clinic, arguments = summands.clinic, request.get("arguments", {})

@@ -59,7 +59,7 @@ class Summands:
         """Training images by class; then those that are marked, and those without a patient."""
         own = census(self.clinic.cases)
         counts = [own["train"].get(name, 0) for name in self.clinic.classes]
-        unnamed = sum(not case.record.group for case in self.clinic.cases if case.fold != TEST)
+        unnamed = sum(not case.record.patient for case in self.clinic.cases if case.fold != TEST)
         return {"counts": torch.tensor([*counts, own["annotated"], unnamed])}
 
     def test_census(self) -> dict[str, Tensor]:
@@ -220,7 +220,8 @@ def fit_heads(
     moments, candidates = [], []
     for i in range(len(members)):
         moments.append(heads.Moments.of(*total.precisely("moments", member=i).values()))
-        candidates.append(torch.stack([moments[i].heads(fold) for fold in range(NUM_FOLDS)]))
+        by_fold = [moments[i].heads(fold, shrink_means=True) for fold in range(NUM_FOLDS)]
+        candidates.append(torch.stack(by_fold))
         progress("Fitting the heads", i + 1, len(members))
     gaussians = torch.stack([moments[0].gaussian(fold) for fold in range(NUM_FOLDS)])
     held = total("held_out", folds={"candidates": candidates, "gaussians": gaussians})
@@ -250,7 +251,10 @@ def fit_heads(
     for name, scale, own in zip(teams, scales.tolist(), offsets, strict=True):
         blends[name] = Blend(scale * teams[name], own)
     progress("Calibrating", 2, 2)
-    final = [own.heads(None)[i].clone() for own, i in zip(moments, best.tolist(), strict=True)]
+    final = [
+        own.heads(None, shrink_means=True)[i].clone()
+        for own, i in zip(moments, best.tolist(), strict=True)
+    ]
     limit = histograms.distance_quantile(held["distances"], FAMILIAR)
     nothing = torch.zeros(0)
     return Fit(final, blends, counts, moments[0].gaussian(None), limit, nothing, nothing), picked

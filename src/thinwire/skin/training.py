@@ -52,7 +52,7 @@ FEW_PATIENTS = 3 * NUM_FOLDS
 """Sums go by fold and class, so a class with fewer patients has under three in some sum."""
 
 _MAX_CLINICS = 100
-_RULES_MARK = f".rules-{RULES}"
+_RULES_MARK = ".rules-{}"
 """An empty file beside checkpoints, which says by which rules their images were read."""
 
 
@@ -139,12 +139,13 @@ def train(
     if tuned:
         frozen_encoders(tuned, False, "cpu")  # an unknown name is refused before the long work
     make_folder(out)
+    rules = min(images.rules, rules_of_run(out))
     site = Clinic(cases, classes, encoders, progress=progress)
     if protected.epsilon:
         results = _within_budget(out, site, parts, protected, [*images.warnings(), *notes])
         return _with_names_checked(results, out, images)
-    if (fine_tuning or detection) and images.rules == RULES:
-        (out / _RULES_MARK).touch()
+    if (fine_tuning or detection) and rules > 2:
+        (out / _RULES_MARK.format(rules)).touch()
     if counts["annotated"]:
         site = replace(site, weights=fit_detector(ask_locally(site)))
     if fine_tuning:
@@ -160,6 +161,7 @@ def train(
         progress,
         fine_tuned=bool(fine_tuning),
         frozen=len(encoders.members) if tuned else 0,
+        shrink_means=rules > 3 or not fine_tuning,
     )
     about = {
         "data": images.root.name,
@@ -195,7 +197,8 @@ def _with_names_checked(results: dict[str, Any], out: Path, images: ImageSet) ->
 def rules_of_run(out: Path) -> int:
     """The rules of reading for a run in `out`. One that an earlier version began keeps its own."""
     stopped = (out / "checkpoints").is_dir() and not (out / "results.json").exists()
-    return 2 if stopped and not (out / _RULES_MARK).exists() else RULES
+    marked = (rules for rules in range(3, RULES + 1) if (out / _RULES_MARK.format(rules)).exists())
+    return max(marked, default=2) if stopped else RULES
 
 
 def _parts(images: ImageSet, cases: Sequence[Case], column: str | None) -> dict[str, list[Case]]:

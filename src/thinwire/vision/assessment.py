@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from msgspec.structs import replace
@@ -11,9 +11,19 @@ from msgspec.structs import replace
 from thinwire._base import intervals
 from thinwire.report.record import Scores
 from thinwire.report.scores import uneven
+from thinwire.vision._answers import (
+    figures_by_rule,
+)
 from thinwire.vision.decode import load_mask
 from thinwire.vision.images import IGNORE, ImageSet, Record
-from thinwire.vision.metrics import METRICS, Tally, smaller_sides, tally_boxes, tally_labels
+from thinwire.vision.metrics import (
+    METRICS,
+    Tally,
+    area_under_roc,
+    smaller_sides,
+    tally_boxes,
+    tally_labels,
+)
 
 BALANCED = "balanced accuracy"
 
@@ -98,6 +108,51 @@ def assess(
         constant_answer=answer,
         constant_scores=constant.scores(classes).overall,
     )
+
+
+def assess_classifier(
+    test: ImageSet, by_rule: Mapping[str, np.ndarray], rule: str, run: str = "", ranking: str = ""
+) -> Scores:
+    """`assess` for the answers of one rule, with the main scores of every rule.
+
+    `by_rule` has probabilities, images by classes. They may lack the last classes of `test`.
+    The AUC is of those of the rule `ranking`, or else of `rule`.
+    """
+    truth, classes = test.labels(), test.classes
+    answers = by_rule[rule].argmax(1)
+    tally = tally_labels("classification", truth, answers, len(classes))
+    lacking = (0, 0), (0, len(classes) - by_rule[rule].shape[1])
+    padded = {name: np.pad(probabilities, lacking) for name, probabilities in by_rule.items()}
+    figures = figures_by_rule(padded, truth, list(map(_unit, test)))
+    if auc := _mean_auc(test, by_rule[ranking or rule]):
+        figures = {name: own | {"auc": auc} for name, own in figures.items()}
+    pairs = Counter(zip(truth.tolist(), answers.tolist(), strict=True))
+    confusion = [(*pair, count) for pair, count in sorted(pairs.items())]
+    return replace(assess(tally, classes, run, test=test), confusion=confusion, answers=figures)
+
+
+def _mean_auc(test: ImageSet, probabilities: np.ndarray) -> list[float] | None:
+    """Of each tested class against the rest, with the ends of its interval."""
+    truth = test.labels()
+    tested = [c for c in np.unique(truth) if c < probabilities.shape[1] and (truth != c).any()]
+    if not tested:
+        return None
+
+    def areas(rows: np.ndarray) -> np.ndarray:
+        return np.array([area_under_roc(probabilities[rows, c], truth[rows] == c) for c in tested])
+
+    whole = areas(np.ones(len(test), bool))
+    numbers = {record.path: i for i, part in enumerate(parts_of(test)) for record in part}
+    parts = np.array([numbers[record.path] for record in test])
+    without = np.array([areas(parts != part) for part in np.unique(parts)])
+    score = float(whole.mean())
+    spread = intervals.jackknife(
+        score, np.where(np.isnan(without), whole, without).mean(1).tolist()
+    )
+    patients = Counter(label for label, _ in {(r.label, _unit(r)) for r in test})
+    # An image counts in the AUC of its own class and in those of the others, hence the half.
+    effective = len(patients) ** 2 / sum(1 / count for count in sorted(patients.values())) / 2
+    return [score, *intervals.allowing_for_unseen(score, spread, effective)]
 
 
 def with_constant_from(scores: Scores, train: ImageSet, test: ImageSet, task: str) -> Scores:

@@ -97,7 +97,7 @@ def compare_classes(train: ImageSet, test: ImageSet, task: str) -> list[str]:
     if taught and tested and not taught.keys() & tested.keys():
         raise InputError(
             f"{train.root}: the training images have the classes {some(list(taught), 6)}, and the "
-            f"test images {some(list(tested), 6)}. Give both sets the same names"
+            f"test images {some(list(tested), 6)}. Give both sets the same names{train.advice}"
         )
     if tested and train and not taught and train.rules > 2:
         raise InputError(
@@ -163,7 +163,7 @@ def hold_out(
     notes = list(_origin(labelled, train, test))
     if unlabelled := len(images) - len(labelled):
         notes.append(f"Images left out for lack of labels for {task}: {unlabelled:,}.")
-    if not any(record.group for record in labelled):
+    if not any(record.patient for record in labelled):
         notes.append(NO_PATIENTS)
     if train and test:
         train, copies = compare_copies(train, test, task, leave_out=True, progress=progress)

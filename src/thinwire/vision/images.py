@@ -23,9 +23,18 @@ Levels = tuple[float, float]
 OWN_EXTREMES: Levels = (0, 0)
 """Each image is scaled by its own extremes, as for models and runs that stored no levels."""
 
-RULES = 3
+RULES = 4
 """The rules by which images are read and split. A run stores this number, and resumes by its own:
-1 is version 0.3, and 2 is version 0.4."""
+1 is version 0.3, 2 is version 0.4, and 3 is version 0.5."""
+
+COPIES = "copies of "
+"""How a group begins that holds the copies of one photo, whose patient is not known."""
+
+TO_MANIFEST = (
+    "A manifest turns all guessing off: `thinwire fed data FOLDER --manifest FOLDER/manifest.csv` "
+    "writes one for you to check and fill in"
+)
+"""The last line of every refusal of a layout."""
 
 _FIELDS = {
     "classification": ("label", "classes"),
@@ -34,6 +43,10 @@ _FIELDS = {
     "findings": ("findings", "finding_classes"),
 }
 TASKS = tuple(_FIELDS)
+
+
+class LayoutError(InputError):
+    """A folder's layout is refused. A manifest is the way on."""
 
 
 class Box(NamedTuple):
@@ -102,6 +115,11 @@ class Record:
     findings: tuple[str, ...] | None = None
     uncertain: tuple[str, ...] = ()
 
+    @property
+    def patient(self) -> str | None:
+        """Its group, unless that holds only the copies of one photo."""
+        return None if (self.group or "").startswith(COPIES) else self.group
+
     def serves(self, task: str) -> bool:
         """Whether it is labelled for a task."""
         return getattr(self, _fields(task)[0]) is not None
@@ -146,6 +164,8 @@ class ImageSet:
         num_unlabelled: the folder's images that have no record.
         num_excluded: further images, which the data's own split leaves out.
         rules: see `RULES`.
+        label_chosen: the user has named the column with the labels.
+        unlabelled: the files that `num_unlabelled` counts.
     """
 
     root: Path
@@ -165,6 +185,8 @@ class ImageSet:
     num_unlabelled: int = 0
     num_excluded: int = 0
     rules: int = RULES
+    label_chosen: bool = False
+    unlabelled: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.records)
@@ -193,15 +215,19 @@ class ImageSet:
             order.remove("findings")
         return tuple(task for task in order if any(record.serves(task) for record in self))
 
+    @property
+    def advice(self) -> str:
+        """A line to append to a refusal of these images, if their layout was guessed."""
+        return "" if self.layout == "manifest" else f"\n{TO_MANIFEST}"
+
     def for_task(self, task: str) -> ImageSet:
         """The records that are labelled for a task. Raises `InputError` if there are none."""
         _fields(task)
         if not (records := tuple(record for record in self if record.serves(task))):
             others = f", only for {' and '.join(self.tasks)}" if self.tasks else ""
             causes = self.losses[task].causes if task in self.losses else ()
-            raise InputError(
-                "\n  ".join([f"{self.root} has no labels for {task}{others}", *causes])
-            )
+            lines = [f"{self.root} has no labels for {task}{others}", *causes]
+            raise InputError("\n  ".join(lines) + self.advice)
         return replace(self, records=records)
 
     def classes_of(self, task: str) -> tuple[str, ...]:

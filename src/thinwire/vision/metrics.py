@@ -120,7 +120,9 @@ class Tally:
                 overall = {"mIoU": each, "Dice": 2 * each / (1 + each), "pixel accuracy": accuracy}
             elif self.task == "findings":
                 rows = self.detections
-                each = np.array([_area(*rows[rows[:, 0] == c, 1:].T) for c in range(len(true))])
+                each = np.array(
+                    [area_under_roc(*rows[rows[:, 0] == c, 1:].T) for c in range(len(true))]
+                )
                 overall = {METRICS[self.task]: each}
             else:
                 rows = self.detections
@@ -159,7 +161,7 @@ def smaller_sides(tally: Tally) -> np.ndarray:
     return np.minimum(present, known[: len(present)] - present).clip(0)
 
 
-def _area(probabilities: np.ndarray, present: np.ndarray) -> float:
+def area_under_roc(probabilities: np.ndarray, present: np.ndarray) -> float:
     """The area under the ROC curve: the share of pairs in the right order, with ties as halves."""
     positive, negative = probabilities[present > 0], np.sort(probabilities[present == 0])
     if not (pairs := len(positive) * len(negative)):

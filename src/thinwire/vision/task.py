@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -279,13 +280,23 @@ class VisionTask:
         smoothing = 0.1 if self.settings.augment == "strong" else 0.0
         return F.cross_entropy(logits, batch.targets, label_smoothing=smoothing)
 
-    def evaluate(self, records: Iterable[Record]) -> Tally:
-        """Count what the model gets right. Masks are compared at the model's input size."""
+    def evaluate(self, records: Iterable[Record], classes: Sequence[str] = ()) -> Tally:
+        """Count what the model gets right. Masks are compared at the model's input size.
+
+        `classes` are the model's, followed by any that only these images have. The model misses
+        those, except that such a finding is not scored.
+        """
         task, num_classes = self.settings.task, len(self._indices)
+        if classes[num_classes:]:
+            wider = copy.copy(self)
+            wider._indices = {name: index for index, name in enumerate(classes)}
+            return wider.evaluate(records)
         if task == "findings":
-            records = list(records)
-            probabilities = self.probabilities(records) if records else torch.zeros(0, num_classes)
-            return tally_findings(self._labels(records).numpy(), probabilities.numpy())
+            records, known = list(records), len(self.settings.classes)
+            probabilities = self.probabilities(records) if records else torch.zeros(0, known)
+            truth = self._labels(records).numpy()
+            truth[:, known:] = -1
+            return tally_findings(truth, F.pad(probabilities, (0, num_classes - known)).numpy())
         total, matched = Tally(task, 0, np.zeros((3, num_classes), np.int64)), []
         for chunk in self._chunks(list(records)):
             outputs = self._infer(self.model, self._inputs(chunk))
@@ -332,24 +343,36 @@ class VisionTask:
             self.model(inputs)
         return 3.0 * counter.get_total_flops()
 
-    def save(self, folder: str | Path, category_ids: Mapping[str, int] | None = None) -> None:
+    def save(
+        self,
+        folder: str | Path,
+        category_ids: Mapping[str, int] | None = None,
+        shifts: Mapping[str, Sequence[float]] | None = None,
+    ) -> None:
         """Write the whole network to a folder that loads without thinwire.
 
         `category_ids` are the label files' numbers for the classes; detections then include them.
+        `shifts` are what each rule for answering adds to a classifier's logits, its own rule first.
         """
         extra: dict[str, Any] = {"levels": self.levels}
+        if shifts or "answer_shifts" in self.network.spec:  # not those of a model that it began as
+            extra["answer_shifts"] = shifts
         if category_ids and self._indices.keys() <= category_ids.keys():
             extra["category_ids"] = [category_ids[name] for name in self._indices]
         save_network(self.network, Path(folder), extra)
 
     @staticmethod
-    def load(folder: str | Path, device: str | torch.device = "cpu") -> VisionTask:
+    def load(
+        folder: str | Path, device: str | torch.device = "cpu", frozen: bool | None = None
+    ) -> VisionTask:
         """The task that `save` wrote. It downloads nothing and runs no code from the folder."""
         config = read_config(Path(folder).expanduser())
         if not {"thinwire_format", "task", "label_names"} <= config.keys():
             raise InputError(f"{folder} holds no model that thinwire trained")
         task, classes = config["task"], config["label_names"]
-        return VisionTask(ModelSettings(task=task, classes=classes, model=str(folder)), 0, device)
+        return VisionTask(
+            ModelSettings(task=task, classes=classes, model=str(folder), frozen=frozen), 0, device
+        )
 
     def _predict(self, image: Image.Image, size: tuple[int, int]) -> Prediction:
         pixels = to_pixels(image, input_size(self.network.spec, *image.size))

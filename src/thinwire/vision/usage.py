@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
-from thinwire.vision.images import RULES, ImageSet, Loss, Record
+from thinwire.vision.images import ImageSet, Loss, Record
 
 MAX_LOSS = 0.2
 """The share of a task's images that may be unreadable, unless the user accepts more."""
@@ -20,7 +20,7 @@ _NO_LOSS = Loss(0, 0, (), 0)
 def refusal(images: ImageSet, task: str) -> str:
     """Why training on these images is refused, and the ways on; "" if it isn't."""
     lost, usable, causes, _ = images.losses.get(task, _NO_LOSS)
-    if images.loss_accepted or images.rules < RULES or lost <= MAX_LOSS * (lost + usable):
+    if images.loss_accepted or images.rules < 3 or lost <= MAX_LOSS * (lost + usable):
         return ""
     lines = [
         f"{lost:,} of the {lost + usable:,} images that are labelled for {task} could not be read, "
@@ -28,7 +28,7 @@ def refusal(images: ImageSet, task: str) -> str:
         *(f"  {cause}" for cause in causes),
         f"To train on the other {usable:,} all the same, give --accept-loss",
     ]
-    return "\n".join(printable(line, lines=False) for line in lines)
+    return "\n".join(printable(line, lines=False) for line in lines) + images.advice
 
 
 def check_loss(images: ImageSet, task: str) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from thinwire._base.files import write_whole
 from thinwire.errors import InputError
@@ -23,9 +24,14 @@ from thinwire.federated.settings import Settings, applying
 from thinwire.report import record
 from thinwire.report.charts import Axis, Chart, chart_pair
 from thinwire.report.curves import Curve
-from thinwire.report.scores import ends, headline, share
+from thinwire.report.scores import ON_ANSWERS, answers_table, ends, headline, share
 from thinwire.report.table import Table
 from thinwire.units import format_size, format_time
+from thinwire.vision._answers import (
+    ANSWERS,
+    Figures,
+    figures_of_hits,
+)
 from thinwire.vision.assessment import assess
 from thinwire.vision.metrics import Scores, Tally
 
@@ -54,6 +60,7 @@ class Results:
         scored_by: the sites whose test images are in `ALL`.
         withheld: the sites that have kept their test counts to themselves.
         ended: why the run has fewer rounds than planned, if it has.
+        hits: the parts that add up to a classifier's `count_hits` at the sites in `ALL`.
     """
 
     plan: dict[str, Any]
@@ -65,6 +72,7 @@ class Results:
     scored_by: Sequence[str]
     withheld: Sequence[str] = ()
     ended: Sequence[str] = ()
+    hits: Sequence[np.ndarray] = ()
 
     @property
     def scores(self) -> dict[str, Scores]:
@@ -83,6 +91,7 @@ class Results:
             "plan": self.plan,
             "rounds": self.rounds,
             "scores": self.scores,
+            "answers": self._answers(),
         }
         try:
             write_whole(out / "results.json", msgspec.json.format(msgspec.json.encode(results)))
@@ -102,6 +111,16 @@ class Results:
     @property
     def _assessed(self) -> record.Scores:
         return assess(self.tallies[ALL], self.plan["model"]["classes"], ALL)
+
+    def _answers(self) -> dict[str, Figures]:
+        tally = self.tallies.get(ALL)
+        if not (tally and tally.images and self.hits and tally.task == "classification"):
+            return {}
+        true = tally.counts[0]
+        return {
+            rule: figures_of_hits(hits, true, true, tally.images)
+            for rule, hits in zip(ANSWERS, np.sum(self.hits, 0), strict=True)
+        }
 
     def _unscored(self) -> list[str]:
         if self.terms.budget:
@@ -124,6 +143,9 @@ class Results:
         if scores := self.scores:
             table = scores_table(scores, self.scored_by if self._unscored() else ())
             found.append(("Scores", "Each site scored the model on its own test images.", table))
+            if answers := self._answers():
+                text = f"{ON_ANSWERS} Each site went by its own class shares."
+                found.append(("Answers", text, answers_table(answers)))
             names = {"accuracy": "recall", "mIoU": "IoU", "mAP": "AP", "mean AUC": "AUC"}
             metric = names[scores[ALL].metric]
             assessed, table = self._assessed, Table("class", "in the test sets", metric, "95 %")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import summed, tallies
@@ -33,6 +34,9 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
+from thinwire.vision._answers import (
+    ANSWERS,
+)
 from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
@@ -126,6 +130,7 @@ class Coordinator:
         self.terms = summed.terms_of(given, clients, self._run, classes)
         self._ended: list[str] = []
         self._withheld: list[str] = []
+        self._hits: list[np.ndarray] = []
 
     def run(self, sites: Sites) -> dict[str, Scores]:
         """Train, and write model, results and report. Returns the scores that the server has."""
@@ -145,7 +150,7 @@ class Coordinator:
         if not self._saved:
             averages = averages_for(task, given, settings, lambda: self._sizes(sites, plan))
             plan["settings"] = asdict(settings := replace(settings, averages=averages))
-        model = build_model(ImageWorkload(task, ()), settings)
+        model = build_model(workload := ImageWorkload(task, ()), settings)
         server = summed.server_for(model, settings, self.terms)
         if self._saved:
             server.load_state_dict(self._saved["server"])
@@ -167,7 +172,7 @@ class Coordinator:
         weights = Weights(server.model, settings.share)
         task.levels = OWN_EXTREMES  # as the sites have scaled images of more than 8 bits
         with self._own_model.writing() if self._own_model else nullcontext():
-            task.save(self._out / "model", plan["category_ids"])
+            task.save(self._out / "model", plan["category_ids"], workload.answer_shifts(settings))
         request = {"step": "evaluate", "weights": weights.read(), "model": weights.digest}
         found, scored = self._tallies(sites, sums, request | {"plan": plan}, task)
         classes = {name: own["classes"] for name, own in self._sites.items()}
@@ -181,6 +186,7 @@ class Coordinator:
             scored_by=scored,
             withheld=self._withheld,
             ended=self._ended,
+            hits=self._hits,
         )
         results.write(self._out)
         return results.scores
@@ -228,7 +234,10 @@ class Coordinator:
         """Wait until these sites can train, and return those that can."""
         request = {"step": "prepare", "plan": plan, "terms": self.terms}
         events = sites.gather(dict.fromkeys(names, request), sites.patience)
-        return sorted(event.name for event in events if self._admit(sites, event))
+        ready = sorted(event.name for event in events if self._admit(sites, event))
+        if plan.get("rules", 1) > 3 and plan["model"]["task"] == "classification":
+            plan.setdefault("images", sum(self._sites[name]["samples"] or 0 for name in ready))
+        return ready
 
     def _sizes(self, sites: Sites, plan: dict[str, Any]) -> list[int]:
         names = self._prepare(sites, plan, sites.names)
@@ -347,11 +356,19 @@ class Coordinator:
                     raise
                 return {}, []
             self._excuse(sites, total.left_out)
+            self._hits = [total.values["hits"].numpy()]
             return {ALL: tallies.tally_of(task.settings.task, total.values)}, total.sites
         empty = task.evaluate([])
 
         def parse(reply: Any) -> Tally | None:
-            return None if reply.keys() == WITHHELD.keys() else empty + Tally.from_arrays(reply)
+            if reply.keys() == WITHHELD.keys():
+                return None
+            tally = empty + Tally.from_arrays(reply)
+            hits, true = np.asarray(reply.get("hits"), float), tally.counts[0]
+            if hits.shape != (len(ANSWERS), 2, len(true)) or not (hits == hits.clip(0, true)).all():
+                raise ValueError("its counts of right answers don't fit its test images")
+            self._hits.append(hits)
+            return tally
 
         found = _parsed(sites, request, parse)
         self._withheld = [name for name, tally in found.items() if tally is None]

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from thinwire.errors import InputError
@@ -41,6 +42,11 @@ from thinwire.federated.weights import checksum
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
 from thinwire.vision import usage
+from thinwire.vision._answers import (
+    ANSWERS,
+    count_hits,
+    shifted,
+)
 from thinwire.vision.holdout import hold_out
 from thinwire.vision.images import OWN_EXTREMES, TASKS, ImageSet
 from thinwire.vision.metrics import Tally
@@ -63,7 +69,8 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
     samples = Field("the number of its training images")
     steps["prepare"] = {"classes": names, "samples": samples}
     if terms.secure:
-        return steps | {**summed.steps_of(terms), "evaluate": tallies.FIELDS}
+        scores = tallies.FIELDS | {"hits": tallies.FIELDS["counts"]}
+        return steps | {**summed.steps_of(terms), "evaluate": scores}
     update = Field("each round's number, model update, loss and number of samples")
     steps["train"] = dict.fromkeys(
         ("round", "params", "change", "buffers", "loss", "seen", "resend"), update
@@ -74,7 +81,8 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
     }
     counts = Field(tallies.FIELDS["counts"].text)
     detections = Field("with boxes or findings, each answer's class, confidence and outcome")
-    return steps | {"evaluate": {"header": counts, "counts": counts, "detections": detections}}
+    scores = dict.fromkeys(("header", "counts", "hits"), counts) | {"detections": detections}
+    return steps | {"evaluate": scores}
 
 
 def _name_of(job: Message) -> str:
@@ -124,6 +132,9 @@ class Site:
 
     def answer(self, request: dict[str, Any]) -> Any:
         """The reply to a request of `Coordinator`."""
+        # A run of 0.5.0 has listed its images with the labels that its own rules gave them.
+        if request.get("plan", {}).get("rules") == 3 < self._images.rules:
+            self._list = ImageList(self._read_by(3), self._gate, self._say)
         if self._list.select(request):
             self._images, self._prepared = self._list.images, None
         reply = self._gate.answer(request, self.declare, self._compute)
@@ -143,10 +154,13 @@ class Site:
         # Every request has the plan, so a site that was restarted can answer at once.
         # The number of averages is chosen once the sites are prepared, and each job names it.
         plan = request["plan"] | {"settings": request["plan"]["settings"] | {"averages": 1}}
+        num_pooled = plan.pop("images", 0)  # also known only once the sites are prepared
+        check_shapes({"images": num_pooled}, {"images": int})
         if (wanted := (plan, terms)) != self._prepared:
             self._prepared = None
             self._prepare(*wanted)
             self._prepared = wanted
+        self._workload.num_pooled = num_pooled
         if step == "prepare":
             own = self._classes_of(self._task.settings.task, terms)
             return {"classes": own, "samples": len(self._records)}
@@ -221,6 +235,7 @@ class Site:
         for path, why in task.skipped.items():
             self._say(f"{path}: {why}; skipped")
         self._workload = workload = ImageWorkload(task, self._records)
+        self._settings = settings
         self._client = Client(workload, build_model(workload, settings), settings)
         self._words |= {text for pair in self._client.weights.layout.items() for text in pair}
         if private:
@@ -250,8 +265,10 @@ class Site:
         self._own_model = model
 
     def _save(self, folder: Path) -> None:
+        personalized = folder.name == client_models.FOLDER
+        shifts = None if personalized else self._workload.answer_shifts(self._settings)
         with self._own_model.writing() if self._own_model else nullcontext():
-            self._task.save(folder, self._images.category_ids)
+            self._task.save(folder, self._images.category_ids, shifts)
 
     def _check_job(self, job: Message) -> None:
         """A job for another model is answered with this one's layout."""
@@ -328,9 +345,20 @@ class Site:
                 return {}
             raise RefusalError(Kind.UNSCORED)
         tally = self._save_and_score("Model", self._folder / "model")
+        hits = self._hits()
         self._personalize(request["plan"])
         values = tallies.summable(tally) if terms.secure else tally.arrays()
-        return {**values, "subject": TEST_COUNTS}
+        return {**values, "hits": hits, "subject": TEST_COUNTS}
+
+    def _hits(self) -> np.ndarray:
+        """See `count_hits`. The most probable class is that by this site's own class shares."""
+        classes = self._task.settings.classes
+        if not (self._test and (shifts := self._workload.answer_shifts(self._settings))):
+            return np.zeros((len(ANSWERS), 2, len(classes)), np.int64)
+        probabilities = self._task.probabilities(self._test).numpy()
+        by_rule = shifted(probabilities, shifts)
+        truth = np.array([classes.index(record.label) for record in self._test])
+        return count_hits([by_rule.get(rule, probabilities) for rule in ANSWERS], truth)
 
     def _save_and_score(self, title: str, folder: Path) -> Tally:
         self._save(folder)

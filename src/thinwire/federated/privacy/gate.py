@@ -25,7 +25,14 @@ from thinwire.federated.privacy.ledger_files import keep_last, read_last
 from thinwire.federated.privacy.masks import FixedPoint, Masker, fingerprint
 from thinwire.federated.privacy.names import Names
 from thinwire.federated.privacy.noise import gaussian
-from thinwire.federated.privacy.refusals import DeclinedError, Kind, RefusalError, kind_of
+from thinwire.federated.privacy.refusals import (
+    ACCEPT,
+    WAYS_ON,
+    DeclinedError,
+    Kind,
+    RefusalError,
+    kind_of,
+)
 from thinwire.federated.privacy.terms import Limits, Terms
 from thinwire.vision.images import Record
 
@@ -208,7 +215,9 @@ class Gate:
         except RefusalError as error:
             if error.kind is not Kind.OTHERS or TEST_COUNTS not in subjects:
                 raise
-            text = f"the test counts stay here, because {error}"
+            # A run with --epsilon would have no scores either.
+            why = str(error).replace(WAYS_ON, f"To send them all the same, {ACCEPT}")
+            text = f"the test counts stay here, because {why}"
             if summed:  # zeros would leave the others' counts alone in the sum
                 raise RefusalError(Kind.WITHHELD, text) from None
             self._say(f"Note: {text}")

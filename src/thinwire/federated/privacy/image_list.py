@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from thinwire.federated.privacy.gate import Gate
-from thinwire.federated.privacy.inventory import entry_of, inventory_of
+from thinwire.federated.privacy.inventory import entry_of, inventory_of, old_entry_of
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.terms import Terms
 from thinwire.vision.images import ImageSet, Record
@@ -48,7 +48,7 @@ class ImageList:
         statuses = [_status(record.path) for record in records]
         ledger.use(self._gate.name, inventory := inventory_of(records, self._gate.name))
         if run and listed is None:
-            ledger.begin(run)
+            ledger.begin(run, self.images.rules)
         self._seen = list(zip(records, inventory.entries, statuses, strict=True)) if run else []
         self._run = run
         for line in ledger.notes_on_unclaimed() if terms.budget else ():
@@ -97,9 +97,17 @@ def sentence_on_withdrawn(count: int) -> str:
 
 def places_of(entries: Sequence[str], records: Sequence[Record]) -> list[int | None]:
     """For each entry, the position of a record of its own, or None if there is none."""
+    places = _places(entries, map(entry_of, records))
+    if None not in places:
+        return places
+    old_places = _places(entries, map(old_entry_of, records))  # 0.5.0 may have made the list
+    return min(places, old_places, key=lambda some: some.count(None))
+
+
+def _places(entries: Sequence[str], among: Iterable[str]) -> list[int | None]:
     present: dict[str, deque[int]] = defaultdict(deque)
-    for place, record in enumerate(records):
-        present[entry_of(record)].append(place)
+    for place, entry in enumerate(among):
+        present[entry].append(place)
     return [present[entry].popleft() if present[entry] else None for entry in entries]
 
 

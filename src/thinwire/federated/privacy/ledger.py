@@ -4,12 +4,13 @@ A line is on the disk before the reply that it describes leaves. A site writes t
 name, but counts the lines of every name that concern its images. The kinds of line, by their key:
 
     marks     an `Inventory`, to which other lines refer by "set"
-    began     a run, and the images that it is fixed to
-    sent      the subjects of a reply; "peers" are the other sites of its sum, and none in the clear
+    began     a run, the images that it is fixed to, and the "rules" by which they were read
+    sent      the subjects of a reply; "peers" are the other sites of its sum, none in the clear;
+              "accepted" says that it left only because the site accepted a disclosure
     unmasked  the site has revealed its seeds for that upload
     secret    the seed of the noise of the releases after it
     release   a noised sum
-    claimed   the set that the releases before it count against, where they name none (0.4.0)
+    claimed   a set that has run under a name whose releases name none (0.4.0)
     summed    a secure sum, with up to eight hashes of its images (0.4.0)
 """
 
@@ -33,6 +34,7 @@ from thinwire.federated.privacy.ledger_files import ledger_file as ledger_file
 from thinwire.federated.privacy.masks import derive
 from thinwire.federated.privacy.refusals import WAYS_ON, Kind, RefusalError
 from thinwire.federated.privacy.terms import Limits
+from thinwire.vision.images import RULES
 
 TEST_COUNTS = "test counts"
 """The subject of all scores. Whatever the model and the app, they count the test images."""
@@ -50,6 +52,7 @@ class _Release(NamedTuple):
     same_images: bool
     upload: str
     file: Path
+    accepted: bool = False
 
 
 class Ledger:
@@ -64,19 +67,24 @@ class Ledger:
         self._own = file or Path("memory")
         self._lines: list[Line] = []
         self._images, self._set, self._contents = Inventory(), "", ""
+        self._old_contents = ""
+        self._marks: frozenset[str] = frozenset()
         self._overlap: dict[str, bool] = {}
 
     def use(self, name: str, images: Inventory, *, claim: bool = True) -> None:
         """Say which images all further calls are about. Without any, the site's own lines count.
 
-        With `claim`, the budget that 0.4.0 has recorded under this name now belongs to them.
+        With `claim`, the budget that 0.4.0 has recorded under this name follows them to others.
         """
         self.name, self._images, self._overlap = name, images, {}
         self._set = short_hash(sorted(images.marks), images.entries)
         self._contents = short_hash(sorted(images.entries))
+        self._old_contents = short_hash(sorted(images.old_entries or images.entries))
+        self._marks = images.marks | images.old_marks
         if claim and images.marks:
             with self._opened() as files:
-                if _unclaimed(files[self._own]):
+                lines = files[self._own]
+                if _without_set(lines) and all(line.get("set") != self._set for line in lines):
                     self._append(files, {"claimed": True})
 
     def list_of(self, run: str) -> list[str] | None:
@@ -87,10 +95,18 @@ class Ledger:
             sets = (line for line in lines if "marks" in line and line["set"] == began)
             return next((_hashes(line["entries"]) for line in sets), None)
 
-    def begin(self, run: str) -> None:
-        """Fix a run to the images in use."""
+    def begin(self, run: str, rules: int = RULES) -> None:
+        """Fix a run to the images in use, which were read by these rules."""
         with self._opened() as files:
-            self._append(files, {"began": run})
+            self._append(files, {"began": run, "rules": rules})
+
+    def rules_of(self, run: str) -> int | None:
+        """The rules of reading of a run that has begun here."""
+        if self.began_without_hashes(run):
+            return 2
+        with self._opened(write=False) as files:
+            began = (line for line in files[self._own] if line.get("began") == run)
+            return next((line.get("rules", 3) for line in began), None)
 
     def release(
         self,
@@ -124,17 +140,22 @@ class Ledger:
             # An upload is unmasked only if all sites but one reveal their seeds. A peer that has
             # done so refuses the new sum, so at most one of the two sums is ever complete.
             replaced = [x for x in others if x.upload and {*x.peers} & {*peers}]
-            if not accepted:
-                if conflict := next((x for x in others if x not in replaced), None):
-                    raise RefusalError(Kind.OTHERS, _conflict(conflict, peers))
-                if peers and clear != known:
-                    raise RefusalError(Kind.CLEAR if clear else Kind.NOT_CLEAR)
+            # A release that is repeated shows nothing new, so a disclosure is accepted only once.
+            repeated = [x for x in alike if x.same_images and not x.upload]
+            conflicts = [] if repeated else [x for x in others if x not in replaced]
+            mixed = bool(peers) and clear != known and not any(x.accepted for x in repeated)
+            if conflicts and not accepted:
+                raise RefusalError(Kind.OTHERS, _conflict(conflicts[-1], peers))
+            if mixed and not accepted:
+                raise RefusalError(Kind.CLEAR if clear else Kind.NOT_CLEAR)
             if clear and known:
                 peers, alike = [], [x for x in earlier if not x.peers]
             done = (x for x in alike if x.same_images and not x.upload)
-            if not replaced and any({*subjects} <= {*x.subjects} for x in done):
+            if not (replaced or mixed) and any({*subjects} <= {*x.subjects} for x in done):
                 return ""
             line: Line = {"sent": list(subjects), "name": self.name, "peers": peers}
+            if conflicts or mixed:
+                line["accepted"] = True
             if peers:
                 line |= {"upload": uuid.uuid4().hex, "replaces": [x.upload for x in replaced]}
             self._append(files, line)
@@ -213,7 +234,7 @@ class Ledger:
                 f"{unquote(path.stem)!r}, but not on which images, so it doesn't count here. If "
                 f"they were these images, move the lines of {path} to the end of {self._own}."
                 for path, lines in files.items()
-                if any(id(line) not in counted for line in _unclaimed(lines))
+                if any(id(line) not in counted for line in _without_set(lines))
             ]
 
     def _check_limit(self, spent: list[Line], budget: Budget, limits: Limits) -> None:
@@ -239,9 +260,10 @@ class Ledger:
             for line in lines:
                 if "sent" in line and line["set"] in sets:
                     upload = "" if line.get("upload") in unmasked else line.get("upload", "")
-                    same = sets[line["set"]] == self._contents
-                    yield _Release(line["sent"], line["name"], line["peers"], same, upload, path)
-                elif "summed" in line and not self._images.marks.isdisjoint(line["images"]):
+                    same = sets[line["set"]] in (self._contents, self._old_contents)
+                    sent = line["sent"], line["name"], line["peers"]
+                    yield _Release(*sent, same, upload, path, "accepted" in line)
+                elif "summed" in line and not self._marks.isdisjoint(line["images"]):
                     name = self.name if path == self._own else unquote(path.stem)
                     scored = line["summed"] == "skin" or line["summed"].startswith("scores of")
                     subjects = [line["summed"], *[TEST_COUNTS] * scored]
@@ -252,21 +274,21 @@ class Ledger:
         """The noised sums of all runs that had one of these images or patients."""
         spent = []
         for path, lines in files.items():
-            sets, claimed = self._sets(path, lines), path == self._own
+            sets = self._sets(path, lines)
             summed = (line["images"] for line in lines if "summed" in line)
-            recognized = any(not self._images.marks.isdisjoint(hashes) for hashes in summed)
-            for line in reversed(lines):
-                if "claimed" in line:
-                    claimed = line["set"] in sets
-                elif "release" in line and (
-                    line["set"] in sets if "set" in line else claimed or recognized
+            recognized = any(not self._marks.isdisjoint(hashes) for hashes in summed)
+            # Nobody knows the images of 0.4.0, so they may be any that have run under that name.
+            under_this_name = path == self._own or bool(sets) or recognized
+            for line in lines:
+                if "release" in line and (
+                    line["set"] in sets if "set" in line else under_this_name
                 ):
                     spent.append(line)
         return spent
 
     def _sets(self, path: Path, lines: list[Line]) -> dict[str, str]:
         """A file's sets that overlap the images in use, each with a hash of its entries."""
-        sets, marks = {}, self._images.marks
+        sets, marks = {}, self._marks
         for line in (line for line in lines if "marks" in line):
             if line["set"] not in self._overlap:
                 self._overlap[line["set"]] = not marks.isdisjoint(_hashes(line["marks"]))
@@ -305,9 +327,8 @@ def _conflict(earlier: _Release, peers: Sequence[str]) -> str:
     )
 
 
-def _unclaimed(lines: list[Line]) -> list[Line]:
-    last = max((i for i, line in enumerate(lines) if "claimed" in line), default=0)
-    return [line for line in lines[last:] if "release" in line and "set" not in line]
+def _without_set(lines: list[Line]) -> list[Line]:
+    return [line for line in lines if "release" in line and "set" not in line]
 
 
 def _hashes(text: str) -> list[str]:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from thinwire.federated.privacy.inventory import content_digest
+from thinwire.federated.privacy.inventory import content_digest, ends_digest
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record
 from thinwire.vision.readers.columns import Chosen, roles_of
 from thinwire.vision.splits import without_patients_of
@@ -23,7 +23,8 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
     train, test = images.split("train", None), images.split("test") or images.split("val")
     if train and test:
         return without_patients_of(test, train), test
-    held = [_is_held_out(record, seed) for record in images]
+    digest = content_digest if images.rules > 3 else ends_digest
+    held = [_is_held_out(record.group or digest(record.path), seed) for record in images]
     return (
         images.subset(i for i, out in enumerate(held) if not out),
         images.subset(i for i, out in enumerate(held) if out),
@@ -78,6 +79,8 @@ def whom_the_budget_protects(records: Iterable[Record]) -> str:
 def _source_of_id(record: Record) -> str | None:
     if not (group := record.group):
         return None
+    if not record.patient:
+        return "photo with its copies"
     header = list(record.columns)
     roles = {header[i]: role for role, i in roles_of(header, Chosen()).items()}
     ids = group, group.removesuffix(f" at {record.client}")  # see --patients-per-site
@@ -92,6 +95,5 @@ def _source_of_id(record: Record) -> str | None:
     return "group (by folder or by name)"
 
 
-def _is_held_out(record: Record, seed: int) -> bool:
-    name = record.group or content_digest(record.path)
+def _is_held_out(name: str, seed: int) -> bool:
     return int.from_bytes(hashlib.sha256(ascii((seed, name)).encode()).digest()[:8]) % 5 == 0

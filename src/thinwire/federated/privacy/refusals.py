@@ -7,13 +7,16 @@ from enum import StrEnum
 from thinwire.errors import InputError, ThinwireError
 from thinwire.vision.decode import ImageError
 
+ACCEPT = "start each site that refuses with `fed client --accept-disclosure`"
 WAYS_ON = (
-    "Run with the same sites and the same --secure as before, or with --epsilon, or accept the "
-    "disclosure with `fed client --accept-disclosure`"
+    "Run with the same sites, images and --secure as in the last run that finished with these "
+    f"values, or {ACCEPT}. A classifier on a frozen backbone, but no other model, can also train "
+    "with --epsilon and new --out folders"
 )
 WITHHELD_BY = (
     "Test counts are withheld by {}, because with those of an earlier run they would reveal a "
-    "single site's. Each site has printed the model's score on its own test images."
+    "single site's. Each site has printed the model's score on its own test images. To get the "
+    f"scores all the same, {ACCEPT}."
 )
 
 

@@ -101,6 +101,7 @@ class Sums:
         self._keys: dict[str, bytes] = {}
         self._fixed: dict[str, list[str]] = {}
         self._known = False
+        self._has_summed = False
         if file and file.exists():
             self._fixed = json.loads(file.read_bytes())
 
@@ -120,6 +121,8 @@ class Sums:
             EndedEarlyError: a site can't go on with this run.
         """
         left_out: dict[str, str] = {}
+        not_all_known: list[str] = []
+        doubtful: list[str] = []
         for attempt in range(len(names) + _MAX_RESTARTS):
             sites = self._remaining(what, names, left_out)
             if self._terms.secure and (problems := self._fetch_keys(sites, deadline)):
@@ -127,22 +130,29 @@ class Sums:
                 continue
             requests = {n: {**request(n, sites, attempt), "terms": self._terms} for n in sites}
             if self._terms.secure:
-                values, problems = self._secure(what, requests, deadline)
+                values, problems = self._secure(what, requests, deadline, doubtful)
             else:
                 added, problems = self._add(requests, deadline)
                 values = {name: torch.from_numpy(x) for name, x in added.items()}
             if ended := {name: why for name, why in problems.items() if why in _ENDING}:
                 raise EndedEarlyError(f"the run ends at {what}", ended)
             # Values that every site has sent in the clear may be summed: they reveal nothing new.
+            # A site that accepts the disclosure counts as one of those, but doesn't say so.
             reasons = list(problems.values())
-            if Kind.NOT_CLEAR in reasons or (Kind.CLEAR in reasons and len(reasons) == len(sites)):
+            if Kind.NOT_CLEAR in reasons or (Kind.CLEAR in reasons and sites != not_all_known):
+                not_all_known = sites if self._known else []
+                doubtful = [] if self._known else [name for name in sites if name not in problems]
                 self._known = not self._known
                 problems = {name: why for name, why in problems.items() if why not in _ON_CLEAR}
+            if not self._has_summed and {Kind.OTHERS, Kind.CLEAR} & {*problems.values()}:
+                # A sum of the other sites would enter their ledgers, and bar the run of all.
+                raise TooFewSitesError(f"{what} is refused by a site's ledger", left_out | problems)
             for name, why in problems.items():
                 self._keys.pop(name, None)
                 if why not in (Kind.RESTARTED, Kind.BEHIND):
                     left_out[name] = why
             if values:
+                self._has_summed = True
                 return Total(values, self._remaining(what, sites, left_out), left_out)
         raise ThinwireError(f"{what}: sites have restarted {_MAX_RESTARTS} times during one sum")
 
@@ -173,13 +183,23 @@ class Sums:
         return problems
 
     def _add(
-        self, requests: Mapping[str, Mapping[str, Any]], deadline: float
+        self, requests: Mapping[str, Mapping[str, Any]], deadline: float, first: Sequence[str] = ()
     ) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-        """Uploads are added as they arrive. All lie on a grid, so their order changes no bit."""
+        """Uploads are added as they arrive. All lie on a grid, so their order changes no bit.
+
+        If one of the sites in `first` refuses, the others are not asked.
+        """
         fields = self._steps[next(iter(requests.values()))["step"]]
         total: dict[str, np.ndarray] = {}
         problems = {}
-        for name, reply, problem in self._sites.gather(requests, deadline):
+
+        def events() -> Iterator[Event]:
+            for early in (True, False):
+                asked = {name: x for name, x in requests.items() if (name in first) == early}
+                if asked and not problems:
+                    yield from self._sites.gather(asked, deadline)
+
+        for name, reply, problem in events():
             if problem:
                 problems[name] = problem
                 continue
@@ -202,13 +222,18 @@ class Sums:
         return total, problems
 
     def _secure(
-        self, what: str, requests: Mapping[str, Mapping[str, Any]], deadline: float
+        self,
+        what: str,
+        requests: Mapping[str, Mapping[str, Any]],
+        deadline: float,
+        first: Sequence[str],
     ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         """One attempt: its sum, or else the reasons why there is none."""
         sites, label = list(requests), secrets.token_hex(16)
         keys = {name: self._keys[name] for name in sites}
         masks = {"keys": keys, "label": label, "known": self._known}
-        total, problems = self._add({n: {**r, **masks} for n, r in requests.items()}, deadline)
+        uploads = {name: {**request, **masks} for name, request in requests.items()}
+        total, problems = self._add(uploads, deadline, first)
         if problems:
             return {}, problems
         self._fixed = {what: sites}

@@ -56,10 +56,10 @@ def unread_labels(folder: Folder, records: Sequence[Record] = ()) -> dict[str, s
     """The files that may hold labels and gave none, each with the reason to think so."""
     found = dict(folder.unclear)
     for file, columns in folder.open_columns.items():
-        if not any(_agrees(column, records) for column in columns):
+        if file not in found and not any(_agrees(column, records) for column in columns):
             found[file] = (
                 f"no column is known to hold the classes. If one of {some(columns, 12)} does, "
-                "name it with --label"
+                f"name it with --label{folder.hints.get(file, '')}"
             )
     stems = set(map(stem, folder.images))
     classes = {record.label.casefold() for record in records if record.label}

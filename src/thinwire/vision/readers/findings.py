@@ -16,6 +16,9 @@ from thinwire.vision.readers.folder import Entry, Folder
 READ_AS_FINDINGS = "If an image may have several classes, give --task findings"
 
 _WORDS = {"true": 1, "false": 0, "?": -1, "u": -1, "uncertain": -1} | dict.fromkeys(BLANK, 0)
+_ANSWERS = {"yes": 1, "y": 1, "present": 1, "no": 0, "n": 0, "absent": 0}
+"""Read only in columns that the user names. Mostly such words are about the patient's history."""
+
 _NO_FINDING = ("nofinding", "nofindings", "none")
 _NO_CLASS = re.compile(r"(^|[\W_])(sex|gender|k?fold)($|[\W_])|_weight$", re.I)
 _MARKS = ("|", ";")
@@ -42,6 +45,17 @@ def holds_flags(name: str, cells: Iterable[str]) -> bool:
     return not _NO_CLASS.search(name) and known > 9 * numbers and 2 * known >= counts.total()
 
 
+def is_present(cell: str) -> bool:
+    """Whether the cell of a class's column marks that class."""
+    return _flag(cell) == 1
+
+
+def holds_answers(cells: Iterable[str]) -> bool:
+    """Whether a column holds nothing but yes and no."""
+    words = {cell.lower() for cell in cells} - _WORDS.keys()
+    return bool(words) and words <= _ANSWERS.keys()
+
+
 class Flags:
     """Reads the rows of a table that has a column for each class.
 
@@ -49,8 +63,9 @@ class Flags:
     CelebA's, -1 is absent. If blanks fill only whole rows, those rows are not labelled.
     """
 
-    def __init__(self, columns: dict[int, str], rows: Sequence[Row]):
+    def __init__(self, columns: dict[int, str], rows: Sequence[Row], answers: bool = False):
         self._columns = columns
+        self._answers = _ANSWERS if answers else {}
         forms = {tuple(row.at(i).lower() for i in columns) for row in rows}
         filled = {cell for form in forms if not set(form) <= set(BLANK) for cell in form}
         self._sparse = bool(filled & set(BLANK))
@@ -64,7 +79,8 @@ class Flags:
         """The classes that are present, or None if the row isn't labelled; and the uncertain."""
         if not self._sparse and self.blank(row):
             return None, ()
-        flags = {name: _flag(row.at(i)) for i, name in self._columns.items()}
+        cells = {name: row.at(i).lower() for i, name in self._columns.items()}
+        flags = {name: self._answers.get(cell, _flag(cell)) for name, cell in cells.items()}
         if unread := [name for name, flag in flags.items() if flag is None]:
             raise InputError(
                 f"expected 1, 0, -1 or nothing in the column {unread[0]!r}: {row.text}"
@@ -82,11 +98,12 @@ def _flag(cell: str) -> int | None:
     return int(value) if value is not None and value in (1, 0, -1) else _WORDS.get(cell.lower())
 
 
-def separator_of(cells: Collection[str]) -> str:
+def separator_of(cells: Collection[str], careful: bool = True) -> str:
     """What divides the classes in a column with these distinct cells; "" if each is one class.
 
     Commas and spaces also occur within names. They divide only if few parts make many cells, and
-    the parts behave as classes do: they also stand alone, or combine very freely.
+    the parts behave as classes do: they also stand alone, or combine very freely. If `careful`,
+    a few names such as AK/SCC stay classes, and so do grades such as 3+4.
     """
     if any(cell.startswith("[") and "," in cell and "{" not in cell for cell in cells):
         return ","
@@ -99,6 +116,10 @@ def separator_of(cells: Collection[str]) -> str:
         mixed = [own for own in lists if own[1:]]
         composed = 2 * sum(alone.issuperset(own) for own in mixed) > len(mixed)
         free = len(lists) >= 3 * len(parts) and len(set(map(len, lists))) > 2
+        if careful and mark in "+/":
+            grades = all(part[-1].isdigit() for own in mixed for part in own)
+            if len(mixed) < 3 or (grades and all(own[-1].isdigit() for own in mixed)):
+                continue
         if mixed and (free or (composed and (mark != " " or len(mixed) > 1))):
             return mark
     return ""

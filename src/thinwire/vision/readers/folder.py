@@ -176,10 +176,12 @@ class Folder:
         only: a label file to read in place of others of its kind.
         chosen: the columns that the user has named.
         rules: see `RULES`.
+        walk: list the files. A manifest names its own.
 
     Attributes:
         legacy: the rules are those of version 0.3.
         current: the rules are later than those of version 0.4.
+        careful: the rules are later than those of version 0.5, and refuse where those guessed.
         masks: the pictures that are masks. `find_masks` sets them before `images` is used.
         mask_files: those of each image.
         unpaired: the masks without an image, each with the reason.
@@ -193,15 +195,17 @@ class Folder:
         used: the files, other than pictures, that have contributed to a record.
         unclear: label files that weren't understood, each with the reason.
         open_columns: for each table without classes, the columns that could hold them.
+        hints: for some of these tables, a further sentence on how to read them.
         columns: the names of all columns and keys that describe images, as an ordered set.
         unused_keys: by the kind of file or object that has them.
         excluded: images that the data's own split leaves out.
         labelme: the content of LabelMe's files, so that no JSON file is parsed twice.
     """
 
-    def __init__(self, root: Path, only: str | None, chosen: Chosen, rules: int):
+    def __init__(self, root: Path, only: str | None, chosen: Chosen, rules: int, walk: bool = True):
         self.root, self.only, self.chosen = root, only, chosen
         self.legacy, self.current = rules < 2, rules > 2
+        self.careful = rules > 3
         self.masks: list[str] = []
         self.mask_files: dict[str, list[MaskFile]] = defaultdict(list)
         self.unpaired: dict[str, str] = {}
@@ -217,6 +221,7 @@ class Folder:
         self.used: set[str] = set()
         self.unclear: dict[str, str] = {}
         self.open_columns: dict[str, list[str]] = {}
+        self.hints: dict[str, str] = {}
         self.columns: dict[str, None] = {}
         self.unused_keys: dict[str, set[str]] = defaultdict(set)
         self.excluded: set[str] = set()
@@ -226,7 +231,7 @@ class Folder:
         self.pictures: list[str] = []
         self.others: list[str] = []
         self.previews: list[str] = []
-        for path in _walk(str(root), self.flaws):
+        for path in _walk(str(root), self.flaws) if walk else ():
             if _PREVIEW.search(path):
                 self.previews.append(path)
             elif not (self.legacy and path.lower().endswith((".heic", ".heif"))):

@@ -221,7 +221,7 @@ def _table_names(folder: Folder) -> dict[int, str]:
             name = next(keys.index(key) for key in _NAME_KEYS if key in keys)
             forms = [["r", "g", "b"], ["red", "green", "blue"], *([key] for key in _VALUE_KEYS)]
             columns = next([keys.index(k) for k in form] for form in forms if {*form} <= {*keys})
-            own = {_value([int(row.at(i)) for i in columns]): row.at(name) for row in rows}
+            own = {colour_value([int(row.at(i)) for i in columns]): row.at(name) for row in rows}
         except (ValueError, StopIteration):
             continue
         if file not in folder.used and len(set(own.values())) == len(rows) <= IGNORE:
@@ -231,7 +231,7 @@ def _table_names(folder: Folder) -> dict[int, str]:
     return names
 
 
-def _value(numbers: Sequence[int]) -> int:
+def colour_value(numbers: Sequence[int]) -> int:
     """A number, or red, green and blue, as `mask_values` gives them."""
     if len(set(numbers)) == 1:
         return numbers[0]
@@ -249,5 +249,5 @@ def _listed_names(folder: Folder) -> dict[int, str]:
     for value, line in enumerate(lines, start=len(lines) == 1):
         names[value] = line.partition(":")[0]
         if colour := re.search(r":(\d+),(\d+),(\d+)", line):
-            names[_value([int(number) for number in colour.groups()])] = names[value]
+            names[colour_value([int(number) for number in colour.groups()])] = names[value]
     return names

@@ -15,14 +15,15 @@ _BINARY = (("benign", "malignant"), ("negative", "positive"), ("no", "yes"), ("f
 """Pairs of words for which 0 and 1 have only one reading."""
 
 
-def unify_names(folder: Folder, records: list[Record]) -> None:
+def unify_names(folder: Folder, records: list[Record], guess: bool = True) -> None:
     """Read "Nevus" and "nevus" as one name. Single letters differ: they may be an alphabet."""
     for field in ("label", "client", "group"):
         renamed = usual_names(folder, field, (getattr(record, field) for record in records))
         _rename(records, field, renamed)
     if folder.legacy:
         return
-    _rename(records, "label", _numbers_as_words(folder, records))
+    if guess:
+        _rename(records, "label", _numbers_as_words(folder, records))
     _unify_findings(folder, records)
     # Label files that number their classes have listed each name on purpose.
     if not (folder.category_ids or folder.mask_names):

@@ -5,15 +5,29 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from thinwire._base.system.names import slashed
+from thinwire._base.tables import Sheet
 from thinwire.errors import InputError, nearest
 from thinwire.vision.decode import common_levels, in_threads
-from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, ImageSet, Record, in_order
+from thinwire.vision.images import (
+    OWN_EXTREMES,
+    RULES,
+    TASKS,
+    TO_MANIFEST,
+    ImageSet,
+    LayoutError,
+    Loss,
+    Record,
+    in_order,
+)
 from thinwire.vision.readers import account
+from thinwire.vision.readers._copies import group_copies
+from thinwire.vision.readers._manifest import Manifest, find_manifest
 from thinwire.vision.readers.check import checked
 from thinwire.vision.readers.classes import read_classes
 from thinwire.vision.readers.coco import read_coco
@@ -46,6 +60,8 @@ _EXPECTED = (
     "and label, metadata.jsonl, or COCO, VOC, YOLO or LabelMe files"
 )
 
+_Check = Callable[[Folder, list[Entry]], list[Record]]
+
 
 def read_images(
     path: str | os.PathLike[str],
@@ -69,8 +85,9 @@ def read_images(
     that is not used, and `losses` count what each task has lost.
 
     Args:
-        path: a folder, or a CSV, JSON lines, COCO or YAML label file.
-        layout: csv, coco, voc, yolo, labelme, masks or folders; by default the first that fits.
+        path: a folder, a manifest, or a CSV, JSON lines, COCO or YAML label file.
+        layout: csv, coco, voc, yolo, labelme, masks or folders; by default a manifest, or else
+            the first that fits.
         label: the column with the classes, or "folder" for class folders. The columns of several
             findings are separated by commas.
         image: the column with the images' names.
@@ -93,27 +110,77 @@ def read_images(
     """
     if layout and layout not in _READERS:
         raise InputError(f"unknown layout {layout!r}; {nearest(layout, _READERS)}")
-    root, only = _place(Path(os.path.abspath(os.path.expanduser(path))))
+    place = Path(os.path.abspath(os.path.expanduser(path)))
+    if not place.exists():
+        raise InputError(f"{place}: no such file or folder")
     rules = 1 if legacy else rules
-    folder = Folder(
-        root, only, Chosen(label, image, group, client if rules > 2 else None, masks), rules
-    )
-    if only:
-        layout = layout or _LABEL_FILES.get(Path(only).suffix.lower(), "csv")
+    chosen = Chosen(label, image, group, client if rules > 2 else None, masks)
+    check_all = partial(_checked, decode=check, progress=progress)
+    notes: list[str] = []
+    if rules > 3 and not layout and (sheet := find_manifest(place, chosen, notes)):
+        folder = Folder(Path(sheet.name).parent, sheet.name, chosen, rules, walk=place.is_dir())
+        images = _from_manifest(folder, sheet, check_all, patients_per_site)
+    else:
+        try:
+            folder = Folder(*_place(place), chosen, rules)
+            folder.notes += notes
+            images = _guessed(folder, os.fspath(path), layout, check_all, patients_per_site)
+        except InputError as error:
+            raise LayoutError("\n".join([str(error), *notes, TO_MANIFEST])) from None
+    return replace(images, loss_accepted=accept_loss, rules=rules, label_chosen=label is not None)
+
+
+def _from_manifest(
+    folder: Folder, sheet: Sheet, check_all: _Check, patients_per_site: bool
+) -> ImageSet:
+    manifest = Manifest(folder, sheet)
+    entries = manifest.entries()
+    if not (records := check_all(folder, entries)):
+        raise InputError(
+            f"{sheet.name}: no row gives a usable image with a label, findings, a mask or boxes"
+            + account.causes(folder, {})
+        )
+    lost = losses(folder, entries, records)
+    unify_names(folder, records, guess=False)
+    if patients_per_site:
+        _separate_patients(records)
+    _train_on_val(folder, records)
+    _share_levels(folder, records)
+    folder.others.clear()  # the label files that it replaces deserve no warning
+    return _image_set(folder, "manifest", records, manifest.name_mask_values(records), lost)
+
+
+def _checked(
+    folder: Folder,
+    entries: list[Entry],
+    *,
+    decode: bool,
+    progress: Callable[[int, int], object] | None,
+) -> list[Record]:
+    records = []
+    paths = [entry.record.path for entry in entries]
+    results = in_threads(lambda i: checked(folder, entries[i], decode=decode), paths)
+    for done, record in enumerate(results, start=1):
+        if record:
+            records.append(record)
+        if progress and (done % 100 == 0 or done == len(entries)):
+            progress(done, len(entries))
+    return records
+
+
+def _guessed(
+    folder: Folder, path: str, layout: str | None, check_all: _Check, patients_per_site: bool
+) -> ImageSet:
+    label, masks = folder.chosen.label, folder.chosen.masks
+    if folder.only:
+        layout = layout or _LABEL_FILES.get(Path(folder.only).suffix.lower(), "csv")
     found, entries = _entries(folder, layout)
     account.check_chosen(folder)
     if found == "folders" and entries and not (layout or label == FOLDER or folder.legacy):
         account.refuse_guess(folder, [entry.record for entry in entries])
         if folder.current and masks is None:
             refuse_masks_as_classes(folder, [entry.record for entry in entries])
-    records = []
-    paths = [entry.record.path for entry in entries]
-    results = in_threads(lambda i: checked(folder, entries[i], decode=check), paths)
-    for done, record in enumerate(results, start=1):
-        if record:
-            records.append(record)
-        if progress and (done % 100 == 0 or done == len(entries)):
-            progress(done, len(entries))
+    records = check_all(folder, entries)
     lost = losses(folder, entries, records)
     if not any(r.label or r.mask or r.boxes or r.findings for r in records) and not (
         records and not folder.flaws and folder.category_ids  # a site may have backgrounds alone
@@ -129,14 +196,27 @@ def read_images(
     if folder.current:
         _split_by_names(folder, records)
         _train_on_val(folder, records)
+    if folder.careful:
+        group_copies(folder, records)
     _share_levels(folder, records)
-    mask_classes = name_values(folder, records)
+    return _image_set(folder, found, records, name_values(folder, records), lost)
+
+
+def _image_set(
+    folder: Folder,
+    layout: str,
+    records: list[Record],
+    mask_classes: tuple[str, ...],
+    lost: Mapping[str, Loss],
+) -> ImageSet:
+    unlabelled = sorted({*folder.images} - {r.path for r in records} - folder.excluded)
     listed = sorted(folder.category_ids, key=folder.category_ids.__getitem__)
     notes = [*folder.notes, *account.leftovers(folder, records), *_leaks(records)]
     findings = [*folder.finding_columns, *in_order(n for r in records for n in r.findings or ())]
+    findings += in_order(name for record in records for name in record.uncertain)
     return ImageSet(
         root=folder.root,
-        layout=found,
+        layout=layout,
         records=tuple(records),
         classes=in_order(r.label for r in records),
         box_classes=tuple(listed) or in_order(b.label for r in records for b in r.boxes or ()),
@@ -148,10 +228,9 @@ def read_images(
         findings_by_column=bool(folder.finding_columns),
         findings_table=folder.findings_table,
         losses=lost,
-        loss_accepted=accept_loss,
-        num_unlabelled=len({*folder.images} - {r.path for r in records} - folder.excluded),
+        num_unlabelled=len(unlabelled),
         num_excluded=len(folder.excluded),
-        rules=rules,
+        unlabelled=tuple(unlabelled),
     )
 
 
@@ -159,8 +238,6 @@ def _place(path: Path) -> tuple[Path, str | None]:
     """The data's folder, and the label file if one was named."""
     if path.is_dir():
         return path, None
-    if not path.exists():
-        raise InputError(f"{path}: no such file or folder")
     root, ending = path.parent, path.suffix.lower()
     if ending not in (*_LABEL_FILES, *_TABLES):
         raise InputError(

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from thinwire._base.system.shell import quote
 from thinwire._base.tables import Row, Sheet, is_number, read_sheet
 from thinwire.errors import InputError
 from thinwire.vision.images import TASKS, Box, Mask, Record
@@ -19,11 +20,13 @@ from thinwire.vision.readers.documents import MAX_LABEL_FILE
 from thinwire.vision.readers.folder import (
     HEALTHY,
     MAX_COLUMNS,
+    SITE,
     Entry,
     Folder,
     Index,
     UnmatchedError,
     is_picture,
+    own_folders,
     split_in,
     stem,
 )
@@ -56,6 +59,16 @@ _DESCRIPTIVE = re.compile(
     r"|url|fold|anatom|localization)(_|$)"
 )
 """Columns that are taken to hold no classes, so that they may stand beside class folders."""
+
+_TECHNICAL = re.compile(
+    r"(^|[\W_])(id|no|nr|number|index|unnamed|view|frontal|ap/pa|projection|position|laterality"
+    r"|weight|k?fold)([\W_]|$)"
+)
+"""Further columns that may stand beside those of findings."""
+
+_LIKE_A_LABEL = re.compile(
+    r"diagnos|label|class|categ|target|outcome|patholog|histolog|truth|grade"
+)
 
 _SAMPLE = 1000
 """Rows by which a column is judged."""
@@ -103,6 +116,7 @@ def read_tables(folder: Folder) -> list[Entry]:
     files = [f for f in files if not re.search("submission|^hmnist", os.path.basename(f))]
     rows: dict[str, list[Entry]] = defaultdict(list)
     asked: dict[str, set[str]] = {}
+    sheets = []
     for file in [folder.only] if folder.only else files:
         with folder.reading(file):
             if file.lower().endswith((".jsonl", ".ndjson")):
@@ -111,6 +125,9 @@ def read_tables(folder: Folder) -> list[Entry]:
                 sheet = read_sheet(file, words=True, limit=MAX_LABEL_FILE)
             for entry in _entries(folder, sheet, asked):
                 rows[entry.record.path].append(entry)
+            if folder.careful and folder.labels.get(file):
+                sheets.append(sheet)
+    _lose_further_pictures(folder, sheets, rows)
     entries, conflicts = [], []
     for path, own in rows.items():
         entry, conflict = _joined(own, folder.current)
@@ -141,6 +158,27 @@ def read_tables(folder: Folder) -> list[Entry]:
             for e in entries
         ]
     return findings.settle(folder, entries, conflicts)
+
+
+def _lose_further_pictures(
+    folder: Folder, sheets: Sequence[Sheet], rows: Mapping[str, list[Entry]]
+) -> None:
+    """A picture that has no row, but is named in a labelled one, counts as lost."""
+    records = {entry.source: entry.record for own in rows.values() for entry in own}
+    left = {*folder.images} - rows.keys() - {r.mask.path for r in records.values() if r.mask}
+    stems = set(map(stem, left))
+    for file, row in ((sheet.name, row) for sheet in sheets if left for row in sheet.rows):
+        source = f"{file}:{row.line}"
+        if not (record := records.get(source)):
+            continue
+        parts = (part.strip() for cell in row.cells for part in re.split(r"""[,;|'"]""", cell))
+        for name in dict.fromkeys([*row.cells, *parts]):
+            if stem(name) not in stems or is_number(name):
+                continue
+            if left.issuperset(paths := folder.index.matches(name, file)):
+                cause = f"{source}: the row also names {name!r}, but only one image a row is read"
+                tasks = filter(record.serves, TASKS)
+                folder.fail(paths[0], tasks, cause, "Give each image a row of its own")
 
 
 def _entries(folder: Folder, sheet: Sheet, asked: dict[str, set[str]]) -> Iterator[Entry]:
@@ -222,7 +260,7 @@ class _Labels:
 
     def __init__(self, sheet: Sheet, columns: _Columns, rows: Sequence[Row], folder: Folder):
         self._sheet, self._columns, self._folder = sheet, columns, folder
-        self._flags = findings.Flags(columns.hot, rows)
+        self._flags = findings.Flags(columns.hot, rows, folder.careful)
         self.healthy: set[str] = set()
         boxed = [row for row in rows if not self._without_box(row)] if columns.box else []
         self._boxed = {self._cell(row, "label").casefold() for row in boxed} - {""}
@@ -333,6 +371,8 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     )
     if folder.current and not names:
         columns = _with_classes(folder, columns, rows)
+        if folder.careful and folder.chosen.label is None:
+            columns = _unless_in_doubt(folder, file, columns, rows)
         if "label" in columns.at and not (folder.chosen.label or folder.masks or "mask" in at):
             _refuse_shapes(columns, sample)
         return columns
@@ -347,6 +387,12 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     return replace(columns, at=at | {"label": found[0]}) if found else columns
 
 
+def has_box_columns(header: Sequence[str]) -> bool:
+    """Whether a table has the columns of a box, in any of their forms."""
+    keys = set(map(key_of, header))
+    return any(keys.issuperset(names.split()) for names in _BOXES)
+
+
 def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Columns:
     """Add where a table without boxes has its classes: in a column each, or together in one."""
     header, at, chosen = columns.header, dict(columns.at), folder.chosen.label
@@ -356,7 +402,7 @@ def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Co
         return findings.holds_flags(header[i], (row.at(i) for row in sample))
 
     def separator(i: int, among: Sequence[Row]) -> str:
-        return findings.separator_of({row.at(i) for row in among} - {""})
+        return findings.separator_of({row.at(i) for row in among} - {""}, folder.careful)
 
     if chosen is not None and "label" not in at:
         wanted = [key_of(name) for name in chosen.split(",")] if "," in chosen else []
@@ -377,6 +423,78 @@ def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Co
         elif "label" not in at and (marked[1:] or len(unused) == 1):
             return replace(columns, at=at, hot={i: header[i] for i in sorted(marked)})
     return replace(columns, at=at, separator=separator(at["label"], rows) if "label" in at else "")
+
+
+def _unless_in_doubt(folder: Folder, file: str, columns: _Columns, rows: Sequence[Row]) -> _Columns:
+    """Take back labels that only their cells' form speaks for, if others could be meant."""
+    header, at = columns.header, columns.at
+    by_name = roles_of(header, folder.chosen).get("label")
+    if "label" in at and (at["label"] == by_name or key_of(header[at["label"]]) in _LISTS):
+        return columns
+    rows = rows[:: max(1, len(rows) // _SAMPLE)]
+    guessed = [at["label"]] if "label" in at else list(columns.hot)
+    if not guessed:
+        answers = [i for i in columns.unused if findings.holds_answers(r.at(i) for r in rows)]
+        if answers[1:]:
+            folder.hints[file] = f". If they are findings, give {_option(header, answers)}"
+        return columns
+    labels = [tuple(row.at(i) for i in guessed) for row in rows]
+    rivals = [
+        i for i in columns.unused if _could_be_label(header[i], [r.at(i) for r in rows], labels)
+    ]
+    # Beside a diagnosis of 0 and 1, the other such columns may be facts about the patient.
+    leading = [i for i in guessed if i == by_name or _LIKE_A_LABEL.search(key_of(header[i]))]
+    if len(leading) == 1 and any(sum(map(findings.is_present, own)) > 1 for own in labels):
+        rivals += leading
+    rivals.sort(key=lambda i: not _LIKE_A_LABEL.search(key_of(header[i])))
+    options = [_option(header, [i]) for i in rivals[:12]]
+    if _in_class_folders(folder, file, [row.at(at["image"]) for row in rows], labels):
+        options.append(f"--label {FOLDER}")
+    if not options:
+        return columns
+    folder.unclear[file] = (
+        f"the labels could be in several places. Choose {', or '.join(options)}, or "
+        f"{_option(header, guessed)}"
+    )
+    folder.notes.append(f"{folder.relative(file)}: {folder.unclear[file]}.")
+    others = {role: i for role, i in at.items() if role != "label"}
+    return replace(columns, at=others, hot={}, separator="")
+
+
+def _option(header: Sequence[str], columns: Sequence[int]) -> str:
+    return f"--label {quote(','.join(header[i] for i in columns))}"
+
+
+def _could_be_label(name: str, cells: Sequence[str], labels: Sequence[object]) -> bool:
+    """Whether a column could hold classes that differ from these labels of the same rows."""
+    filled = [cell for cell in cells if cell.lower() not in BLANK]
+    values = set(filled)
+    if len(values) < 2 or any(map(is_picture, values)):
+        return False
+    if len({*zip(cells, labels, strict=True)}) == len({*cells}) == len({*labels}):
+        return False
+    if _LIKE_A_LABEL.search(key_of(name)):
+        return True
+    words = column_name(re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name))
+    if _DESCRIPTIVE.search(words) or _TECHNICAL.search(words):
+        return False
+    if all(map(is_number, values)):
+        return 2 * len(values) <= len(filled)
+    return len(values) < len(filled) or any(value.startswith(("[", "{")) for value in values)
+
+
+def _in_class_folders(
+    folder: Folder, file: str, names: Sequence[str], labels: Sequence[object]
+) -> bool:
+    """Whether the images' folders could be classes that differ from these labels."""
+    places = []
+    for name in names:
+        paths = folder.index.matches(name, file)
+        place = "".join(own_folders(folder.relative(paths[0]))[-1:]) if paths else ""
+        places.append(
+            "" if re.search(r"\d", place) or split_in(place) or SITE.match(place) else place
+        )
+    return 3 * len(set(places)) <= len(places) and _could_be_label("", places, labels)
 
 
 def _refuse_shapes(columns: _Columns, rows: Sequence[Row]) -> None:

@@ -1,0 +1,92 @@
+"""A classifier's two rules for answering, and their scores from counts that sites can add.
+
+"probable" names the most probable class. "balanced" first divides each probability by the class's
+number of training images, so that rare classes aren't overlooked.
+
+Shapes: N images, C classes, R rules.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+
+import numpy as np
+
+from thinwire._base import intervals
+from thinwire.errors import InputError, nearest
+
+ANSWERS = ("balanced", "probable")
+
+Figures = dict[str, list[float]]
+"""Scores by name, each with the ends of its 95 % interval."""
+
+
+def least_count(num_classes: int) -> int:
+    """The balanced rule divides by at least this number of images.
+
+    A class of a few images is poorly known. Favoured in full, dozens of such classes take most
+    answers from the common ones, and are hardly found more often. One or two of them take little,
+    and finding them is usually what the model is for.
+    """
+    return min(64, 8 * (num_classes - 1))
+
+
+def check_answer(answer: str | None) -> None:
+    """Raise `InputError` for a rule that doesn't exist."""
+    if answer is not None and answer not in ANSWERS:
+        raise InputError(f"--answer {answer}: {nearest(answer, ANSWERS)}")
+
+
+def count_hits(by_rule: Iterable[np.ndarray], truth: np.ndarray) -> np.ndarray:
+    """R × 2 × C: how often each class is the first answer, and how often among the first five.
+
+    Each rule gives N × C scores. A class whose score is 0 is never an answer.
+    """
+    hits = []
+    for scores_NC in by_rule:
+        num_classes = scores_NC.shape[1]
+        own = scores_NC[np.arange(len(truth)), truth][:, None]
+        earlier = np.arange(num_classes) < truth[:, None]  # as argmax breaks a tie
+        ahead = ((scores_NC > own) | ((scores_NC == own) & earlier)).sum(1)
+        named = (truth[(ahead < first) & (own[:, 0] > 0)] for first in (1, 5))
+        hits.append([np.bincount(classes, minlength=num_classes) for classes in named])
+    return np.array(hits)
+
+
+def figures_of_hits(
+    hits_2C: np.ndarray, images_C: np.ndarray, patients_C: np.ndarray, patients: float
+) -> Figures:
+    """One rule's scores. The intervals count each patient once."""
+    tested = images_C > 0
+    recalls = (hits_2C[0, tested] / images_C[tested]).tolist()
+    ends = intervals.mean_of_shares(recalls, patients_C[tested].tolist())
+    first, five = (hits_2C.sum(1) / images_C.sum()).tolist()
+    return {
+        "accuracy": [first, *intervals.wilson(first, patients)],
+        "top5_accuracy": [five, *intervals.wilson(five, patients)],
+        "balanced_accuracy": [sum(recalls) / len(recalls), *ends],
+    }
+
+
+def figures_by_rule(
+    by_rule: Mapping[str, np.ndarray], truth: np.ndarray, patients: Sequence[Hashable]
+) -> dict[str, Figures]:
+    """The scores of each rule on images that are all at hand."""
+    hits_R2C = count_hits(by_rule.values(), truth)
+    num_classes = hits_R2C.shape[2]
+    images_C = np.bincount(truth, minlength=num_classes)
+    counts = Counter(label for label, _ in {*zip(truth.tolist(), patients, strict=True)})
+    patients_C = np.array([counts[label] for label in range(num_classes)])
+    return {
+        rule: figures_of_hits(hits_2C, images_C, patients_C, len({*patients}))
+        for rule, hits_2C in zip(by_rule, hits_R2C, strict=True)
+    }
+
+
+def shifted(
+    probabilities_NC: np.ndarray, shifts: Mapping[str, Sequence[float]]
+) -> dict[str, np.ndarray]:
+    """A model's probabilities under each rule, which adds its shifts to the logits."""
+    weighted = {rule: probabilities_NC * np.exp(own) + 1e-300 for rule, own in shifts.items()}
+    return {rule: x / x.sum(-1, keepdims=True) for rule, x in weighted.items()}

@@ -1,0 +1,333 @@
+"""A manifest: one table that says all about the images, so that nothing is guessed.
+
+docs/reference/manifest.md defines it, and `vision/_manifest_writer.py` writes it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from thinwire._base.system.names import slashed
+from thinwire._base.tables import Row, Sheet, cell_text, read_sheet
+from thinwire.errors import InputError, nearest
+from thinwire.vision.decode import COLOUR
+from thinwire.vision.images import IGNORE, Box, Mask, Record
+from thinwire.vision.readers import account
+from thinwire.vision.readers._copies import copies_by_name
+from thinwire.vision.readers._workbooks import read_workbook
+from thinwire.vision.readers.columns import BLANK, FOLDER, Chosen, column_name, key_of, roles_of
+from thinwire.vision.readers.documents import MAX_LABEL_FILE
+from thinwire.vision.readers.findings import listed
+from thinwire.vision.readers.folder import SPLITS, Entry, Folder, is_picture
+from thinwire.vision.readers.masks import colour_value
+from thinwire.vision.readers.table import has_box_columns, joined
+
+COLUMNS = ("image", "label", "findings", "mask", "boxes", "patient", "site", "split")
+FURTHER_COLUMNS = ("uncertain", "crowds", "finding_classes", "box_classes", "mask_classes")
+NOTHING = "none"
+IGNORED = "ignore"
+LITERAL = "'"
+"""In front of a cell, it makes the rest plain text, as in a spreadsheet."""
+
+_TASKS = {
+    "label": "classification",
+    "findings": "findings",
+    "mask": "segmentation",
+    "boxes": "detection",
+}
+_TITLE_ROWS = 10
+
+
+def find_manifest(place: Path, chosen: Chosen, notes: list[str]) -> Sheet | None:
+    """The manifest that `place` is, or has at its top. Its first row is its header.
+
+    `notes` get the reason why a table that is called so is read like any other.
+    """
+    sheets = []
+    for file in sorted(place.glob("*")) if place.is_dir() else [place]:
+        ending = file.suffix.lower()
+        if ending not in (".csv", ".tsv", ".xlsx") or file.name.startswith((".", "~$")):
+            continue
+        named = "manifest" in file.stem.lower()
+        excel = ending == ".xlsx"
+        if not file.is_file() or not (
+            named or (file == place if excel else _has_all_columns(file))
+        ):
+            continue
+        sheet = _read(file)  # guessing beside a damaged manifest would drop its corrections
+        try:
+            sheet = _from_header(sheet, chosen)
+            _check_form(sheet, chosen)
+        except InputError as error:
+            if excel and file == place:
+                raise
+            notes.append(f"{error}. So it is no manifest, and the layout is guessed.")
+        else:
+            sheets.append(sheet)
+    if sheets[1:]:
+        names = account.some([os.path.basename(sheet.name) for sheet in sheets])
+        raise InputError(f"{place} has several manifests: {names}. Give the path of one")
+    return sheets[0] if sheets else None
+
+
+def _has_all_columns(file: Path) -> bool:
+    lines = account.ends(str(file)).lower().splitlines()[:_TITLE_ROWS]
+    return any({*COLUMNS} <= {*re.findall(r"[a-z_]+", line)} for line in lines)
+
+
+def _read(file: Path) -> Sheet:
+    if file.suffix.lower() == ".xlsx":
+        return read_workbook(slashed(file))
+    sheet = read_sheet(slashed(file), words=True, limit=MAX_LABEL_FILE)
+    return replace(sheet, rows=[Row(row.line, [*map(cell_text, row.cells)]) for row in sheet.rows])
+
+
+def _from_header(sheet: Sheet, chosen: Chosen) -> Sheet:
+    for top, row in enumerate(sheet.rows[:_TITLE_ROWS]):
+        if "image" in _positions(row.cells, chosen):
+            return replace(sheet, rows=sheet.rows[top:])
+    where = "the first sheet of " * sheet.name.lower().endswith(".xlsx")
+    raise InputError(
+        f"{where}{os.path.basename(sheet.name)} has no column {chosen.image or 'image'!r}"
+    )
+
+
+def _positions(header: Sequence[str], chosen: Chosen) -> dict[str, int]:
+    keys = list(map(key_of, header))
+    given = {"image": chosen.image, "label": chosen.label, "patient": chosen.group}
+    given["site"] = chosen.client
+    wanted = {name: key_of(given.get(name) or name) for name in (*COLUMNS, *FURTHER_COLUMNS)}
+    return {name: keys.index(key) for name, key in wanted.items() if key in keys}
+
+
+def _check_form(sheet: Sheet, chosen: Chosen) -> None:
+    """Other tools call their tables manifests too. Read as ours, they would lose columns."""
+    header = sheet.rows[0].cells
+    at = _positions(header, chosen)
+    name = os.path.basename(sheet.name)
+    if {*COLUMNS} <= set(map(key_of, header)):
+        return
+    for role, i in roles_of(header, chosen).items():
+        column = {"client": "site", "lesion": "patient"}.get(role, role)
+        if column not in at:
+            raise InputError(f"{name} has the column {header[i]!r}, but none called {column!r}")
+    if "boxes" not in at and has_box_columns(header):
+        raise InputError(f"{name} has columns of boxes, but none called 'boxes'")
+    if not at.keys() & _TASKS.keys():
+        raise InputError(f"{name} has none of the columns {', '.join(_TASKS)}")
+    if not any(_existing(sheet, row.at(at["image"])) for row in sheet.rows[1:]):
+        raise InputError(f"{name} gives no image's whole path, counted from its own folder")
+
+
+def _existing(sheet: Sheet, cell: str) -> str | None:
+    """The file that a cell names, which may have been written on another system."""
+    forms = (unicodedata.normalize(form, cell.replace("\\", "/")) for form in ("NFC", "NFD"))
+    for name in (cell, *forms):
+        path = os.path.normpath(os.path.join(os.path.dirname(sheet.name), name))
+        if os.path.isfile(path):
+            return slashed(path)
+    return None
+
+
+class Manifest:
+    """Reads a sheet of `find_manifest`. What it lists of classes goes to the folder."""
+
+    def __init__(self, folder: Folder, sheet: Sheet):
+        self._folder = folder
+        self._sheet = sheet
+        self._header = sheet.rows[0].cells
+        self._rows = [row for row in sheet.rows[1:] if row.cells != self._header]
+        self._at = _positions(self._header, folder.chosen)
+
+    def entries(self) -> list[Entry]:
+        """One for each labelled image. A row that can't be read is a flaw, and counts as a loss."""
+        folder = self._folder
+        self._check_columns()
+        self._read_class_lists()
+        rows: dict[str, list[Entry]] = {}
+        for row in self._rows:
+            source = f"{self._sheet.name}:{row.line}"
+            tasks = [task for column, task in _TASKS.items() if self._cell(row, column)]
+            try:
+                record = self._record(row)
+            except InputError as error:
+                name = self._cell(row, "image")
+                image = _existing(self._sheet, name) or name or source
+                self._lose(image, tasks, source, str(error).removeprefix(f"{source}: "))
+            else:
+                rows.setdefault(record.path, []).append(Entry(record, source))
+        folder.pictures = list(dict.fromkeys([*folder.pictures, *rows]))
+        entries = [entry for path in sorted(rows) if (entry := self._joined(rows[path]))]
+        records = [entry.record for entry in entries]
+        folder.masks = [r.mask.path for r in records if r.mask and r.mask.path]
+        if any(not records[i].group for places in copies_by_name(records) for i in places):
+            folder.notes.append(
+                "Some names look like copies of one photo. Give such copies one patient in the "
+                "manifest, or they may be on both sides of a split."
+            )
+        if any(record.findings is not None for record in records):
+            if not any(record.label for record in records):
+                folder.findings_table = folder.relative(self._sheet.name)
+            return entries
+        # A site whose images each have one finding can then train with sites that have several.
+        return [
+            e._replace(record=replace(e.record, findings=listed(e.record.label, "")))
+            if e.record.label
+            else e
+            for e in entries
+        ]
+
+    def name_mask_values(self, records: list[Record]) -> tuple[str, ...]:
+        """Fill in the class index of each mask's values, and return the class names."""
+        masks = {i: record.mask for i, record in enumerate(records) if record.mask}
+        if not masks:
+            return ()
+        stated = self._numbered("mask_classes")
+        pairs = stated or [(1, "object"), (255, "object")]
+        if all(value != 0 for value, _ in pairs):
+            pairs = [(0, "background"), *pairs]
+        names = [name for _, name in pairs if name != IGNORED]
+        background = "background" if "background" in names else dict(pairs)[0]
+        classes = tuple(sorted(dict.fromkeys(names), key=lambda name: name != background))
+        if len(classes) > IGNORE:
+            raise InputError(f"{self._sheet.name}: more than the limit of {IGNORE} mask classes")
+        index = {v: IGNORE if name == IGNORED else classes.index(name) for v, name in pairs}
+        for i, mask in masks.items():
+            unnamed = sorted(mask.index.keys() - index.keys()) if mask.path else []
+            if unnamed or (not stated and {1, 255} <= mask.index.keys()):
+                raise InputError(
+                    f"{mask.path} has the value {value_text([*unnamed, 255][0])}. Say what it "
+                    "means in the column mask_classes, as in 0=background|1=mole|255=ignore"
+                )
+            own = {value: index[value] if mask.path else 0 for value in mask.index}
+            records[i] = replace(records[i], mask=replace(mask, index=own))
+        return classes
+
+    def _check_columns(self) -> None:
+        folder, file = self._folder, self._sheet.name
+        chosen = folder.chosen
+        if chosen.masks is not None or FOLDER in (chosen.label, chosen.group):
+            raise InputError(
+                f"{file} is a manifest, so --masks, --label {FOLDER} and --group {FOLDER} have no "
+                "effect. Leave the option out, or move the manifest away"
+            )
+        for column, name in (("label", chosen.label), ("patient", chosen.group)):
+            if name and column not in self._at:
+                raise InputError(f"{file} has no column {name!r}; {nearest(name, self._header)}")
+        keys = list(map(key_of, self._header))
+        for column, i in self._at.items():
+            if keys.count(keys[i]) > 1:
+                raise InputError(f"{file} has the column {column!r} twice")
+        folder.used.add(file)
+        if unused := [n for i, n in enumerate(self._header) if n and i not in self._at.values()]:
+            names = account.some(unused, 60)
+            folder.notes.append(f"{folder.relative(file)}: columns that are not used: {names}.")
+
+    def _read_class_lists(self) -> None:
+        self._folder.finding_columns = self._listed("finding_classes")
+        for place, (number, name) in enumerate(self._numbered("box_classes")):
+            self._folder.category_ids[name] = place if number is None else number
+
+    def _cell(self, row: Row, column: str) -> str:
+        cell = row.at(self._at[column]) if column in self._at else ""
+        if cell.lower() in BLANK:
+            return ""
+        # pandas writes 3.0 for 3 in a column that has blanks.
+        return re.sub(r"^(\d+)\.0$", r"\1", cell).removeprefix(LITERAL)
+
+    def _listed(self, column: str) -> list[str]:
+        cells = dict.fromkeys(self._cell(row, column) for row in self._rows)
+        return list(dict.fromkeys(part for cell in cells for part in _parts(cell)))
+
+    def _numbered(self, column: str) -> list[tuple[int | None, str]]:
+        pairs: list[tuple[int | None, str]] = []
+        names: dict[int, str] = {}
+        for part in self._listed(column):
+            if not (match := re.fullmatch(r"(?:(-?\d{1,18})|#([0-9a-fA-F]{6})) *= *(.+)", part)):
+                pairs.append((None, part))
+                continue
+            value = int(match[1]) if match[1] else colour_value(bytes.fromhex(match[2]))
+            if names.setdefault(value, match[3]) != match[3] and column == "mask_classes":
+                raise InputError(
+                    f"{self._sheet.name}: {column} calls {value_text(value)} both "
+                    f"{names[value]!r} and {match[3]!r}"
+                )
+            pairs.append((value, match[3]))
+        return pairs
+
+    def _file(self, row: Row, column: str) -> str:
+        cell = self._cell(row, column)
+        if not (path := _existing(self._sheet, cell)) or not is_picture(path):
+            raise InputError(f"{column} {cell!r} not found; paths begin at the manifest's folder")
+        return path
+
+    def _record(self, row: Row) -> Record:
+        if len(row.cells) > len(self._header):
+            raise InputError("the row has more cells than the header")
+        path = self._file(row, "image")
+        split = self._cell(row, "split").lower()
+        if split and split not in SPLITS:
+            raise InputError(f"split {split!r} is not train, val or test")
+        mask = None
+        if cell := self._cell(row, "mask"):
+            mask = Mask() if cell.lower() == NOTHING else Mask(self._file(row, "mask"))
+        boxes = [self._box(row, text, False) for text in _parts(self._cell(row, "boxes"))]
+        boxes += [self._box(row, text, True) for text in _parts(self._cell(row, "crowds"))]
+        findings = self._cell(row, "findings")
+        cells = (cell.removeprefix(LITERAL) for cell in row.cells)
+        return Record(
+            path,
+            label=self._cell(row, "label") or None,
+            split=SPLITS.get(split),
+            group=self._cell(row, "patient") or None,
+            client=self._cell(row, "site") or None,
+            mask=mask,
+            boxes=tuple(boxes) if boxes or self._cell(row, "boxes") else None,
+            columns=dict(zip(map(column_name, self._header), cells, strict=False)),
+            findings=tuple(_parts(findings)) if findings else None,
+            uncertain=tuple(_parts(self._cell(row, "uncertain"))),
+        )
+
+    def _box(self, row: Row, text: str, crowd: bool) -> Box:
+        words = text.split(maxsplit=4)
+        if not words[3:] or not all(re.fullmatch(r"-?\d+(\.\d*)?", word) for word in words[:4]):
+            raise InputError(f"the box {text[:60]!r} is not written as x0 y0 x1 y1 class")
+        x0, y0, x1, y1 = map(float, words[:4])
+        if max(x1, y1) <= 1:
+            raise InputError(f"the box {text[:60]!r} is not in pixels")
+        label = words[4] if words[4:] else self._cell(row, "label") or "object"
+        if (known := self._folder.category_ids) and label not in known:
+            raise InputError(f"box_classes lacks {label!r}; {nearest(label, known)}")
+        return Box(x0, y0, x1, y1, label, crowd)
+
+    def _joined(self, rows: list[Entry]) -> Entry | None:
+        """An image's rows add up their boxes and findings, and must agree in all else."""
+        record = joined([row.record for row in rows])
+        tasks = list(filter(record.serves, _TASKS.values()))
+        fields = {"label": "label", "split": "split", "patient": "group", "site": "client"}
+        for column, field in (fields | {"mask": "mask"}).items() if rows[1:] else ():
+            if len({getattr(row.record, field) for row in rows} - {None}) > 1:
+                problem = f"another row gives this image another {column}"
+                self._lose(record.path, tasks, rows[-1].source, problem)
+                return None
+        outside = not record.path.startswith(slashed(os.path.join(self._folder.root, "")))
+        return Entry(replace(record, outside=outside), rows[0].source) if tasks else None
+
+    def _lose(self, image: str, tasks: Sequence[str], source: str, problem: str) -> None:
+        self._folder.flaw(source, problem, skipped=True)
+        self._folder.fail(image, tasks, f"{source}: {problem}", "Correct such rows")
+
+
+def value_text(value: int) -> str:
+    """A mask's value as mask_classes has it: a number, or a colour."""
+    return f"#{value - COLOUR:06x}" if value >= COLOUR else str(value)
+
+
+def _parts(cell: str) -> list[str]:
+    parts = [] if cell.lower() == NOTHING else cell.split("|")
+    return [part.strip() for part in parts if part.strip()]
