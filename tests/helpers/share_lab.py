@@ -2,7 +2,7 @@
 
 One server has imported the libraries, so a scenario costs little more than its own steps. A script
 calls `track(model)` before it trains, and `record(values)` for whatever else must be equal. `HOST`
-is "python", "first", or a joiner's name.
+is "python", "first", or a joiner's name, and `ENGINE` that host's end.
 """
 
 import contextlib
@@ -26,6 +26,56 @@ import torch
 
 JOINERS = ("bob", "carol", "dave")
 DEADLINE = 300
+
+CHAOS = """
+import pathlib, random, signal, time
+from thinwire.share import _link, _peer
+
+_link._TURN, _link._BEAT, _peer.SILENCE = 700, 0.02, 0.06
+(faults := pathlib.Path("../faults")).touch()
+chance = random.Random(f"{HOST} {faults.read_text().count(HOST)}")
+links = []
+
+def tempt(place):
+    if HOST in ("python", "first") or not links or chance.random() > RATES[place]:
+        return
+    kind = chance.choice(["kill", "freeze", "freeze", "cut", "cut"])
+    with faults.open("a") as file:
+        print(HOST, kind, place, os.getpid(), file=file)
+    if kind == "cut":
+        links[-1].close()
+    else:
+        os.kill(os.getpid(), signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
+
+def tempting(plain, place):
+    def move(link):
+        links[:] = [link]
+        if (moved := plain(link)) > 8:
+            tempt(place)
+        return moved
+    return move
+
+_link.Link._read = tempting(_link.Link._read, "receiving")
+_link.Link._write = tempting(_link.Link._write, "sending")
+
+def revive(*_):
+    # Steps wait for the joiners, so that the machine's speed doesn't decide how many they see.
+    while HOST == "first" and ENGINE.team.has_begun:
+        if sum(peer.is_free for peer in ENGINE.team.poll()) == 2:
+            return
+        last = {line.split()[0]: line.split() for line in faults.read_text().splitlines()}
+        for *_, pid in last.values():
+            try:
+                os.kill(int(pid), signal.SIGCONT)
+            except ProcessLookupError:
+                pass
+        time.sleep(0.003)
+
+class Tempt(torch.autograd.Function):
+    forward = staticmethod(lambda _, x, tempt=tempt: tempt("forward") or x.clone())
+    backward = staticmethod(lambda _, x, tempt=tempt: tempt("backward") or x)
+"""
+"""Two joiners die, freeze or lose their link at seeded points, by the script's `RATES`."""
 
 
 @dataclass
@@ -56,7 +106,7 @@ class Result:
         assert says in self.output
         assert self.error < 1e-4, self.output
         pairs = zip(self.shared["records"], self.python["records"], strict=True)
-        wrong = [(a, b) for a, b in pairs if a != pytest.approx(b, 1e-4, 1e-5, nan_ok=True)]
+        wrong = [(a, b) for a, b in pairs if a != b and a != pytest.approx(b, 1e-4, 1e-5, nan_ok=True)]
         assert not wrong, wrong
 
 
@@ -115,7 +165,7 @@ def _fork(folder, host, around):
 
         torch.manual_seed(0)
         names = dict(HOST=host, track=track, record=record, torch=torch, nn=torch.nn, os=os)
-        with around():
+        with around() as names["ENGINE"]:
             runpy.run_path(str(folder / "train.py"), names | {"F": torch.nn.functional}, "__main__")
         result = dict(weights=_weights(models), start=torch.cat(starts), records=records)
         torch.save(result, folder / f"{host}.pt")

@@ -105,7 +105,8 @@ class SimulatedAccelerator:
         self._under_way: list[Callable[[], Any]] = []
         self._libraries = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
         self._libraries[0].fallback(self._call, "PrivateUse1")
-        for operation in _HOSTS:
+        # Inside a dispatch mode, `torch.tensor(..., device=...)` doesn't find the fallback.
+        for operation in {*_HOSTS, _aten.empty_strided.default, _aten._copy_from.default}:
             self._libraries[1].impl(operation, partial(self._call, operation), "PrivateUse1")
 
     def restart(self) -> None:

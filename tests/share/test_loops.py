@@ -1,7 +1,7 @@
 """Plain loops under share end with the weights of `python`, divided or with the reason why not."""
 
 import pytest
-from share_lab import Lab
+from share_lab import CHAOS, Lab
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
@@ -156,7 +156,8 @@ DIVIDED = {
     "an unused layer, a gradient's hook, and a write to the output": """
         net = Net()
         net.spare = nn.Linear(2, 2)
-        net.head.weight.register_hook(lambda gradient: gradient.clamp(-0.05, 0.05) / 2)
+        for weight in net.parameters():
+            weight.register_hook(lambda gradient: gradient.clamp(-0.05, 0.05) / 2)
         train(net, lambda net, x, y: F.cross_entropy(net(x[:, None]).mul_(2)[:, 0], y))
     """,
     "two backward passes": """
@@ -177,6 +178,49 @@ DIVIDED = {
         net = Model(260)
         net.layers = nn.ModuleList(nn.Linear(260, 260) for _ in range(3))
         train(net)
+    """,
+    "one choice for all rows, and a caption for each": """
+        import random
+        random.seed(0)
+        class Model(Net):
+            def forward(self, x, captions):
+                k = random.randrange(4)
+                lengths = x.new_tensor([[len(caption) / 9] for caption in captions])
+                return super().forward(x * lengths).roll(k, 1), k
+        def loss_of(net, x, y):
+            z, k = net(x, tuple(map(str, x[:, 0].tolist())))
+            return F.cross_entropy(z, (y + k) % 4)
+        train(Model(), loss_of)
+    """,
+    "settings in a module and in a closure": """
+        import sys
+        open("config.py", "w").write("gain = 1.0")
+        sys.path.insert(0, os.getcwd())
+        import config
+        def main(shift=0.0):
+            class Model(Net):
+                gain = property(lambda _: config.gain)
+                def forward(self, x):
+                    return super().forward(x + shift) * self.gain
+            def change(net, step):
+                nonlocal shift
+                shift, config.gain = step // 13 / 2, 1 + step // 16
+            train(Model(), before=change)
+        main()
+    """,
+    "a list that grows between forward and a backward that is taken over": """
+        class Model(Net):
+            def forward(self, x):
+                z = super().forward(x)
+                z.register_hook(lambda g: g / (0 if HOST == "bob" and x[0, 0] == 7 else 1))
+                return z
+        (net := Model()).outputs = []
+        def loss_of(net, x, y):
+            x[:, 0] = 7 * (train.step == 15)
+            net.outputs.append({"loss": F.cross_entropy(net(x), y)})
+            return net.outputs[-1]["loss"]
+        train(net, loss_of)
+        record(len(net.outputs))
     """,
     "spectral norm": """
         nn.utils.spectral_norm((net := Net()).body)
@@ -312,6 +356,35 @@ UNDIVIDED = {
                 return self.head(z)
         train(Model())
     """,
+    "when the batch is cut by rows": """
+        class Model(Net):
+            def forward(self, x):
+                return super().forward(x + x.flip(0) if torch.rand(1) < 0.3 else x)
+        train(Model())
+    """,
+    "its call also sets bank": """
+        import collections
+        class Model(Net):
+            def forward(self, x):
+                self.bank.append(x.mean(0))
+                return super().forward(x - self.bank[0])
+        (net := Model()).bank = collections.deque(maxlen=3)
+        train(net)
+    """,
+    "computed from other weights": """
+        doubled = lambda net: {name: 2 * weight for name, weight in net.named_parameters()}
+        train(Net(), lambda net, x, y: torch.func.functional_call(net, doubled(net), x).std())
+    """,
+    "reads the gradient of one of its outputs": """
+        class Model(Net):
+            def forward(self, x):
+                return self.head(features := self.hidden(x)), features
+        def loss_of(net, x, y):
+            z, features = net(x)
+            features.register_hook(torch.neg)
+            return F.cross_entropy(z, y)
+        train(Model(), loss_of)
+    """,
     "changes its inputs": """
         class Model(Net):
             def forward(self, x):
@@ -347,6 +420,21 @@ LATE = {
                 loss = loss + torch.autograd.grad(loss, x, create_graph=True)[0].square().sum()
             return loss
         train(Net(), loss_of)
+    """,
+    "cut by rows": """
+        class Model(Net):
+            def forward(self, x, y, step):
+                z = super().forward(x)
+                loss = F.cross_entropy(z, y)
+                return loss + (z @ z.T).logsumexp(1).mean() if step > 14 else loss
+        train(Model(), lambda net, x, y: net(x, y, train.step))
+    """,
+    "a changing weight of another module": """
+        teacher = Net().requires_grad_(False)
+        class Model(Net):
+            def forward(self, x):
+                return super().forward(x) - teacher(x)
+        train(Model(), before=lambda net, step: step > 14 and teacher.head.weight.data.mul_(0.9))
     """,
     "also sets outlier": """
         class Model(Net):
@@ -487,3 +575,37 @@ def test_parts_by_speed_give_the_same_weights_whatever_they_are(share):
         train(Model(), steps=40)
     """
     assert share(script, parts=None).error < 1e-4
+
+
+def test_joiners_are_killed_frozen_and_cut_off_at_200_random_points(share):
+    script = """
+        RATES = dict(forward=0.1, backward=0.1, receiving=0.05, sending=0.02)
+        from thinwire.share import _check, _stream
+        _check.WIDTH, _stream._BUCKET = 61, 64
+        class Model(Net):
+            def forward(self, x):
+                return self.head(Tempt.apply(self.hidden(x)))
+        train(Model(), before=revive, steps=330)
+    """
+    result = share(CHAOS, script, parts=(1, 1, 1), restart=True)
+    faults = [line.split()[1:3] for line in (result.folder / "faults").read_text().splitlines()]
+    assert len(faults) >= 200
+    assert len(set(map(tuple, faults))) == 3 * 4
+    result.is_pythons(part=0.08)
+
+
+def test_a_joiner_that_stalls_with_signs_of_life_is_taken_over(share):
+    result = share("""
+        import time
+        from thinwire.share import _form
+        class Model(Net):
+            def forward(self, x):
+                time.sleep(999 * (HOST == "bob" and x[0, 0].item() == 7))
+                return super().forward(x)
+        def loss_of(net, x, y):
+            if train.step == 15:
+                x[:, 0], _form.STALL = 7, 0.1
+            return F.cross_entropy(net(x), y)
+        train(Model(), loss_of)
+    """)
+    result.is_pythons(says="bob doesn't answer, so others compute its part")

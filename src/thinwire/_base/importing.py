@@ -7,7 +7,7 @@ import importlib.util
 import sys
 import zlib
 from collections.abc import Callable
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -65,9 +65,17 @@ class _AfterImport:
 
     def __init__(self) -> None:
         self.patches: dict[str, list[Callable[[Any], object]]] = {}
+        self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name in self.patches else None
+        if name not in self.patches or name in self._searching:
+            return None
+        self._searching.add(name)  # the other finders are asked, such as an editable install's
+        try:
+            finders = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
+            spec = next(filter(None, (x.find_spec(name, path, target) for x in finders)), None)
+        finally:
+            self._searching.discard(name)
         if spec is None or spec.loader is None:
             return None
         execute = spec.loader.exec_module

@@ -102,6 +102,7 @@ class CallPlan:
         others: The output's `outline`.
         effects: What the call changes, alike for any rows.
         draws_by_rows: Whether more rows draw more random numbers on the CPU.
+        chooses: Whether it draws from Python's or numpy's generator, alike for any rows.
     """
 
     used: set[int] = field(default_factory=set)
@@ -115,6 +116,7 @@ class CallPlan:
     effects: dict[Path, None] = field(default_factory=dict)
     epsilon: float = 0.0
     draws_by_rows: bool = False
+    chooses: bool = False
 
     def is_ambiguous(self, division: Division) -> bool:
         """Whether this batch's gradient depends on a weighting that no check has settled."""
@@ -179,6 +181,11 @@ class CallCheck:
         plan = self._plan
         division = Division(cut, self._task.inputs, trial_parts(cut.count(self._task.inputs)))
         tasks = [dataclasses.replace(self._task, inputs=part) for part in division.parts]
+        if whole.still.has_choice:  # the other branch, which may mix the rows, must fit too
+            other, *parts = (probe(self._model, state, x, low=True) for x in (self._task, *tasks))
+            _compare_effects(state, other, parts)
+            for index in range(len(other.outputs)):
+                self._merges(index, state, division, other, parts)
         parts = [probe(self._model, state, task) for task in tasks]
         _compare_effects(state, whole, parts)
         options = [
@@ -206,6 +213,8 @@ class CallCheck:
             plan.effects.update(dict.fromkeys(whole.effects))
             plan.epsilon = whole.still.epsilon
             plan.draws_by_rows = whole.still.host_noise != parts[0].still.host_noise
+            draws = whole.still.python_draws
+            plan.chooses = draws is not None and draws == parts[0].still.python_draws
             return self._trial(cut, state, tasks[1], parts[1], max_rows)
         raise UndividableError(f"the check shows that, cut by rows, {problems[0]}", _ACROSS_ROWS)
 
@@ -255,6 +264,7 @@ class CallCheck:
             seconds=part.seconds,
             epsilon=part.still.epsilon,
             has_noise=part.still.has_noise,
+            foreign=list(part.still.foreign.values()),
         )
 
 

@@ -15,18 +15,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import next_node_number, node_number, view_base
+from thinwire._base.torch_internals import gradient_hooks, next_node_number, node_number, view_base
 from thinwire.seeds import seed_for
 from thinwire.share._call_check import CallCheck, CallPlan, Division
 from thinwire.share._check import UndividableError
 from thinwire.share._dealer import MIN_GAIN, Speed, deal_rows, duration
 from thinwire.share._deferred import Deferred
 from thinwire.share._devices import finished
-from thinwire.share._divided import DividedCall, SurpriseError, Tally
+from thinwire.share._divided import DividedCall, Tally
 from thinwire.share._following import save_statistics
 from thinwire.share._form import Form
 from thinwire.share._forward import CallTask, Inputs, autocast_type
-from thinwire.share._random import Draws, Generators
+from thinwire.share._random import Draws, Generators, python_generators
 from thinwire.share._replicas import Replicas
 from thinwire.share._rows import NORM_ROWS, cost_of, cuts_of, trial_parts
 from thinwire.share._state import State, structure_of
@@ -48,7 +48,6 @@ class _Route:
         self._pause = pause
         self._draws = Draws()
         self._counts: list[int] = []
-        self._num_surprises = 0
         self._num_small = 0
         self._was_ambiguous = False
         self._deferred: deque[list[weakref.ref[Deferred]]] = deque()
@@ -59,11 +58,6 @@ class _Route:
         """Check what is due, and deal the rows. None leaves this call to the first host."""
         form = self.form
         plan = self.plan
-        if state.hooked:
-            raise UndividableError(
-                f"the script's hook on {state.hooked[0] or 'it'} would see only some of the rows",
-                "Returning what the hook collects would help",
-            )
         if not self._has_enough_rows(state, inputs):
             return None
         if plan.cut and self._was_ambiguous:
@@ -83,7 +77,12 @@ class _Route:
         self._was_ambiguous = plan.is_ambiguous(division)
         if self._was_ambiguous:
             return None
-        task = dataclasses.replace(task, withheld=plan.withheld, effects=list(plan.effects))
+        task = dataclasses.replace(
+            task,
+            withheld=plan.withheld,
+            effects=list(plan.effects),
+            choices=python_generators() if plan.chooses else None,
+        )
         tasks = {}
         for replica in itertools.compress(replicas, counts[1:]):
             part = detached(division.parts[1 + len(tasks)])
@@ -105,7 +104,7 @@ class _Route:
             undo_statistics()
             generators.restore()
             if not isinstance(error, NotFiniteError):
-                self._note_surprise(error)
+                self.form.note_surprise(error)
             return None
         if self.plan.draws_by_rows:
             self._draws.skip(generators, inputs, len(division.rows[0]) / division.total)
@@ -168,13 +167,6 @@ class _Route:
                 collected.whole()
         return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
 
-    def _note_surprise(self, error: Exception) -> None:
-        self.form.is_due = True
-        self._num_surprises += 1
-        if self._num_surprises > 3 + self.form.num_divided / 300:
-            is_ours = isinstance(error, SurpriseError)
-            self.form.refuse(UndividableError(str(error)) if is_ours else error)
-
 
 @dataclass(eq=False)
 class _Trace:
@@ -190,6 +182,14 @@ class _Trace:
     seconds: float
     device: torch.device
     sources: list[tuple[Any, int]]
+    outputs: list[weakref.ref[torch.Tensor]]
+
+    def is_inspected(self, wanted: list[torch.Tensor]) -> bool:
+        """Whether the script asks for the gradient of one of several outputs."""
+        alive = [x for x in (reference() for reference in self.outputs) if x is not None]
+        return len(self.outputs) > 1 and any(
+            gradient_hooks(x) or x.retains_grad or id(x) in map(id, wanted) for x in alive
+        )
 
 
 class Calls:
@@ -226,7 +226,8 @@ class Calls:
             output = route.run_whole(model, inputs, device)
             tensors = tensors_of(output)
         seconds = finished(device) - team.clock.overhead - began
-        trace = _Trace(weakref.ref(route), tally, seconds, device, sources)
+        outputs = [weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None]
+        trace = _Trace(weakref.ref(route), tally, seconds, device, sources, outputs)
         nodes = range(first_node, next_node_number())
         self._recent.append((nodes, trace.route, bool(divided)))
         for index, tensor in enumerate(tensors):
@@ -266,6 +267,10 @@ class Calls:
             keeps = arguments.get("retain_graph")
             for trace in traces:
                 trace.tally.keeps_graph = bool(keeps or arguments.get("create_graph"))
+                trace.tally.fills_grad = arguments.get("inputs") is None
+                if trace.is_inspected(tensors_of(arguments.get("inputs"))):
+                    reason = "the script reads the gradient of one of its outputs"
+                    traces[trace].form.refuse(UndividableError(reason))
             seconds -= finished(next(iter(traces)).device)
         result = run()
         if traces and not is_first:  # which is slow for other reasons
@@ -297,6 +302,9 @@ class Calls:
             key = outline(inputs), modes, autocast_type(next(nn.Module.parameters(module)).device)
             if key not in routes and len(routes) < _MAX_FORMS:
                 routes[key] = _Route(Form(team, replicas), self._pause)
+            elif key not in routes:
+                reason = "the kinds of its inputs change from call to call"
+                team.keep_alone(replicas.name, UndividableError(reason, "Tensors alone would help"))
             return routes.get(key)
         except Exception as error:
             self._models[id(module)] = None

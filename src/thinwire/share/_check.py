@@ -95,6 +95,7 @@ class Trial:
         rows: The piece's number of rows, and `work` its `cost_of`.
         traffic: The bytes of its inputs and outputs.
         epsilon: The rounding error of the narrowest type that the first host has used.
+        foreign: The parameters that it has read and that aren't the model's.
     """
 
     task: object
@@ -105,6 +106,7 @@ class Trial:
     seconds: float
     epsilon: float
     has_noise: bool
+    foreign: list[torch.Tensor]
 
     def mismatch(self, answer: Sequence[torch.Tensor], epsilon: float) -> str:
         """How a joiner's answer differs. Empty if only by the rounding of either host."""
@@ -114,6 +116,24 @@ class Trial:
         pairs = zip(self.expected, answer, strict=True)
         problems = (sketch.mismatch([rows], max(epsilon, self.epsilon)) for sketch, rows in pairs)
         return next(filter(None, problems), "")
+
+
+class SurpriseError(Exception):
+    """A divided pass has done what it didn't do in the check, and must be repeated undivided."""
+
+
+class Graphs:
+    """The sizes of a pass's graphs. A new one may be a loss that an epoch has switched on."""
+
+    def __init__(self) -> None:
+        self._sizes: set[int] = set()
+
+    def note(self, size: int) -> None:
+        """Raises a SurpriseError for the first few new sizes. A loop over time has many."""
+        if size not in self._sizes and len(self._sizes) < 4:
+            self._sizes.add(size)
+            if len(self._sizes) > 1:
+                raise SurpriseError("its operations change from pass to pass")
 
 
 def tolerance(epsilon: float) -> float:

@@ -4,8 +4,8 @@
                      └─► _Receive ─────────────► _Send ───────┘
 
 Autograd runs the newest node first. `_Send` is made after the first host's rows and `_Receive`
-before them, so the joiners' backward passes run beside the first host's. Their gradients reach the
-weights through the graph, so hooks and `autograd.grad` see the sum.
+before them, so the joiners' backward passes run beside the first host's. Their gradients go through
+the graph where a hook or `autograd.grad` must see the sum.
 """
 
 from __future__ import annotations
@@ -19,23 +19,27 @@ from typing import Any
 
 import torch
 
+from thinwire._base.torch_internals import gradient_hooks, next_node_number, queue_callback
 from thinwire.share._call_check import CallPlan, Division, Rows, relative_error
+from thinwire.share._check import SurpriseError
 from thinwire.share._devices import finished
 from thinwire.share._following import flat_statistics, merge_statistics, save_statistics
 from thinwire.share._form import Form
-from thinwire.share._forward import CallTask, backward, forward, sources_of
+from thinwire.share._forward import CallTask, backward, forward, plain_values, sources_of
 from thinwire.share._messages import Backward, MalformedError
 from thinwire.share._peer import Request
 from thinwire.share._random import seeded
 from thinwire.share._replicas import Replica
 from thinwire.share._state import State, name_of
-from thinwire.share._still import gradients_aside, weights_as, without_hooks
-from thinwire.share._stream import NotFiniteError, gradients_in, verify_gradient, verify_tensors
+from thinwire.share._still import gradients_aside, spare_hooks, weights_as, without_hooks
+from thinwire.share._stream import (
+    NotFiniteError,
+    accumulate,
+    gradients_in,
+    verify_gradient,
+    verify_tensors,
+)
 from thinwire.share._trees import detached, outline, tensors_of
-
-
-class SurpriseError(Exception):
-    """The call has done what it didn't do in the check, and must be repeated undivided."""
 
 
 @dataclass
@@ -45,6 +49,7 @@ class Tally:
     works: dict[str, float]
     was_sent: bool = False
     keeps_graph: bool = True
+    fills_grad: bool = False
 
 
 @dataclass
@@ -100,6 +105,7 @@ class DividedCall:
         self._began = 0.0
         self._own_seconds = 0.0
         self._scale = 1.0
+        self._plain_values = ""
 
     def run(self) -> tuple[Any, list[torch.Tensor]]:
         """Returns the first host's output, and the whole batch's tensors for it. Blocks."""
@@ -110,8 +116,11 @@ class DividedCall:
         try:
             token = _Receive.apply(handover, *state.params, *sources)
             self._began = finished(state.device)
+            first_node = next_node_number()
             output = self._model(*self._division.parts[0][0], **self._division.parts[0][1])
             self._own_seconds = finished(state.device) - self._began
+            self._form.graphs.note(next_node_number() - first_node)
+            self._plain_values = plain_values(output)
             if outline(output) != self._plan.others:
                 raise SurpriseError("its outputs change from call to call")
             self._refuse_effects()
@@ -198,6 +207,8 @@ class DividedCall:
         statistics = flat_statistics(self._state)
         shapes.append(statistics.shape)
         if self._collect(part, lambda: verify_tensors(request.tensors, shapes, [*own, statistics])):
+            if getattr(request.reply, "effects", None) != self._plain_values:
+                raise SurpriseError("it returns numbers that differ between the machines")
             return request.tensors
         return self._forward_here(part, is_first_time=True)
 
@@ -225,6 +236,7 @@ class DividedCall:
         """Start the joiners' backward passes. They can't take part in a double backward."""
         form = self._form
         self._scale = form.team.scale
+        spare_hooks(self._state.params)
         is_usual = not torch.is_grad_enabled() and form.replicas.stream is self._stream
         for part in self._parts:
             peer = part.replica.peer
@@ -279,7 +291,11 @@ class DividedCall:
             self._form.note_part(part.replica, part.work, part.seconds, part.elapsed)
             self.tally.works[name] = part.work
             self.tally.works[self._form.team.name] -= part.work
-        yield from gradients_in(spans, request.packets, params, self._scale)
+        gradients = gradients_in(spans, request.packets, params, self._scale)
+        if self.tally.fills_grad and all(x.requires_grad and not gradient_hooks(x) for x in params):
+            queue_callback(lambda: accumulate(params, gradients))  # no second copy on the card
+        else:
+            yield from gradients
         for index, gradient in zip(request.reply.present, request.tensors, strict=True):
             yield len(params) + index, gradient.to(sources[index])
 
@@ -292,7 +308,7 @@ class DividedCall:
         undo_statistics = save_statistics(self._state)
         self._state.restore()
         try:
-            with seeded(part.task.seed, now.device):
+            with seeded(part.task.seed, now.device, part.task.choices):
                 yield
         finally:
             undo_statistics()

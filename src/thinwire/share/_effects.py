@@ -35,7 +35,8 @@ def classify(state: State, once: Mapping[Path, Any], twice: Mapping[Path, Any]) 
         first = once.get(path, before)
         second = twice.get(path, before)
         if isinstance(first, Items) and isinstance(second, Items) and first.kind is list:
-            kinds[path] = "append" if second.length > first.length else "set"
+            replaced = "set" if first.is_whole else "cache"
+            kinds[path] = "append" if second.length > first.length else replaced
         elif isinstance(path[-1], int) and path[:-1] in kinds:
             continue  # a tensor in such a list
         elif alike(first, second) and not _is_saved(state, path):

@@ -56,13 +56,19 @@ class FirstHost:
         when_imported("torch", self._watch)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: object, _trace: object) -> None:
         self._is_over = True
         self._hooks.close()
         if os.getpid() != self._process:
             return
-        if self.team is not None:
+        if self.team is not None and self.team.journal.points:
             self._conclude(self.team)
+        elif error is None or (isinstance(error, SystemExit) and not error.code):
+            self._say(
+                "thinwire: nothing was shared, since the script has run no backward pass of torch "
+                "in its own process. One that starts its own ranks takes `thinwire run --hosts`"
+            )
+        if self.team is not None:
             self.team.close()
         for _name, link in list(self._arrivals):
             link.close()
@@ -107,8 +113,6 @@ class FirstHost:
 
     def _conclude(self, team: Team) -> None:
         journal = team.journal
-        if not journal.points:
-            return
         seconds = time.perf_counter() - self._began
         saved = team.clock.saved
         outcome = Outcome(journal=journal, seconds=seconds, saved=saved, traffic=team.traffic)

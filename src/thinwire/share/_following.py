@@ -74,7 +74,7 @@ class History:
             isinstance(state.marks.get(path), Code) or path not in self.changed
             for path in paths
             if path[0] != "<trainer>" or not _is_bookkeeping(path)
-            if not path[0].startswith("<fit_loop")
+            if not path[0].startswith("<fit_loop") and not isinstance(path[-1], int)
         )
         self.changed.update(dict.fromkeys(paths))
         return self._revision

@@ -16,16 +16,18 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import torch
+
 from thinwire._base.torch_internals import accumulation_hooks
-from thinwire.share._check import InconclusiveError, Trial, UndividableError
+from thinwire.share._check import Graphs, InconclusiveError, SurpriseError, Trial, UndividableError
 from thinwire.share._codec import size_of
 from thinwire.share._dealer import MIN_GAIN, Speed, choose_bits, duration
 from thinwire.share._messages import Done, Failed, MalformedError
 from thinwire.share._peer import Request
 from thinwire.share._replicas import PATIENCE, Replica, Replicas
 from thinwire.share._rows import NORM_ROWS
-from thinwire.share._state import State
-from thinwire.share._still import running_statistics, weights_as
+from thinwire.share._state import Kept, State, same
+from thinwire.share._still import REGISTER, running_statistics, weights_as
 from thinwire.share._stream import NotFiniteError
 from thinwire.share._team import LOCAL_STEPS, Team
 from thinwire.units import format_time
@@ -42,6 +44,7 @@ _SECOND_CHECK = 6
 _CHECK_EVERY = 150
 """The time between later checks, as a multiple of a check's own."""
 
+_FREE_CHECKS = 6
 _MAX_FAILURES = 3
 
 
@@ -78,12 +81,17 @@ class Form:
         self.is_due = False
         self.num_divided = 0
         self.least_rows = 1
+        self.graphs = Graphs()
         self.bits = team.settings.bits or 32
         self._standings: weakref.WeakKeyDictionary[Replica, _Standing] = weakref.WeakKeyDictionary()
         self._paces: deque[float] = deque(maxlen=5)
         self._traffic = 0.0
         self._has_noise = False
         self._revision: tuple[int, object] | None = None
+        self._foreign: list[tuple[weakref.ref[torch.Tensor], Kept]] = []
+        self._num_surprises = 0
+        self._num_checks = 0
+        self._spent = 0.0
         self._checked_at = 0.0
         self._check_seconds = 0.0
         self._divided_at_check = 0
@@ -112,21 +120,23 @@ class Form:
         Raises:
             UndividableError: The check says so.
         """
-        if any(map(accumulation_hooks, state.params)):
-            raise UndividableError("its optimizer steps inside backward", "A usual one would help")
+        self._refuse_unfit(state)
         began = time.perf_counter()
         try:
             self.least_rows = NORM_ROWS if state.norms else 1
             replicas = self.replicas.admit(state)
             self._judge(replicas)
-            if self._needs_check(state):
-                for standing in self._standings.values():
-                    standing.has_passed = False
-            if tested := list(filter(self._is_untested, replicas)):
+            is_due = self._needs_check(state)
+            for replica, standing in self._standings.items():
+                standing.has_passed &= not is_due and replica.version is not None
+            if (tested := list(filter(self._is_untested, replicas))) and self._can_afford_check():
                 self._check(state, check, tested)
                 self._judge(replicas)
         except InconclusiveError:
             self._idle()
+            if self._idle_for > 8:
+                reason = "its gradient is zero or not finite in the checks, which go on"
+                self.team.keep_alone(self.replicas.name, UndividableError(reason))
             return []
         finally:
             self.team.clock.overhead += time.perf_counter() - began
@@ -250,6 +260,39 @@ class Form:
         speed = Speed(max(seconds, 1e-9) / work, max(0.0, elapsed - seconds))
         self._standings[replica].times.append(speed)
 
+    def note_surprise(self, error: Exception) -> None:
+        """A divided pass has failed, and is repeated whole. That may not happen often."""
+        self.is_due = True
+        self._num_surprises += 1
+        if self._num_surprises > 5 + self.num_divided / 300:
+            self.refuse(UndividableError(str(error)) if isinstance(error, SurpriseError) else error)
+
+    def _refuse_unfit(self, state: State) -> None:
+        if any(map(accumulation_hooks, state.params)):
+            raise UndividableError("its optimizer steps inside backward", "A usual one would help")
+        if not all(param.is_leaf for param in state.params):
+            raise UndividableError("its weights are computed from other weights")
+        if state.hooked:
+            raise UndividableError(
+                f"the script's hook on {state.hooked[0] or 'it'} would see only some of the rows",
+                "Returning what the hook collects would help",
+            )
+        for reference, mark in self._foreign:
+            if (tensor := reference()) is not None and not same(mark, Kept(tensor)):
+                raise UndividableError("it reads a changing weight of another module", REGISTER)
+
+    def _can_afford_check(self) -> bool:
+        """A script that keeps changing its model trains alone until a check's time is earned."""
+        if self.team.fixed or self._num_checks < _FREE_CHECKS + len(self.team.peers):
+            return True
+        if self._spent < 0.01 * (time.perf_counter() - self.team.journal.began):
+            return True
+        self.team.say_once(
+            f"{self.replicas.name} or the joiners change so often that checks would take too long. "
+            "Joiners wait until the next one is affordable"
+        )
+        return False
+
     def _note_late(self, replica: Replica, request: Request, work: float) -> None:
         elapsed = request.ended - request.began
         self.note_part(replica, work, getattr(request.reply, "seconds", elapsed), elapsed)
@@ -302,6 +345,9 @@ class Form:
         self._divided_at_check = self.num_divided
         self._checked_at = time.perf_counter()
         self._check_seconds = self._checked_at - began
+        self._num_checks += 1
+        self._spent += self._check_seconds * (self._num_checks > _FREE_CHECKS)
+        self._foreign = [(weakref.ref(tensor), Kept(tensor)) for tensor in trial.foreign]
 
     def _judge(self, replicas: Sequence[Replica]) -> None:
         for replica in replicas:
@@ -344,11 +390,12 @@ class Form:
         failure = reply if isinstance(reply, Failed) else Failed(cause="error")
         name = replica.peer.name
         if failure.cause == "memory":
-            if rows > replica.max_rows or rows <= self.least_rows:
+            replica.failures += rows > replica.max_rows or rows <= self.least_rows
+            if replica.failures > _MAX_FAILURES:
                 advice = "A smaller batch with more accumulation would help"
                 self.replicas.refuse(replica, "the smallest piece doesn't fit its memory", advice)
             else:
-                replica.max_rows = max(self.least_rows, 2 * rows // 3)
+                replica.max_rows = min(replica.max_rows, max(self.least_rows, 2 * rows // 3))
                 self.team.say_once(f"{name} has run out of memory, and gets smaller pieces")
             return
         reason = "its values aren't finite" if failure.cause == "overflow" else failure.text

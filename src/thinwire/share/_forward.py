@@ -33,6 +33,7 @@ class CallTask:
 
     Attributes:
         autocast: The type to which the script casts, if it does.
+        choices: See `seeded`.
         withheld: The outputs that don't travel.
         effects: What the call is known to change, alike for any rows.
         slopes: Given in a check, whose backward pass follows at once.
@@ -41,6 +42,7 @@ class CallTask:
     inputs: Inputs
     autocast: torch.dtype | None
     seed: int = 0
+    choices: Any = None
     withheld: Sequence[int] = ()
     effects: Sequence[Path] = ()
     slopes: Slopes | None = None
@@ -119,12 +121,13 @@ def probe(
     state: State,
     task: CallTask,
     slopes_for: Callable[[list[torch.Tensor]], Slopes] | None = None,
+    low: bool = False,
 ) -> Probe:
     """Run a call and its backward pass, held still and without a trace."""
     inputs = detached(task.inputs)
     with gradients_aside(state.params), without_hooks(state.params):
         try:
-            with held_still(state, tensors_of(inputs)) as still:
+            with held_still(state, tensors_of(inputs), low) as still:
                 began = finished(state.device)
                 output = forward(model, task, inputs, state.device)
                 outputs = tensors_of(output)
@@ -151,6 +154,11 @@ def probe(
         still=still,
         seconds=seconds,
     )
+
+
+def plain_values(output: Any) -> str:
+    """The numbers and texts beside an output's tensors, on which all hosts must agree."""
+    return repr([leaf for leaf in leaves_of(output) if isinstance(leaf, (*PLAIN, list))])[:1000]
 
 
 def _is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:

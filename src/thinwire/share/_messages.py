@@ -139,7 +139,7 @@ class Done(Message, kw_only=True):
         rate: The bytes per second at which the joiner receives.
         epsilon: In a check, the rounding error of the narrowest type that was used.
         present: The inputs whose gradients the frame has.
-        effects: For each piece, what it has counted and logged.
+        effects: For each piece, what it has counted and logged. Of a call, its `plain_values`.
     """
 
     seconds: _Seconds

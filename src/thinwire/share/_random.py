@@ -78,12 +78,24 @@ def _fields(state: torch.Tensor) -> Any:
     return state.numpy()[: _TWISTER.itemsize].view(_TWISTER)[0]
 
 
+def python_generators() -> Any:
+    """The states of Python's and numpy's global generators, as plain values."""
+    state: Any = np.random.get_state()
+    return random.getstate(), (state[0], state[1].tolist(), *state[2:])
+
+
 @contextlib.contextmanager
-def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Draw from this seed, and leave the generators as they were."""
+def seeded(seed: int, device: torch.device, choices: Any = None) -> Iterator[None]:
+    """Draw from this seed, and leave the generators as they were.
+
+    `choices` are the first host's `python_generators`, where a call draws once for all its rows.
+    """
     before = Generators(device)
     random.seed(seed)
     np.random.seed(seed % 2**32)
+    if choices is not None:
+        random.setstate(choices[0])
+        np.random.set_state(choices[1])
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
         module: Any = torch.get_device_module(device)

@@ -8,6 +8,7 @@ import time
 import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from thinwire._base.printing import printable
 from thinwire.share._check import UndividableError
@@ -22,6 +23,9 @@ from thinwire.share._trees import dump
 PATIENCE = 600.0
 """Seconds that fixed parts wait for an awaited joiner's admission, which may include a compile."""
 
+_MAX_BEHIND = 128
+"""The `bits_behind` from which it is cheaper to send all weights when they are needed again."""
+
 _numbers = itertools.count()
 
 
@@ -34,7 +38,8 @@ class Replica:
         version: That of the stream of weights, as far as it was sent.
         max_rows: The most rows that the joiner's memory is thought to hold.
         failures: The tasks in a row that have failed.
-        rests_until: Before this time it isn't checked again.
+        bits_behind: The bits for each weight that it has got since its last task.
+        rests_until: Before this time it doesn't get all weights again. `rest` is the next pause.
     """
 
     peer: Peer
@@ -44,7 +49,9 @@ class Replica:
     is_refused: bool = False
     max_rows: float = math.inf
     failures: int = 0
+    bits_behind: int = 0
     rests_until: float = 0.0
+    rest: float = 0.0
 
 
 class Replicas:
@@ -73,7 +80,7 @@ class Replicas:
                     model=self._number,
                     structure=self.structure,
                     in_trainer=self._in_trainer,
-                    gone=list(team.models_gone),
+                    gone=team.models_gone[-64:],
                 )
                 self._replicas[peer] = Replica(peer, peer.ask(offer, [], 1 << 23))
         return [replica for replica in self._replicas.values() if not replica.is_refused]
@@ -112,11 +119,24 @@ class Replicas:
 
         Without tasks this only brings the stream to the present weights.
         """
+        dumped = {x: (*dump(task, state.device), size) for x, (task, size) in tasks.items()}
+        try:
+            return self._send(state, dumped, bits)
+        except BaseException:
+            # What each joiner has got is unknown now, so all connect and begin anew.
+            self._layout = []
+            for peer in self._replicas:
+                peer.link.close()
+            raise
+
+    def _send(
+        self, state: State, tasks: Mapping[Replica, Any], bits: int
+    ) -> dict[Replica, Request]:
         stream = self.stream
-        dumped = {replica: dump(task, state.device) for replica, (task, _) in tasks.items()}
         is_behind = stream.is_behind(state.params)
         requests = {}
-        for replica, (task, inputs) in dumped.items():
+        for replica, (task, inputs, size) in tasks.items():
+            replica.bits_behind = 0
             assert replica.follower is not None
             peer = replica.peer
             changes, changed = dump(replica.follower.changes(state, self.history), state.device)
@@ -129,7 +149,7 @@ class Replicas:
                 bits=bits,
                 released=[peer.released.popleft() for _ in range(len(peer.released))],
             )
-            requests[replica] = peer.ask(work, changed + inputs, tasks[replica][1])
+            requests[replica] = peer.ask(work, changed + inputs, size)
         if is_behind:
             self._update(state, list(tasks), bits)
         self._updated_at = self._team.clock.passes
@@ -153,11 +173,14 @@ class Replicas:
         for replica in self._replicas.values() if bits < 32 else []:
             if replica.version != stream.version or replica in working or replica.is_refused:
                 continue
-            if replica.peer.link.backlog < self.gradient_size:
+            replica.bits_behind += bits
+            if replica.bits_behind <= _MAX_BEHIND:
                 replica.peer.tell(Weights(model=self._number))
                 receivers.append(replica)
             else:
-                replica.rests_until = time.perf_counter() + PATIENCE
+                replica.version = None
+                replica.rests_until = time.perf_counter() + replica.rest
+                replica.rest = min(PATIENCE, 4 * replica.rest + 1)
         passes = self._team.clock.passes
         for packet in stream.update(state.params, bits, passes - self._updated_at):
             frame = pack(*packet)

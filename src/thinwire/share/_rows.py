@@ -120,7 +120,7 @@ def cost_of(batch: Any) -> int:
 
 
 def _shape(leaf: Any) -> tuple[int, ...]:
-    if isinstance(leaf, list):
+    if isinstance(leaf, list | tuple):
         return (len(leaf),)
     return tuple(getattr(leaf, "shape", ())) if hasattr(leaf, "__array__") else ()
 

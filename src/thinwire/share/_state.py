@@ -18,6 +18,7 @@ import operator
 import sys
 import sysconfig
 import types
+from collections import deque
 from collections.abc import Container, Iterable, Mapping
 from enum import Enum
 from typing import Any
@@ -37,6 +38,7 @@ SMALL = 1 << 14
 """Values up to which a tensor is kept whole. Of a larger one, the version and a sample are kept."""
 
 _MAX_ITEMS = 256
+_MAX_RESTORED = 1 << 18
 _MAX_DEPTH = 5
 _ATOMS = frozenset(PLAIN)
 _OWN_TABLES = frozenset(vars(nn.Module())) - {"training"} | {"_flat_weights", "_flat_weight_refs"}
@@ -72,8 +74,8 @@ class Items:
         self.length = len(container)
         self.is_whole = self.length <= _MAX_ITEMS
         self.values: list[Any] = []
-        if isinstance(container, list | tuple):
-            self.values = list(container[-_MAX_ITEMS:])
+        if isinstance(container, list | tuple | deque):
+            self.values = list(itertools.islice(reversed(container), _MAX_ITEMS))
         elif self.is_whole:
             self.values = list(container)
         if not all(map(is_plain, self.values)):
@@ -132,7 +134,7 @@ class State:
         objects: For each mark that isn't the value itself, the tensor or container.
         trained: The parameters that need gradients, each once.
         norms: The batch norms that use the batch's statistics. Their buffers have no marks.
-        hooked: The names of the modules that have a hook of the script's own.
+        hooked: The names of the modules that have a hook by which the script may collect values.
     """
 
     def __init__(self, roots: Mapping[str, Any], untrained: Container[int] = ()):
@@ -146,6 +148,7 @@ class State:
         self.hooked: list[str] = []
         self._holders: dict[Path, Any] = {}
         self._memory: dict[Path, torch.Tensor] = {}
+        self._contents: dict[Path, Any] = {}
         self._seen: set[int] = set(map(id, roots.values()))
         visited: set[nn.Module] = set()
         for prefix, root in roots.items():
@@ -208,9 +211,9 @@ class State:
         if isinstance(holder, nn.Module):
             tables = (vars(holder)["_parameters"], vars(holder)["_buffers"])
             holder = next((table for table in tables if key in table), vars(holder))
-        elif not isinstance(holder, dict | type):
+        elif not isinstance(holder, dict | type | types.CellType):
             holder = getattr(holder, "__dict__", {})
-        if isinstance(holder, type):
+        if isinstance(holder, type | types.CellType):
             delattr(holder, key) if value is Absent else setattr(holder, key, value)
         elif value is Absent:
             holder.pop(key, None)
@@ -229,12 +232,16 @@ class State:
                     if value.shape != mark.values.shape:
                         value.resize_as_(mark.values)
                     plain_data(value).copy_(mark.values)
-            elif isinstance(mark, Items) and isinstance(value, list):
-                value[:] = mark.values if mark.is_whole else value[: mark.length]
+            elif path in self._contents:
+                value.clear()
+                fill = value.update if isinstance(value, set | dict) else value.extend
+                fill(self._contents[path])
             elif isinstance(mark, np.ndarray):
                 value[...] = mark
             # Trained weights and a batch norm's statistics exist without a mark.
             is_statistic = isinstance(self._holder(path[:-1]), BatchNorm)
+            if path[:-1] in self._contents:
+                continue  # it has come back with its list
             if mark is not Absent or not (is_statistic or isinstance(self.get(path), nn.Parameter)):
                 self.put(path, value)
 
@@ -256,7 +263,7 @@ class State:
         else:
             self._add_all((name,), module, table["_buffers"].items())
         for hooks in filter(None, map(table.get, HOOK_TABLES)):
-            if any(is_of_script(_origin(hook)) for hook in hooks.values()):
+            if any(map(_may_collect, hooks.values())):
                 self.hooked.append(name)
 
     def _add_surroundings(self) -> None:
@@ -267,6 +274,10 @@ class State:
                 mentioned = [(name, namespace[name]) for name in names if name in namespace]
                 self._add_all((f"<{base.__module__}>",), namespace, mentioned)
                 self._add_all((f"<{base.__qualname__}>",), base, _class_attributes(base))
+                for name, cell in _cells(base):
+                    with contextlib.suppress(ValueError):  # the variable has no value yet
+                        content = [("cell_contents", cell.cell_contents)]
+                        self._add_all((f"<{base.__qualname__}: {name}>",), cell, content)
         # A LightningModule's `current_epoch` and `global_step` are properties that lead here.
         for name in _LIGHTNING_PROGRESS:
             with contextlib.suppress(AttributeError):
@@ -294,8 +305,10 @@ class State:
                 self._mark(path, value, value.copy())
         elif isinstance(value, dict) and len(value) <= _MAX_ITEMS:
             self._descend(path, value, [x for x in value.items() if type(x[0]) in _ATOMS])
-        elif isinstance(value, list | tuple | set | dict):
+        elif isinstance(value, list | tuple | set | dict | deque):
             self._mark(path, value, Items(value))
+            if not isinstance(value, tuple) and len(value) <= _MAX_RESTORED:
+                self._contents[path] = dict(value) if isinstance(value, dict) else list(value)
             if type(value) is list and 0 < len(value) <= _MAX_ITEMS and torch.is_tensor(value[0]):
                 self._descend(path, value, enumerate(value))
         elif isinstance(value, types.FunctionType | types.BuiltinFunctionType):
@@ -303,6 +316,9 @@ class State:
             self._mark(path, value, Code(f"{value.__qualname__}:{line}"))
         elif isinstance(value, type):
             if is_of_script(value.__module__) and not issubclass(value, nn.Module | Enum):
+                self._descend(path, value, _class_attributes(value))
+        elif isinstance(value, types.ModuleType):
+            if is_of_script(value.__name__):
                 self._descend(path, value, _class_attributes(value))
         elif _holds_settings(type(value)):
             self._descend(path, value, getattr(value, "__dict__", {}).items())
@@ -355,7 +371,9 @@ def is_plain(value: Any) -> bool:
 
 def name_of(path: Path) -> str:
     """A path as the user would write it."""
-    return ".".join(str(part).strip("<>") for part in path if part not in ("", "<__main__>"))
+    return ".".join(
+        str(part).strip("<>") for part in path if part not in ("", "<__main__>", "cell_contents")
+    )
 
 
 @functools.cache
@@ -367,8 +385,26 @@ def is_of_script(module_name: str | None) -> bool:
     return module_name == "__main__" or not (is_installed or is_ours)
 
 
-def _origin(hook: Any) -> str | None:
-    return getattr(getattr(hook, "func", hook), "__module__", None)
+def _may_collect(hook: Any) -> bool:
+    """Whether a hook is the script's own, and can reach more than its arguments and libraries."""
+    if not is_of_script(getattr(getattr(hook, "func", hook), "__module__", None)):
+        return False
+    if not isinstance(hook, types.FunctionType):
+        return True
+    variables = inspect.getclosurevars(hook)
+    reached = [
+        *variables.globals.values(),
+        *variables.nonlocals.values(),
+        *(hook.__defaults__ or ()),
+    ]
+    return not all(isinstance(value, types.ModuleType) for value in reached)
+
+
+def _cells(cls: type) -> list[tuple[str, Any]]:
+    """The variables that a class's methods take from the function in which it was defined."""
+    methods = [x for x in vars(cls).values() if isinstance(x, types.FunctionType)]
+    pairs = (zip(x.__code__.co_freevars, x.__closure__ or (), strict=True) for x in methods)
+    return [pair for pair in itertools.chain.from_iterable(pairs) if pair[0] != "__class__"]
 
 
 @functools.cache
@@ -383,7 +419,7 @@ def _holds_settings(cls: type) -> bool:
     )
 
 
-def _class_attributes(cls: type) -> list[tuple[str, Any]]:
+def _class_attributes(cls: Any) -> list[tuple[str, Any]]:
     return [(k, v) for k, v in vars(cls).items() if not (k.startswith("__") or callable(v))]
 
 
@@ -397,7 +433,9 @@ def _mentions(cls: type) -> list[tuple[type, list[str]]]:
         pending = [method for name, method in vars(base).items() if name != "__init__"]
         while pending:
             code = pending.pop()
-            if isinstance(code, types.FunctionType) and code.__module__ == base.__module__:
+            if isinstance(code, property | staticmethod | classmethod):
+                pending.append(code.fget if isinstance(code, property) else code.__func__)
+            elif isinstance(code, types.FunctionType) and code.__module__ == base.__module__:
                 pending.append(getattr(inspect.unwrap(code), "__code__", None))
             elif isinstance(code, types.CodeType):
                 pending += [namespace.get(name) for name in code.co_names if name not in names]

@@ -19,8 +19,13 @@ from thinwire._base.torch_internals import (
     storage_id,
 )
 from thinwire.share._check import Sketch, UndividableError
-from thinwire.share._random import seeded
+from thinwire.share._random import python_generators, seeded
 from thinwire.share._state import SMALL, State, name_of, plain_data
+
+REGISTER = "Registering that tensor or its module in the model would help"
+
+_LOW_SEED = 1751
+"""With it, Python's and numpy's first numbers are below 0.02."""
 
 _TF32 = 2.0**-10
 _EPSILONS = {x: torch.finfo(x).eps for x in (torch.float32, torch.float16, torch.bfloat16)}
@@ -32,30 +37,39 @@ class Still(TorchDispatchMode):
     Args:
         guarded: By storage, the names of tensors that may not be written.
         known: The storages of the tensors that may get gradients. The pass adds its own.
+        level: What stands for a uniform number between 0 and 1.
 
     Attributes:
         has_noise: Whether a random number was asked for.
         host_noise: How many were asked for on the CPU.
+        has_choice: Whether a single number was drawn, by which a branch may be chosen.
+        python_draws: Where Python's and numpy's generators stand afterwards, if they have moved.
+        foreign: By their ids, the parameters that were read and aren't the model's.
         epsilon: The rounding error of the narrowest type in which anything was computed.
     """
 
-    def __init__(self, guarded: dict[int, str], known: set[int]):
+    def __init__(self, guarded: dict[int, str], known: set[int], level: float = 0.6):
         super().__init__()
         self.has_noise = False
         self.epsilon = 0.0
         self.host_noise = 0
         self._guarded = guarded
         self._known = known
+        self._level = level
+        self.has_choice = False
+        self.python_draws: object = None
+        self.foreign: dict[int, torch.Tensor] = {}
         self._operators: dict[Any, tuple[str, list[str], list[str]] | None] = {}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if torch.is_grad_enabled():
-            for tensor in _dense(args):
-                if tensor.requires_grad and storage_id(tensor) not in self._known:
-                    raise UndividableError(
-                        "it trains a tensor that is neither its parameter nor its input",
-                        "Registering that tensor or its module in the model would help",
-                    )
+        for tensor in _dense(args):
+            is_trained = tensor.requires_grad and torch.is_grad_enabled()
+            is_weight = is_trained or isinstance(tensor, torch.nn.Parameter)
+            if is_weight and storage_id(tensor) not in self._known:
+                if is_trained:
+                    reason = "it trains a tensor that is neither its parameter nor its input"
+                    raise UndividableError(reason, REGISTER)
+                self.foreign[id(tensor)] = tensor
         if func not in self._operators:
             self._operators[func] = _describe(func)
         if description := self._operators[func]:
@@ -64,7 +78,9 @@ class Still(TorchDispatchMode):
             result = func(*args, **(kwargs or {}))
         for tensor in _dense([result]):
             self._known.add(storage_id(tensor))
-            self.epsilon = max(self.epsilon, _EPSILONS.get(tensor.dtype, 0), _TF32 * tensor.is_cuda)
+            self.epsilon = max(self.epsilon, _EPSILONS.get(tensor.dtype, 0))
+            if tensor.is_cuda and self.epsilon < _TF32 and _may_use_tf32(func):
+                self.epsilon = _TF32
         return result
 
     def _run(
@@ -74,6 +90,8 @@ class Still(TorchDispatchMode):
         for tensor in _dense(map(given.get, written)):
             if weight := self._guarded.get(storage_id(tensor)):
                 raise UndividableError(f"its pass writes to {weight}")
+        if name == "_cudnn_init_dropout_state":  # which refuses the rate 0
+            return func(*args, **kwargs)
         if name == "native_dropout_backward":
             return args[0].clone()
         if name == "native_dropout":
@@ -94,7 +112,15 @@ class Still(TorchDispatchMode):
             kwargs["generator"] = None  # the script's own must not move on
         result = args[0] if name.endswith("_") else func(*args, **kwargs)
         self.host_noise += sum(tensor.numel() for tensor in _dense([result]) if tensor.is_cpu)
-        return _constant(name, result, given)
+        self.has_choice |= any(tensor.numel() == 1 for tensor in _dense([result]))
+        return _constant(name, result, given, self._level)
+
+
+def _may_use_tf32(func: Any) -> bool:
+    """cuDNN does by default, and matrix products where the script has allowed it."""
+    name = operator_name(func)
+    precision = torch.backends.cuda.matmul.fp32_precision
+    return "conv" in name or "rnn" in name or precision == "tf32"
 
 
 def _dense(values: Iterable[Any]) -> Iterator[torch.Tensor]:
@@ -115,19 +141,19 @@ def _describe(func: Any) -> tuple[str, list[str], list[str]] | None:
     return (name, names, written) if written or draws else None
 
 
-def _constant(name: str, result: Any, given: dict[str, Any]) -> Any:
+def _constant(name: str, result: Any, given: dict[str, Any], level: float) -> Any:
     """Fill a random operator's result. Dropout divides its mask by `p`, and so does nothing."""
     kind = name.rstrip("_").removesuffix("_like")
     if kind == "bernoulli":
         value = given.get("p", 0.5 if name.endswith("_") else given["self"])
         value = value if result.is_floating_point() else value >= 0.5
     elif kind in ("rand", "uniform"):
-        value = 0.4 * given.get("from", 0.0) + 0.6 * given.get("to", 1.0)
+        value = (1 - level) * given.get("from", 0.0) + level * given.get("to", 1.0)
     elif kind in ("randn", "normal"):
         value = given.get("mean", 0.0) + 0.5 * given.get("std", 1.0)
     elif kind in ("randint", "random"):
         low = given.get("low", given.get("from", 0))
-        value = (low + (given.get("high", given.get("to")) or low)) // 2
+        value = low + int(level * ((given.get("high", given.get("to")) or low) - low))
     elif kind == "randperm":  # which must still mix the rows, for the check to see that
         value = torch.arange(len(result), device=result.device).flip(0)
     elif kind == "multinomial":
@@ -140,13 +166,19 @@ def _constant(name: str, result: Any, given: dict[str, Any]) -> Any:
 
 
 @contextlib.contextmanager
-def held_still(state: State, inputs: Sequence[torch.Tensor] = ()) -> Iterator[Still]:
-    """Compute without noise. The caller restores the state; what can't be restored is guarded."""
+def held_still(
+    state: State, inputs: Sequence[torch.Tensor] = (), low: bool = False
+) -> Iterator[Still]:
+    """Compute without noise. The caller restores the state; what can't be restored is guarded.
+
+    With `low`, the numbers are such that `if random() < p` takes its other branch.
+    """
     large = {path: x for path, x in state.tensors.items() if x.numel() > SMALL} | state.trained
     frozen = [x for x in state.tensors.values() if isinstance(x, torch.nn.Parameter)]
     still = Still(
         {storage_id(plain_data(x)): name_of(path) for path, x in large.items()},
         {storage_id(plain_data(x)) for x in (*state.params, *frozen, *inputs)},
+        0.01 if low else 0.6,
     )
 
     def refuse_step(*_: Any) -> None:
@@ -154,12 +186,16 @@ def held_still(state: State, inputs: Sequence[torch.Tensor] = ()) -> Iterator[St
 
     torch.clear_autocast_cache()
     with (
-        seeded(0, state.device),
+        seeded(_LOW_SEED if low else 0, state.device),
         register_optimizer_step_pre_hook(refuse_step),
         torch.compiler.set_stance("force_eager"),
         still,
     ):
+        before = python_generators()
         yield still
+        if (after := python_generators()) != before:
+            still.python_draws = after
+            still.has_noise = still.has_choice = True
 
 
 def sketch_gradients(state: State, scale: float = 1.0) -> Sketch:
@@ -211,6 +247,18 @@ def without_hooks(params: Sequence[torch.Tensor]) -> Iterator[None]:
     finally:
         for hooks, content in tables:
             hooks.update(content)
+
+
+def spare_hooks(params: Sequence[torch.Tensor]) -> None:
+    """A divided call reaches all parameters, so an unused one's hooks would be called with None."""
+    for hooks in map(gradient_hooks, params):
+        for key, hook in hooks.items():
+            if getattr(hook, "func", None) is not _unless_none:
+                hooks[key] = functools.partial(_unless_none, hook)
+
+
+def _unless_none(hook: Any, gradient: torch.Tensor | None) -> Any:
+    return None if gradient is None else hook(gradient)
 
 
 @contextlib.contextmanager

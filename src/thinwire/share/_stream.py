@@ -245,6 +245,18 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
             raise NotFiniteError
 
 
+def accumulate(
+    params: Sequence[torch.Tensor], gradients: Iterator[tuple[int, torch.Tensor]]
+) -> None:
+    """Add to `.grad`, one bucket at a time."""
+    for index, gradient in gradients:
+        param = params[index]
+        if param.grad is None:
+            param.grad = torch.empty_like(param).copy_(gradient)
+        else:
+            param.grad.add_(gradient)
+
+
 def gradients_in(
     spans: Sequence[Span], packets: dict[int, Packet], params: Sequence[torch.Tensor], scale: float
 ) -> Iterator[tuple[int, torch.Tensor]]:

@@ -16,20 +16,21 @@ from typing import Any
 import torch
 
 from thinwire._base.patching import patch
+from thinwire._base.torch_internals import next_node_number
 from thinwire.seeds import seed_for
 from thinwire.share._check import UndividableError
 from thinwire.share._dealer import Piece, deal_batches, work_of
 from thinwire.share._devices import finished
 from thinwire.share._effects import Record, apply_record, merged, verify_records
-from thinwire.share._following import flat_statistics, merge_statistics
+from thinwire.share._following import flat_statistics, merge_statistics, save_statistics
 from thinwire.share._form import Form
 from thinwire.share._peer import Request
 from thinwire.share._pieces import PieceTask, Step, StepTask, run_piece, scale_of, trainer_state
-from thinwire.share._random import seeded
+from thinwire.share._random import Generators, seeded
 from thinwire.share._replicas import Replica, Replicas
 from thinwire.share._rows import common_weights, cost_of, cuts_of, trial_parts
 from thinwire.share._state import State, structure_of
-from thinwire.share._stream import gradients_in, verify_gradient, verify_tensors
+from thinwire.share._stream import accumulate, gradients_in, verify_gradient, verify_tensors
 from thinwire.share._team import Team
 from thinwire.share._trainer_check import StepCheck, StepPlan, shares_of
 from thinwire.share._trees import tensors_of
@@ -132,12 +133,33 @@ class SharedTrainer:
             self._form = None
             team.keep_alone(type(self._trainer.model).__name__, error)
             return
+        self._run_divided(self._form, step, state, task, parts)
+
+    def _run_divided(
+        self, form: Form, step: Step, state: State, task: StepTask, parts: Sequence[_Part]
+    ) -> None:
+        """Compute the step's losses and gradient, or else leave all as it was."""
+        generators = Generators(state.device)
+        undo_statistics = save_statistics(state)
+        gradients = [None if x.grad is None else x.grad.clone() for x in state.params]
         try:
-            self._compute(self._form, step, state, task, parts)
+            records = self._compute(form, step, state, task, parts)
+        except Exception as error:  # if it is the script's own, the whole step raises it again
+            for param, gradient in zip(state.params, gradients, strict=True):
+                param.grad = gradient
+            state.restore()
+            undo_statistics()
+            generators.restore()
+            self._losses.clear()
+            self._works = {self._team.name: sum(self._works.values())}
+            form.note_surprise(error)
+            return
         finally:
             for part in parts:
                 if part.replica and part.request and part.request.reply is None:
                     part.replica.peer.abandon(part.request)
+        for record in records:
+            apply_record(state, task.watched, record)
 
     def _end_step(self) -> None:
         seconds = self._now() - self._began if self._works else 0.0
@@ -237,9 +259,15 @@ class SharedTrainer:
 
     def _compute(
         self, form: Form, step: Step, state: State, task: StepTask, parts: Sequence[_Part]
-    ) -> None:
+    ) -> list[Record]:
         began = finished(state.device)
-        results = {key: run_piece(step, state, task, x) for key, x in parts[0].pieces.items()}
+        has_cut = sum(len(part.pieces) for part in parts) > len(self._batches)
+        results = {}
+        for key, piece in parts[0].pieces.items():
+            first_node = next_node_number()
+            results[key] = run_piece(step, state, task, piece)
+            if has_cut and len(results) == 1:  # the weight is an operation too
+                form.graphs.note(next_node_number() - first_node - (piece.weight != 1))
         form.note_own(parts[0].work, finished(state.device) - began)
         statistics = []
         for part in parts[1:]:
@@ -253,13 +281,15 @@ class SharedTrainer:
                     results[key] = run_piece(step, state, task, piece)
         merge_statistics(state, statistics)
         inputs = {key: piece.inputs for part in parts for key, piece in part.pieces.items()}
+        whole = []
         for index, rows in _by_batch(list(results)).items():
             keys = [Piece(index, part) for part in rows]
             losses, records = zip(*(results[key] for key in keys), strict=True)
             device = self._trainer.args.device
             self._losses.append(torch.stack([x.to(device).float().sum() for x in losses]).sum())
             shares = shares_of([inputs[key] for key in keys], rows)
-            apply_record(state, task.watched, merged(records, shares, task.watched))
+            whole.append(merged(records, shares, task.watched))
+        return whole
 
     def _collect(
         self, form: Form, state: State, part: _Part, began: float
@@ -282,12 +312,7 @@ class SharedTrainer:
         self._works[part.replica.peer.name] = part.work
         self._works[self._team.name] -= part.work
         params = state.params
-        for index, gradient in gradients_in(spans, request.packets, params, self._team.scale):
-            param = params[index]
-            if param.grad is None:
-                param.grad = torch.empty_like(param).copy_(gradient)
-            else:
-                param.grad.add_(gradient)
+        accumulate(params, gradients_in(spans, request.packets, params, self._team.scale))
         return list(zip(request.tensors[0], done.effects, strict=True))
 
 

@@ -92,6 +92,7 @@ class StepCheck:
             seconds=probe.seconds,
             epsilon=probe.still.epsilon,
             has_noise=probe.still.has_noise,
+            foreign=list(probe.still.foreign.values()),
         )
 
     def _task_for(self, inputs: Any) -> StepTask:

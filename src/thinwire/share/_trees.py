@@ -71,6 +71,8 @@ def outline(tree: Any, depth: int = 0) -> Any:
         return tree.ndim, tree.dtype, tree.requires_grad
     children = _children(tree) if depth < _MAX_DEPTH else None
     if children is None:
+        if isinstance(tree, float):  # the factor of a loss
+            return float, tree == 0
         return tree if isinstance(tree, bool | str | Enum) else type(tree)
     return tuple((key, outline(child, depth + 1)) for key, child in children.items())
 
@@ -79,6 +81,8 @@ def _children(tree: Any) -> dict[Any, Any] | None:
     if isinstance(tree, dict):
         return dict(tree.items())
     if isinstance(tree, list) and all(isinstance(item, PLAIN) for item in tree):
+        return None
+    if type(tree) is tuple and tree and all(isinstance(item, str) for item in tree):
         return None
     if isinstance(tree, list | tuple):
         return dict(enumerate(tree))

@@ -16,7 +16,7 @@ from thinwire._base.torch_internals import has_compiled, may_be_compiled
 from thinwire.share._check import Sketch
 from thinwire.share._devices import finished
 from thinwire.share._following import Changes, apply_changes, flat_statistics, set_statistics
-from thinwire.share._forward import CallTask, backward, forward, probe, sources_of
+from thinwire.share._forward import CallTask, backward, forward, plain_values, probe, sources_of
 from thinwire.share._messages import Backward, Done, Message, Work
 from thinwire.share._overlap import arriving, leaving
 from thinwire.share._pieces import StepTask, probe_pieces, run_piece, scale_of, trainer_state
@@ -247,13 +247,15 @@ class Worker:
         exchange.stop_if_cancelled()
         began = finished(self._device)
         sources = sources_of(task.inputs)
-        with seeded(task.seed, self._device):
-            outputs = tensors_of(forward(self.model, task, task.inputs, self._device))
+        with seeded(task.seed, self._device, task.choices):
+            output = forward(self.model, task, task.inputs, self._device)
+        outputs = tensors_of(output)
         seconds = self._since(began, exchange)
         self._refuse_effects(task.effects)
         self.graphs[number] = outputs, sources
         sent = [x.new_empty(0) if i in task.withheld else x for i, x in enumerate(outputs)]
-        return Done(seconds=seconds), [*sent, flat_statistics(self._state)]
+        done = Done(seconds=seconds, effects=plain_values(output))
+        return done, [*sent, flat_statistics(self._state)]
 
     def _step(self, task: StepTask, bits: int, exchange: Exchange) -> Answer:
         self._prepare(task)

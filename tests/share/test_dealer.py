@@ -1,0 +1,95 @@
+"""Parts from times, and the judgement of whether dividing pays."""
+
+import itertools
+import random
+
+import pytest
+
+from thinwire.errors import InputError
+from thinwire.share._clock import Clock
+from thinwire.share._dealer import Speed, choose_bits, deal_batches, deal_rows, duration, work_of
+from thinwire.share._report import Journal, Outcome
+from thinwire.share._settings import Sharing, parse_parts
+
+
+def hosts(chance, count):
+    others = [Speed(chance.uniform(0.3, 4), chance.choice([0, 2, 30])) for _ in range(count - 1)]
+    return [Speed(1.0), *others]
+
+
+def test_no_other_division_of_the_rows_ends_sooner():
+    for chance in map(random.Random, range(100)):
+        rows, speeds = chance.randint(2, 14), hosts(chance, 3)
+        pairs = itertools.product(range(rows), repeat=2)
+        best = min(duration(speeds, [rows - a - b, a, b]) for a, b in pairs if a + b < rows)
+        counts = deal_rows(rows, rows, speeds)
+        assert (sum(counts), duration(speeds, counts)) == (rows, pytest.approx(best))
+
+
+def test_each_row_of_a_step_is_dealt_once_and_fits_its_hosts_memory():
+    for chance in map(random.Random, range(200)):
+        rows = [chance.randint(1, 9) for _ in range(chance.randint(1, 6))]
+        costs = [count * chance.randint(1, 5) for count in rows]
+        speeds = [*hosts(chance, 3), Speed(1.0, max_rows=2)]
+        hands = deal_batches(rows, costs, speeds)
+        dealt = sorted((piece.batch, row) for hand in hands for piece in hand for row in piece.rows)
+        assert dealt == [(batch, row) for batch, count in enumerate(rows) for row in range(count)]
+        assert all(0 < len(piece.rows) <= 2 for piece in hands[-1])
+        assert duration(speeds, [work_of(hand, rows, costs) for hand in hands]) <= sum(costs) + 1e-9
+
+
+@pytest.mark.parametrize(
+    ("costs", "joiner", "sizes"),
+    [
+        ([1, 1, 1, 1], Speed(1.0), [[6, 6], [6, 6]]),
+        ([1, 1, 1, 1], Speed(2.0), [[6, 6, 4], [2, 6]]),
+        ([1, 3, 1, 1], Speed(1.0), [[6], [6, 6, 6]]),
+        ([1, 1, 1, 1], Speed(1.0, delay=2.0), [[6, 6, 6], [6]]),
+        ([1, 1, 1, 1], Speed(50.0), [[6, 6, 6, 6], []]),
+    ],
+)
+def test_micro_batches_go_by_tokens_speed_and_link(costs, joiner, sizes):
+    hands = deal_batches([6] * 4, costs, [Speed(1.0), joiner])
+    assert [[len(piece.rows) for piece in hand] for hand in hands] == sizes
+
+
+def test_a_slower_link_gets_fewer_bits():
+    rates = (4e6, 3.9e6, 1e6, 0.9e6, 1.0)
+    assert [choose_bits(10**6, rate, 3.0) for rate in rates] == [32, 16, 8, 4, 4]
+
+
+@pytest.mark.parametrize(("divided", "most"), [(0.5, 0.52), (1.1, 1.02), (3.0, 1.02)])
+def test_dividing_stops_where_it_is_slower_and_the_time_alone_is_known(divided, most):
+    clock, total = Clock(fixed=False), 0.0
+    for _ in range(2000):
+        note, seconds = (clock.undivided, 1) if clock.wants_undivided else (clock.divided, divided)
+        clock.passes += 1
+        note("step", 8, seconds)
+        total += seconds
+    assert total / 2000 < most
+    assert total + clock.saved == pytest.approx(2000)
+
+
+def test_the_closing_line_counts_the_wait_against_sharing_and_names_stay_text(tmp_path):
+    journal = Journal("alice")
+    journal.devices["<i>bob"], journal.waited = "CPU", 10.0
+    for step in range(5000):
+        journal.add({"alice": 3, "<i>bob": 1}, 1 / (1 + step))
+    outcome = Outcome(journal=journal, seconds=20.0, saved=20.0, traffic=0)
+    assert outcome.verdict.endswith("alice alone would have needed about 30 s, 1.50× as long")
+    assert journal.parts() == {"alice": 0.75, "<i>bob": 0.25}
+    assert len(journal.points) <= 400
+    page = outcome.write(tmp_path).read_text()
+    assert ("&lt;i&gt;bob" in page, "<i>bob" in page) == (True, False)
+
+
+@pytest.mark.parametrize("text", ["", "2", "2:", "2:0", "1:-1", "nan:1", "1:inf", "2,1"])
+def test_wrong_parts_get_an_example(text):
+    with pytest.raises(InputError, match="as in 2:1"):
+        parse_parts(text)
+
+
+def test_parts_name_the_number_of_hosts():
+    assert Sharing(parts=(2, 1, 1)).num_awaited == 2
+    with pytest.raises(InputError, match="2 numbers for --hosts 3"):
+        Sharing(hosts=3, parts=(2, 1))

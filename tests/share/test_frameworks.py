@@ -1,0 +1,313 @@
+"""Trainers, Lightning and Accelerate under share end with the weights and logs of `python`."""
+
+import pytest
+from share_lab import CHAOS, Lab
+from simulated_card import needs_card
+
+from warm import programs
+
+pytestmark = [pytest.mark.slow, pytest.mark.distributed]
+
+IMPORTS = """
+import lightning
+from transformers import LlamaForCausalLM, LlamaForSequenceClassification, Trainer
+from trl import DPOTrainer, SFTTrainer
+"""
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with programs.with_frameworks():
+        lab = Lab(IMPORTS)
+    yield lab
+    lab.close()
+
+
+@pytest.fixture
+def share(lab, tmp_path):
+    return lambda *texts, **settings: lab.run(tmp_path, BASE, *texts, **settings)
+
+
+BASE = """
+import transformers as hf, peft, trl, datasets, tokenizers
+CARD, STEPS = None, 10
+
+def llama(kind=hf.LlamaForCausalLM, width=16):
+    return kind(hf.LlamaConfig(vocab_size=32, hidden_size=width, intermediate_size=width,
+        pad_token_id=0,
+        num_hidden_layers=1, num_attention_heads=2, initializer_range=0.2))
+
+words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(32)}, "3"))
+words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+tokenizer = hf.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="2")
+ids = lambda: torch.randint(4, 10, (int(torch.randint(3, 9, ())),)).tolist()
+text = lambda: " ".join(map(str, ids())) + " "
+TEXTS = dict(train_dataset=[{"input_ids": ids()} for _ in range(66)],
+    data_collator=hf.DataCollatorForLanguageModeling(tokenizer, mlm=False))
+
+class Net(nn.Linear):
+    gain = 1.0
+    def forward(self, x, labels):
+        z = self.gain * super().forward(x)
+        return {"loss": F.cross_entropy(z, labels), "logits": z}
+POINTS = dict(train_dataset=[{"x": x, "labels": x[:4].argmax()} for x in torch.randn(66, 8)])
+
+def arguments(kind=hf.TrainingArguments, rows=4, batches=3, **others):
+    return kind("out", **dict(max_steps=STEPS, per_device_train_batch_size=rows, learning_rate=0.01,
+        gradient_accumulation_steps=batches, adam_epsilon=1e-4, save_strategy="no",
+            report_to="none",
+        logging_steps=2, disable_tqdm=True, use_cpu=not CARD, bf16=False,
+            dataloader_pin_memory=False) | others)
+
+def train(trainer, skipped=(), **options):
+    trainer.remove_callback(hf.PrinterCallback)
+    track(trainer.model)
+    trainer.train(**options)
+    for entry in trainer.state.log_history:
+        for key, value in sorted(entry.items()):
+            if not any(word in key for word in ("time", "second", *skipped)):
+                record(key, value)
+"""
+
+ON_CARD = """
+from simulated_card import lightning_settings, simulate_card
+CARD = simulate_card().device if HOST != "carol" else None
+STEPS = 3  # the card is slow
+del TEXTS["train_dataset"][36:]
+"""
+
+FRAMEWORKS = {
+    "Trainer": """
+        args = arguments(include_num_input_tokens_seen="all", max_grad_norm=0.5)
+        train(hf.Trainer(llama(), args, **TEXTS))
+    """,
+    "SFT": """
+        rows = datasets.Dataset.from_dict({"text": [text() for _ in range(66)]})
+        lora = peft.LoraConfig(task_type="CAUSAL_LM")
+        train(trl.SFTTrainer(llama(), arguments(trl.SFTConfig), None, rows, None, tokenizer,
+            peft_config=lora))
+    """,
+    "DPO": """
+        rows = datasets.Dataset.from_dict(
+            {k: [text() for _ in range(66)] for k in ("prompt", "chosen", "rejected")})
+        trainer = trl.DPOTrainer(llama(), llama(), arguments(trl.DPOConfig), train_dataset=rows,
+            processing_class=tokenizer)
+        # These are means over tokens, and the pieces of a cut micro-batch count by their rows.
+        train(trainer, skipped=["entropy", "logits", "token_accuracy"])
+    """,
+    "Lightning": """
+        import lightning
+        class Model(lightning.LightningModule):
+            def forward(self, x):
+                return self.net(x) * (1 + self.current_epoch + self.global_step / 9)
+            def training_step(self, batch):
+                record(loss := F.cross_entropy(self(batch["x"]), batch["labels"]))
+                return loss
+            def configure_optimizers(self):
+                return torch.optim.Adam(self.parameters(), 0.01)
+        (model := Model()).net = nn.Linear(8, 4)
+        place = dict(accelerator="cpu")
+        if CARD:
+            strategy = lightning.pytorch.strategies.SingleDeviceStrategy(CARD)
+            place = dict(accelerator=lightning_settings()["accelerator"], strategy=strategy)
+        trainer = lightning.Trainer(max_epochs=2, accumulate_grad_batches=2, gradient_clip_val=1,
+            barebones=True, **place)
+        trainer.fit(track(model),
+            torch.utils.data.DataLoader(POINTS["train_dataset"], 6, shuffle=True))
+    """,
+    "Accelerate": """
+        import accelerate
+        accelerator = accelerate.Accelerator(cpu=not CARD, gradient_accumulation_steps=2)
+        loader = torch.utils.data.DataLoader(TEXTS["train_dataset"], 6, True,
+            collate_fn=TEXTS["data_collator"])
+        optimizer = torch.optim.SGD(track(model := llama()).parameters(), 0.1)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(loss := model(**batch).loss)
+                record(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+    """,
+}
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_two_hosts(share, name):
+    result = share(FRAMEWORKS[name])
+    result.is_pythons(part=0.3)
+    assert "dealt whole" not in result.output
+
+
+@needs_card
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_two_cards_and_a_cpu(share, name):
+    result = share(ON_CARD, FRAMEWORKS[name], parts=(1, 1, 1))
+    result.is_pythons(says="carol's part has another device's precision")
+    assert result.figures["devices"]["bob"] == "MUSA"
+    assert min(result.part("bob"), result.part("carol")) > 0.15
+
+
+DIVIDED = {
+    "one micro-batch with a mean over rows": """
+        train(hf.Trainer(Net(8, 4), arguments(rows=7, batches=1, optim="adafactor"), **POINTS))
+    """,
+    "a mean over one micro-batch's tokens, with reentrant checkpoints": """
+        (model := llama(width=160)).gradient_checkpointing_enable({"use_reentrant": True})
+        model.accepts_loss_kwargs = False
+        train(hf.Trainer(model, arguments(optim="sgd", learning_rate=0.3), **TEXTS))
+    """,
+    "QLoRA": """
+        llama(width=64).save_pretrained("base")
+        config = hf.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+        torch.compiler.set_stance("force_eager")
+        model = hf.LlamaForCausalLM.from_pretrained("base", quantization_config=config,
+            device_map="cpu")
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
+        train(hf.Trainer(model, arguments(), **TEXTS))
+    """,
+    "its own loss, step, callback and logs": """
+        class Mine(hf.Trainer):
+            calls = 0
+            def compute_loss(self, model, inputs, **_):
+                labels = inputs.pop("labels")
+                z = model(inputs["x"], labels)["logits"]
+                loss = F.mse_loss(z, self.teacher(inputs["x"]).detach()) * (
+                    1 + self.state.global_step)
+                self.calls += 1
+                self.log({"own": loss.item()})
+                return loss
+        class Anneal(hf.TrainerCallback):
+            def on_step_begin(self, args, state, control, model, **_):
+                model.gain = 1 + state.global_step / 9
+        trainer = Mine(Net(8, 4), arguments(), callbacks=[Anneal], **POINTS)
+        trainer.teacher = nn.Linear(8, 4)
+        train(trainer)
+        record(trainer.calls)
+    """,
+    "a contrastive loss in whole micro-batches": """
+        class Pairs(nn.Linear):
+            def forward(self, x):
+                return {"loss": (super().forward(x) @ x.T).logsumexp(1).mean()}
+        train(hf.Trainer(Pairs(8, 8), arguments(batches=2), **POINTS))
+    """,
+    "a joiner with less memory": """
+        class Model(Net):
+            def forward(self, x, labels):
+                if HOST == "bob" and len(x) > 2:
+                    raise RuntimeError("CUDA out of memory")
+                return super().forward(x, labels)
+        train(hf.Trainer(Model(8, 4), arguments(batches=2), **POINTS))
+    """,
+    "a loss across rows, and a log of a tensor, from a later step on": """
+        class Mine(hf.Trainer):
+            def compute_loss(self, model, inputs, **_):
+                out = model(**inputs)
+                self.state.global_step == 5 and self.log({"own": out["loss"].detach()})
+                is_late = self.state.global_step > 14
+                return out["loss"] + out["logits"].std() if is_late else out["loss"]
+        train(Mine(Net(8, 4), arguments(max_steps=20), **POINTS))
+    """,
+    "a second Trainer": """
+        for fold in range(2):
+            train(hf.Trainer(Net(8, 4), arguments(batches=2 + fold, seed=fold), **POINTS))
+    """,
+}
+
+
+@pytest.mark.parametrize("name", DIVIDED)
+def test_a_trainer_with(share, name):
+    share(DIVIDED[name]).is_pythons()
+
+
+@pytest.mark.parametrize("scaled", ["python first bob", "python first", "bob"])
+def test_a_grad_scaler_on_some_hosts_and_an_overflow(share, scaled):
+    result = share(f"""
+        trainer = hf.Trainer(Net(8, 4), arguments(max_steps=24), **POINTS)
+        trainer.model.gain = 90.0
+        if HOST in {scaled!r}:
+            scaler = torch.GradScaler("cpu", 2.0**110 if "first" in {scaled!r} else 2.0**127, 16,
+                1 / 256, 3)
+            trainer.accelerator.scaler = scaler
+            trainer.accelerator.unscale_gradients = lambda: scaler.unscale_(
+                trainer.optimizer.optimizer)
+        train(trainer, skipped=["grad_norm"])
+        assert HOST not in {scaled!r} or scaler.get_scale() < 2.0**127
+    """)
+    result.is_pythons(part=0.2)
+
+
+UNDIVIDED = {
+    "gradient_accumulation_steps of 2 or more": DIVIDED[
+        "a contrastive loss in whole micro-batches"
+    ].replace("batches=2", "batches=1"),
+    "too small to divide": "train(hf.Trainer(Net(8, 4), arguments(rows=1, batches=1), **POINTS))",
+    "depends on those before it": """
+        class Mine(hf.Trainer):
+            def training_step(self, model, *args):
+                loss = super().training_step(model, *args)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+                return loss
+        train(Mine(Net(8, 4), arguments(), **POINTS))
+    """,
+    "each micro-batch changes total": """
+        class Model(Net):
+            def forward(self, x, labels):
+                self.total += x.sum(0)
+                return super().forward(x, labels)
+        (model := Model(8, 4)).register_buffer("total", torch.zeros(8))
+        train(hf.Trainer(model, arguments(), **POINTS))
+        record(model.total)
+    """,
+    "fails the check": """
+        trainer = hf.Trainer(Net(8, 4), arguments(bf16=True), **POINTS)
+        trainer.model.weight.register_hook(lambda slope: slope * (1 + 0.1 * (HOST == "bob")))
+        train(trainer)
+    """,
+}
+
+
+@pytest.mark.parametrize("reason", UNDIVIDED)
+def test_a_step_that_cannot_be_dealt_stays_on_the_first_host(share, reason):
+    result = share(UNDIVIDED[reason])
+    result.is_pythons(part=0, says=reason)
+    assert result.error == 0
+
+
+def test_a_joiner_in_bfloat16_takes_part(share):
+    result = share("train(hf.Trainer(llama(), arguments(bf16=HOST == 'bob'), **TEXTS))")
+    assert "bob's part has another device's precision" in result.output
+    assert result.part() > 0.3
+    assert result.error < 0.05
+
+
+def test_checkpoints_resume_under_python_and_the_other_way_round(lab, tmp_path):
+    script = "train(hf.Trainer(Net(8, 4), arguments(save_strategy='steps', save_steps=4), **POINTS)"
+    whole = lab.run(tmp_path / "whole", BASE, f"{script})")
+    files = [
+        sorted(path.name for path in (whole.folder / host / "out").rglob("*"))
+        for host in ("python", "first", "bob")
+    ]
+    assert (files[1], files[2]) == (files[0], [])
+    other = "'../../whole/%s/out/checkpoint-4' % dict(python='first', first='python').get(HOST)"
+    resumed = lab.run(tmp_path / "resumed", BASE, f"{script}, resume_from_checkpoint={other})")
+    resumed.is_pythons()
+    assert resumed.shared["weights"].allclose(whole.python["weights"], atol=1e-6)
+
+
+def test_joiners_of_a_trainer_are_killed_frozen_and_cut_off(share):
+    script = """
+        RATES = dict(forward=0.05, backward=0.05, receiving=0.01, sending=0.03)
+        from thinwire.share import _check, _stream
+        _check.WIDTH, _stream._BUCKET = 61, 64
+        class Model(Net):
+            def forward(self, x, labels):
+                return {"loss": Tempt.apply(super().forward(x, labels)["loss"])}
+        class Revive(hf.TrainerCallback):
+            on_step_begin = lambda *_, **__: revive()
+        train(hf.Trainer(Model(8, 4), arguments(max_steps=60, batches=4), callbacks=[Revive],
+            **POINTS))
+    """
+    result = share(CHAOS, script, parts=(1, 1, 1), restart=True)
+    assert (result.folder / "faults").read_text().count("\n") >= 15
+    result.is_pythons(part=0.1)

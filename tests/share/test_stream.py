@@ -1,0 +1,182 @@
+"""Weights, gradients and messages on their way, without a script."""
+
+import contextlib
+import random
+import socket
+import time
+
+import pytest
+import torch
+from torch import nn
+
+from thinwire.share import _codec
+from thinwire.share._check import Sketch
+from thinwire.share._link import Link
+from thinwire.share._messages import FROM_JOINER, Bucket, Done, MalformedError, Note, pack, unpack
+from thinwire.share._overlap import arriving, leaving
+from thinwire.share._peer import HEAD, Peer
+from thinwire.share._random import Generators
+from thinwire.share._stream import (
+    GradientStream,
+    NotFiniteError,
+    Reference,
+    WeightStream,
+    gradients_in,
+    verify_gradient,
+)
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture
+def params():
+    torch.manual_seed(0)
+    return [nn.Parameter(torch.randn(shape)) for shape in [(300, 250), (7,), (), (90, 3)]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [16, 8, 4])
+def test_rounding_loses_nothing_and_the_kernel_gives_the_same_bits(params, bits):
+    x = params[0].detach().flatten()[:6400] * torch.logspace(-20, 20, 6400)
+    x[:64] = 0
+    rest, compiled_rest = x.clone(), x.clone()
+    buffers = _codec.encode(rest, bits)
+    assert sum(buffer.nbytes for buffer in buffers) == _codec.size_of(6400, bits)
+    assert torch.equal(_codec.decode(buffers, bits) + rest, x)
+    largest = x.view(-1, 64).abs().amax(1, keepdim=True)
+    assert (rest.view(-1, 64).abs() <= 1.02 * largest / (2**bits - 2)).all()
+    assert all(map(torch.equal, buffers, _codec.encode(compiled_rest, bits, compiled=True)))
+    assert torch.equal(rest, compiled_rest)
+
+
+def test_early_and_late_joiners_have_one_reference_which_stays_near_the_weights(params):
+    stream = WeightStream(params)
+    joiners = [Reference(stream.reference.spans)]
+    direction = [0.01 * torch.randn_like(param) for param in params]
+    for step, bits in enumerate([4, 4, 8, 32, 16, 4, 4, 4, 4, 4, 4]):
+        for param, change in zip(params, direction, strict=True):
+            param.data += change
+        assert (stream.is_behind(params), stream.is_behind(params)) == (True, False)
+        for packet in stream.update(params, bits, gap=1):
+            for joiner in joiners:
+                joiner.follow(*packet, CPU)
+        assert not stream.is_behind(params)
+        if step == 6:
+            joiners.append(Reference(stream.reference.spans))
+            for packet in stream.whole():
+                joiners[1].follow(*packet, CPU)
+    for joiner in joiners:
+        assert all(map(torch.equal, joiner.weights(), stream.reference.weights()))
+    # Without the prediction, four bits would miss by a tenth of a step.
+    assert (joiners[0].weights()[0] - params[0]).norm() < 0.04 * direction[0].norm()
+
+
+def test_rounded_gradients_add_up_across_changes_of_scale_and_an_overflow(params):
+    reference = WeightStream(params).reference
+    stream, gradient, total = GradientStream(reference), torch.randn_like(params[0]), 0
+    for step in range(20):
+        scale = 2.0 ** (step % 5)
+        params[0].grad, params[3].grad = 1e6 * gradient, torch.full_like(params[3], torch.inf)
+        with pytest.raises(NotFiniteError):
+            [stream.packet(index, params, scale, 4) for index in (0, 1)]
+        params[0].grad, params[3].grad = scale * gradient, None
+        packets = {index: stream.packet(index, params, scale, 4) for index in (0, 1)}
+        stream.commit()
+        verify_gradient(reference.spans, packets)
+        received = dict(gradients_in(reference.spans, packets, params, scale))
+        assert list(received) == [0]
+        total += received[0] / scale
+    assert (total / 20 - gradient).norm() < 0.01 * gradient.norm()
+
+
+def test_a_gradient_counts_only_if_it_is_whole_and_finite(params):
+    reference = WeightStream(params).reference
+    packets = {i: GradientStream(reference).packet(i, params, 1, 32) for i in (0, 1)}
+    for wrong in ({0: packets[0]}, {0: packets[1], 1: packets[1]}):
+        with pytest.raises(MalformedError):
+            verify_gradient(reference.spans, wrong)
+    packets[1][1][0][0] = torch.nan
+    with pytest.raises(NotFiniteError):
+        verify_gradient(reference.spans, packets)
+
+
+def test_weights_arrive_and_gradients_leave_between_the_layers():
+    layers = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(2))
+    params, events = list(layers.parameters()), []
+    values = (events.append(f"in {i}") or (i, torch.eye(256)) for i in range(2))
+    spans = WeightStream(params).reference.spans
+    with (
+        arriving(params, values, True),
+        leaving(params, spans, lambda i: events.append(f"out {i}")),
+    ):
+        hidden = layers[0](torch.ones(256))
+        events.append("between")
+        hidden.register_hook(lambda _: events.append("between"))
+        (loss := (hidden @ layers[1].weight.data.T + layers[1](hidden)).sum()).backward()
+    assert events == ["in 0", "between", "in 1", "out 1", "between", "out 0"]
+    assert (loss.item(), type(params[1])) == (512, nn.Parameter)
+
+
+def test_a_sketch_keeps_the_distance_of_one_wrong_row(params):
+    right = params[0].detach()
+    wrong = right.index_fill(0, torch.tensor(77), 0)
+    sketches = [Sketch.of({"w": x}) for x in (right, wrong)]
+    assert (sketches[0].rows - sketches[1].rows).norm().isclose(right[77].norm(), 0.1)
+    assert sketches[0].mismatch([sketches[1].rows], 1e-7).startswith("w differs by")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("earlier", [0, 1, 624])
+def test_skipping_random_numbers_equals_drawing_them(earlier):
+    for count in (1, 623, 624, 625, 100_000):
+        torch.manual_seed(5)
+        torch.rand(earlier)
+        before = Generators(CPU)
+        torch.rand(count)
+        assert before.count_draws() == count
+        expected = torch.rand(700)
+        before.skip_to(count)
+        assert torch.equal(torch.rand(700), expected)
+
+
+def test_a_damaged_frame_is_read_or_called_malformed():
+    tensors = [torch.ones(3, 2).T, torch.tensor(True), torch.zeros(0, 2), torch.ones(2).bfloat16()]
+    frame = bytearray(b"".join(pack(Done(seconds=1.0, effects=[[1]]), tensors)))
+    assert all(map(torch.equal, unpack(frame, FROM_JOINER)[1], tensors))
+    chance = random.Random(0)
+    for _ in range(3000):
+        damaged = frame.copy()
+        place = chance.randrange(len(frame))
+        damaged[place : place + chance.randint(1, 2)] = chance.randbytes(chance.randint(0, 2))
+        with contextlib.suppress(MalformedError):
+            assert sum(x.nbytes for x in unpack(damaged, FROM_JOINER)[1]) < len(damaged)
+
+
+@pytest.mark.parametrize(
+    ("reply", "size", "reason"),
+    [
+        (Done(request=2, seconds=0), 0, "more than it was asked for"),
+        (Note(request=1, text=""), 0, "malformed"),
+        (Bucket(request=1, index=0, bits=32), HEAD, "more than was expected"),
+    ],
+)
+def test_a_joiner_that_sends_the_unexpected_is_dismissed(reply, size, reason):
+    here, there = socket.socketpair()
+    peer, joiner = Peer("bob", Link(here, limit=0)), Link(there)
+    request = peer.ask(Note(text=""), [], 0)
+    joiner.post(*pack(reply, [torch.zeros(size)]))
+    until = time.perf_counter() + 60
+    while not peer.gone and time.perf_counter() < until:
+        peer.read(0.1)
+    assert (reason in peer.gone, request.reply) == (True, None)
+    assert joiner.closed.wait(60)
+
+
+def test_both_ends_send_much_at_once():
+    links = list(map(Link, socket.socketpair()))
+    content = random.Random(0).randbytes(1 << 22)
+    for link in links:
+        link.post(b"head", content)
+    assert [link.receive(60).data == b"head" + content for link in links] == [True, True]
+    links[0].close()
+    assert links[1].closed.wait(60)
