@@ -1,6 +1,7 @@
 """`share` and its `join` as commands. The engine only passes a value on, so none imports torch."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -87,9 +88,9 @@ def test_both_pcs_say_why_a_joiner_did_not_start_and_it_may_try_again(pc):
     a, b = pc("a"), pc("b")
     a.write({"t.py": "import os\ntrain(os.environ['HF_TOKEN'])"})
     invitation = a.share("--hosts", 2, "t.py", env={"HF_TOKEN": "a's"})
-    reason = "b could not start: t.py failed with KeyError: 'HF_TOKEN'"
+    reason = "b could not start: t.py failed with KeyError: 'HF_TOKEN' (t.py, line 2)"
     b.join(invitation).ends_with(1, reason)
-    a.wait_for(reason)
+    a.wait_for(re.escape(reason))
     b.join(invitation, env={"HF_TOKEN": "b's"}).ends_with(0)
     a.ends_with(0, "b brings b's")
 
@@ -125,6 +126,7 @@ os.environ["CUDA_VISIBLE_DEVICES"] = "1"
 webbrowser.register("own", None, wandb, preferred=True)
 seen = [wandb.init(mode="online"), wandb.login(), webbrowser.open("page"), input("Go on?")]
 print(seen := [*seen, os.environ["WANDB_MODE"], os.environ["CUDA_VISIBLE_DEVICES"]])
+print("terminal:", os.popen("stty size").read().split(), repr(os.sys.stdin.read()))
 train(seen)
 """
 
@@ -133,7 +135,7 @@ def test_only_the_first_host_starts_trackers_windows_and_prompts(pc):
     a, b = pc("a"), pc("b")
     a.write({"t.py": NOISY, "wandb.py": "init = lambda mode: mode\nlogin = open = lambda *_: True"})
     a.start("share", "--listen", "127.0.0.1:0", "--hosts", 2, "t.py", answer="yes\n")
-    b.join(a.wait_for(r"tw1\w+")[0], "--device", "cpu").ends_with(0)
+    b.join(a.wait_for(r"tw1\w+")[0], "--device", "cpu").ends_with(0, "terminal: ['24', '80'] ''")
     a.ends_with(0, "['online', True, True, 'yes', 'online', '1']")
     assert "b brings ['disabled', None, None, '', 'disabled', '-1']" in a.output
 

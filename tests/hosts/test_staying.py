@@ -5,8 +5,8 @@ import socket
 import psutil
 import pytest
 
-from thinwire.hosts._pairs import pairings
 from thinwire.hosts._reads import Reads
+from thinwire.hosts.pairs import pairings
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose, call
 

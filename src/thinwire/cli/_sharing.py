@@ -105,19 +105,11 @@ def share(
         raise InputError("--send has no effect with --no-send")
     if coded and (send or no_send):
         raise InputError("--send and --no-send have no effect with --coded, which sends no files")
-    from thinwire.hosts._sharing import Inviting, prepare_sharing
-    from thinwire.share._settings import Sharing, parse_parts
+    from thinwire.hosts.sharing import Inviting, prepare_sharing, read_settings
 
-    fixed = None if parts is None else parse_parts(parts)
-    settings = Sharing(
-        hosts=hosts or 1,
-        parts=fixed,
-        bits=bits,
-        out=out and out.absolute(),
-    )
     request = Inviting(
         command=command,
-        settings=settings,
+        settings=read_settings(hosts, parts, bits, out),
         coded=coded,
         send=None if no_send else send,
         listen=Address.parse(listen) if listen else None,
@@ -142,12 +134,12 @@ def pairs(
 
     Either PC can revoke a pairing alone. A run that is under way goes on.
     """
-    from thinwire.hosts import _pairs
+    from thinwire.hosts import pairs as stored
 
     if revoke is not None:
-        lines = [f"revoked: {pairing.describe()}" for pairing in _pairs.revoke(revoke)]
+        lines = [f"revoked: {pairing.describe()}" for pairing in stored.revoke(revoke)]
     else:
-        lines = [pairing.describe() for pairing in _pairs.pairings()]
+        lines = [pairing.describe() for pairing in stored.pairings()]
     print(
         "\n".join(lines) or "this PC is paired with no other. To pair: thinwire share --pair SCRIPT"
     )

@@ -7,6 +7,7 @@ import os
 import ssl
 import sys
 import time
+import traceback
 from pathlib import Path
 from typing import Literal, NoReturn
 
@@ -15,6 +16,7 @@ import msgspec
 from thinwire._base.files import write_whole
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
+from thinwire._base.system.processes import use_idle_terminal
 from thinwire.errors import RendezvousError
 from thinwire.hosts._channel import PATIENCE, EndedError
 from thinwire.hosts._entering import reconnect
@@ -72,6 +74,7 @@ class _Helper:
         self._task = msgspec.json.decode((notes / ASSIGNMENT).read_bytes(), type=Assignment)
         (notes / ASSIGNMENT).unlink()
         self._pid = os.getpid()
+        self._folder = os.path.join(os.getcwd(), "")
 
     def run(self) -> NoReturn:
         task = self._task
@@ -83,6 +86,7 @@ class _Helper:
         from thinwire.share._joiner import Joiner
 
         program = Program.of(task.command)
+        use_idle_terminal()
         questions = keep_quiet(self._notes)
         when_imported("transformers.training_args", _allow_any_device)
         keep_training_here(program, until=lambda: False)
@@ -97,13 +101,22 @@ class _Helper:
             if not isinstance(error, SystemExit):
                 hide_launcher(error)
                 sys.excepthook(type(error), error, error.__traceback__)
-                reason = f"failed with {one_line(error)[:2000]}{self._advice(error)}"
+                reason = f"failed with {one_line(error)[:2000]}{self._place(error)}"
+                reason += self._advice(error)
             elif error.code:
                 reason = f"has ended with sys.exit({error.code!r})"
         if questions:
             reason += f". It asked {questions[-1]!r}, and nobody answers on a joiner"
         verb = "has left" if (self._notes / CONNECTED).exists() else "could not start"
         self._end(Outcome("failed", f"{task.name} {verb}: {program.name} {reason}"))
+
+    def _place(self, error: BaseException) -> str:
+        """The innermost line of the user's own files. The first host doesn't see the traceback."""
+        for frame in reversed(traceback.extract_tb(error.__traceback__)):
+            file = frame.filename.removeprefix(self._folder)
+            if not os.path.isabs(file) and not file.startswith("<"):
+                return f" ({file}, line {frame.lineno})"
+        return ""
 
     def _advice(self, error: BaseException) -> str:
         name = self._task.name
@@ -142,6 +155,8 @@ class _Helper:
         """No `finally` and no exit handler of the script runs. The launcher ends its workers."""
         try:
             write_whole(self._notes / OUTCOME, msgspec.json.encode(outcome))
+            if "tqdm" in sys.modules:
+                print(file=sys.stderr)  # the script's bar never ends its line
             sys.stdout.flush()
             sys.stderr.flush()
         finally:

@@ -151,6 +151,22 @@ def files_in_use() -> list[str]:
     return paths
 
 
+def use_idle_terminal() -> None:
+    """Make the standard input a terminal at which nobody types, and no read waits.
+
+    Scripts ask it for its size, as with `stty size`. `sys.stdin` is at its end. Not on Windows.
+    """
+    if sys.platform != "win32":
+        import termios
+
+        with contextlib.suppress(OSError, termios.error):
+            _, terminal = os.openpty()  # the other end must stay open
+            termios.tcsetwinsize(terminal, (24, 80))
+            os.set_blocking(terminal, False)
+            os.dup2(terminal, 0)
+            sys.stdin = open(os.devnull, encoding="utf-8")  # noqa: SIM115
+
+
 def parent_arguments() -> list[str]:
     """The command line of the process that started this one; empty where it can't be read."""
     try:

@@ -29,7 +29,7 @@ from thinwire.run.program import Program, hide_launcher
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Kind
 from thinwire.serve.invited import Purpose
-from thinwire.share._settings import Sharing
+from thinwire.share._settings import Sharing, parse_parts
 
 _TURN = 0.2
 
@@ -55,6 +55,18 @@ class Inviting:
     addresses: Sequence[str] = ()
     interface: str | None = None
     pair: bool = False
+
+
+def read_settings(
+    hosts: int | None, parts: str | None, bits: int | None, out: Path | None
+) -> Sharing:
+    """The options of these names, each None if it wasn't given. Raises an InputError."""
+    return Sharing(
+        hosts=hosts or 1,
+        parts=None if parts is None else parse_parts(parts),
+        bits=bits,
+        out=out and out.absolute(),
+    )
 
 
 def prepare_sharing(request: Inviting) -> Callable[[], None]:
