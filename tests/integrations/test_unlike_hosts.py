@@ -1,5 +1,7 @@
 """Settings that a user or a framework may choose differently on each host."""
 
+import itertools
+
 import pytest
 import torch
 from framework_hosts import network, trainer_for
@@ -41,3 +43,23 @@ def test_buckets_never_add_scaled_gradients_to_unscaled_ones(method):
         hook = tw.ddp_hook(model, method=method, interface="127.0.0.1")
     with hook, pytest.raises(InputError, match="only rank 1 has an enabled GradScaler"):
         scaler.scale(model(torch.ones(4)).sum()).backward()
+
+
+def test_a_slow_rank_logs_no_loss_of_zero_before_it_is_dealt_a_batch(monkeypatch):
+    clock = itertools.count(step=1 + 3 * tw.rank())
+    monkeypatch.setattr("thinwire.loop.core._auto.Chooser._busy", lambda _: next(clock))
+    trainer = trainer_for("auto", max_steps=2000, logging_steps=1, learning_rate=1e-5)
+    trainer.add_callback(stop_after(10))
+    trainer.train()
+    assert trainer.callback_handler.callbacks[-1].hook.method.paced
+    assert min(line.get("loss", 3) for line in trainer.state.log_history) > 2.5
+
+
+def stop_after(steps):
+    from transformers import TrainerCallback
+
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            control.should_training_stop = state.global_step >= steps
+
+    return Stop()

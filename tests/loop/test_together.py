@@ -250,9 +250,9 @@ def test_micro_batches_are_exchanged_once_per_step_whatever_is_around_them(both:
     (digests, params, sent), (_, other_params, other_sent) = first.values()
     assert params == other_params
     assert digests[0] == digests[1]
-    # The first step also compares the optimizers' settings, weights, unused layers and batches.
+    # The first step also compares settings, scalers, weights, unused layers and batches.
     assert sent[1] >= 1
-    assert sent == other_sent == [sent[1] + 4, *[sent[1]] * 3]
+    assert sent == other_sent == [sent[1] + 5, *[sent[1]] * 3]
 
 
 def test_clipping_before_the_step_clips_each_ranks_own_gradient(both: list[Any]):

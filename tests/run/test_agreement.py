@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
+import thinwire as tw
 from thinwire.errors import InputError
 from thinwire.run._agreement import compare_ranks, source_of
 
@@ -98,3 +99,10 @@ def test_random_augmentation_and_own_data_pass_and_draw_no_random_number():
 )
 def test_a_difference_that_may_be_meant_only_warns(second):
     assert "divide different data" in compared(ROWS, second)[0]
+
+
+@pytest.mark.parametrize("splits", [False, True])
+def test_a_loader_that_keeps_the_scripts_batch_is_known(splits, monkeypatch):
+    monkeypatch.setattr("thinwire.loop.sharding.size", lambda: 2)
+    division = source_of(tw.shard(DataLoader(ROWS, 4), split_batches=splits), 2).division
+    assert (division.batch, division.splits_batches) == (4, splits)

@@ -153,3 +153,11 @@ def test_the_next_start_plans_with_what_the_first_batch_has_shown(start, qwen, c
 )
 def test_two_ranks_share_no_card_while_another_is_idle(wishes, cards):
     assert assign_cards(wishes) == cards
+
+
+def test_a_mac_offers_what_its_driver_recommends(monkeypatch):
+    from thinwire.split._machines import _free_memory
+
+    monkeypatch.setattr("torch.mps.recommended_max_memory", lambda: 10_600)
+    monkeypatch.setattr("torch.mps.driver_allocated_memory", lambda: 600)
+    assert _free_memory(torch.device("mps")) == 10_000

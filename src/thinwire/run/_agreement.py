@@ -70,8 +70,13 @@ def source_of(loader: Any, size: int) -> Source:
     """Read a loader of torch, Accelerate, Lightning or `tw.shard` in a run of `size` ranks."""
     dataset = getattr(loader, "dataset", None)
     batches: Any = getattr(loader, "batch_sampler", None)
-    if isinstance(loader, ShardedLoader):  # it has its own rules for the batch
-        return Source(dataset, Division(divided=True, seed=loader.report()["seed of tw.shard()"]))
+    if isinstance(loader, ShardedLoader):
+        batch = loader.whole.batch_size or 0
+        splits = loader._division.step == batch and not loader._division.whole
+        seed = loader.report()["seed of tw.shard()"]
+        return Source(
+            dataset, Division(divided=True, splits_batches=splits, seed=seed, batch=batch)
+        )
     by_batches = type(batches).__name__ == "BatchSamplerShard"
     splits = bool(getattr(batches if by_batches else loader, "split_batches", False))
     batches = batches.batch_sampler if by_batches else batches

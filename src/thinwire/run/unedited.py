@@ -22,7 +22,6 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.observing import tell
-from thinwire._base.patches import Row, register
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
@@ -60,23 +59,6 @@ from thinwire.split.unedited import (
     suggest_split,
 )
 from thinwire.wire.rendezvous import local_rank, place_from_environment
-
-register(
-    "Under `thinwire run`",
-    Row("os", "listdir scandir", "to list a folder in the first host's order"),
-    Row("random", "seed", "to learn whether a script seeds itself"),
-    Row("numpy.random", "seed", "to learn whether a script seeds itself"),
-    Row(
-        "torch.utils.data.dataset",
-        "randperm",
-        "to have random_split cut alike on all ranks",
-        "warn",
-    ),
-    Row("torch.autograd", "backward grad", "to notice a training without torch.optim"),
-    Row("transformers.TrainingArguments", "__post_init__", "to train on a host without a GPU"),
-    Row("accelerate.utils.memory", "should_reduce_batch_size", "to keep batches equal", "warn"),
-    Row("lightning.pytorch.Trainer", "predict test validate strategy", "to give whole results"),
-)
 
 SPLIT = "split"
 """In place of a method's name, as `--split` gives it."""
