@@ -230,7 +230,7 @@ class CallCheck:
         if any(output.shape != expected.shape for output in outputs):
             rows = (Rows(dim, steps) for dim in range(expected.ndim) for steps in (False, True))
             if merge := next(
-                (x for x in rows if _fits(division, x, outputs, expected, epsilon)), 0
+                (x for x in rows if _fits(division, x, outputs, expected, epsilon)), None
             ):
                 return [merge]
         else:

@@ -162,7 +162,9 @@ def _is_close(a: Any, b: Any, tolerance: float) -> bool:
         return _is_close([*a, *a.values()], [*b, *b.values()], tolerance)
     if isinstance(a, list) and isinstance(b, list):
         return len(a) == len(b) and all(map(_is_close, a, b, [tolerance] * len(a)))
-    return math.isclose(a, b, rel_tol=tolerance) if _is_number(a) and _is_number(b) else a == b
+    if isinstance(a, int | float) and isinstance(b, int | float):
+        return math.isclose(a, b, rel_tol=tolerance)
+    return a == b
 
 
 def apply_record(state: State, watched: Mapping[Path, Kind], record: Record) -> None:

@@ -85,7 +85,7 @@ class Worker:
 
     def work(self, message: Work, tensors: list[torch.Tensor], exchange: Exchange) -> Answer:
         """Follow the first host, and compute a task."""
-        task = None
+        task: Any = None
         try:
             task = load(message.task, tensors[message.num_changed :], self._device)
             if not self._params:
@@ -95,7 +95,7 @@ class Worker:
                 self._apply(load(message.changes, tensors, self._device))
             if task is None and message.has_weights:
                 self.follow(exchange)
-        is_check = task.is_check if isinstance(task, StepTask) else task.slopes is not None
+        is_check = task.slopes is not None if isinstance(task, CallTask) else task.is_check
         lazily = not is_check and message.has_weights and self._overlaps()
         torch.clear_autocast_cache()
         try:
