@@ -51,6 +51,8 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("wfbp", {"groups": "buckets", "bucket_bytes": 100}),
     ("bytescheduler", {"partition": 100, "credit": 200}),
     ("lags", {"density": 0.05, "dense_below": 20, "warmup": 8}),
+    ("lags", {"density": 0.05, "dense_below": 20, "select": "updates"}),
+    ("oktopk", {"density": 0.2, "estimate_every": 4, "select": "updates"}),
 ]
 
 

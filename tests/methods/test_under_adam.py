@@ -11,7 +11,9 @@ import thinwire as tw
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
 from thinwire.methods import LAGS, ODSGD, build_method
+from thinwire.methods.changes import Changes
 from thinwire.methods.harm import Cautions
+from thinwire.methods.serving import Message
 from thinwire.testing.check_method import check_method
 from thinwire.testing.toys import Moons
 from thinwire.wire.virtual import World
@@ -133,3 +135,30 @@ def test_a_run_that_began_with_guesses_by_sgd_keeps_them(capfd):
 
     assert torch.equal(train(resumed), train(ODSGD(local_momentum=0).worker))
     assert "began with local steps of SGD" in capfd.readouterr().err
+
+
+def test_a_frozen_layer_stands_still_with_its_unsent_updates():
+    def program(w):
+        def before_step(step):
+            next(w.model.parameters()).requires_grad_(step < 3)
+            seen.append(next(w.model.parameters()).detach().clone())
+
+        seen, w.before_step = [], before_step
+        w.apply = lambda gradient: w.params.sub_(gradient, alpha=0.1)
+        build_method("topk", {"density": 0.05, "select": "updates"}).worker(w)
+        assert torch.equal(seen[3], seen[-1])
+
+    train(program)
+
+
+def test_what_a_sparse_commit_leaves_unsent_stays_in_the_weights():
+    def program(w):
+        server, changes = w.params.clone(), Changes(w, "none")
+        changes.step(torch.ones_like(server))
+        stepped = w.params.clone()
+        values, index = changes.pack(changes.change(), 0.1)
+        changes.take(Message((server.index_add_(0, index, values),)))
+        torch.testing.assert_close(w.params, stepped)
+        torch.testing.assert_close(server + changes.change(), stepped)
+
+    train(program)

@@ -20,6 +20,7 @@ from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.hooks._wrappers import alive, unwrapped
 from thinwire.loop.launch import current_launch
+from thinwire.methods import ADSP
 from thinwire.methods.meetings import Place
 from thinwire.methods.rounds import DealsSteps
 from thinwire.worker.batches import split_batch
@@ -36,7 +37,7 @@ _NOISE = 0.2
 
 
 def rounds(steps: int) -> Iterator[Iterator[int]]:
-    """Iterate over rounds of steps; with `pace="speed"`, `ashl` or `adsp`, fast ranks get more.
+    """Iterate over rounds of steps; with `pace="speed"` or `ashl`, faster ranks take more steps.
 
         for steps in tw.rounds(3000):  # alike on all ranks: save and test here
             for step in steps:  # this rank's share: one optimizer.step() each
@@ -71,7 +72,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
         loop.chooser.by_rounds = True
     if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
         loop.choose()
-    while not loop.method.follows_speed:
+    # Scripts for ADSP may rely on its rounds of one step, which are equal on all ranks.
+    while not loop.method.follows_speed or isinstance(loop.method, ADSP):
         if done >= steps:
             return
         period = 1 if loop.chooser is not None and loop.chooser.pending else loop.method.period

@@ -19,6 +19,7 @@ from thinwire.compress import memory_for
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.steps import evaluated_batches, spend_passes
 from thinwire.methods.base import Traits
+from thinwire.methods.outer import outside
 from thinwire.worker import Batch, Worker
 
 Select: TypeAlias = Literal["gradients", "updates"]
@@ -75,14 +76,21 @@ class Updates:
         with self._w.phase("select"):
             spend_passes(self._w, 4)
             self.memory_P.zero_()
-            return self._global_P - self._w.params
+            unsent_P = self._global_P - self._w.params
+            for layer in self._w.frozen:  # it stands still until the last average
+                unsent_P[layer.start : layer.stop] = 0
+            return unsent_P
 
     def apply(self, sum_P: torch.Tensor) -> None:
         """See `Gradients`."""
         with self._w.phase("apply"):
             spend_passes(self._w, 6)
             self._global_P.sub_(sum_P)
-            torch.sub(self._global_P, self.memory_P, alpha=1 / self._weight, out=self._w.params)
+            for span in outside(slice(0, len(sum_P)), self._w.frozen):
+                own = self._w.params[span]
+                torch.sub(
+                    self._global_P[span], self.memory_P[span], alpha=1 / self._weight, out=own
+                )
 
 
 SOURCES = {"gradients": Gradients, "updates": Updates}

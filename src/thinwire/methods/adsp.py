@@ -98,7 +98,7 @@ class ADSP(Served):
 
     @property
     def follows_speed(self) -> bool:
-        """See `Method`."""
+        """See `Method`. `tw.rounds` keeps equal steps under ADSP all the same."""
         return True
 
     def __post_init__(self) -> None:

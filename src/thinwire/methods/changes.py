@@ -24,6 +24,7 @@ from thinwire.errors import InputError
 from thinwire.gossip.steps import spend_passes
 from thinwire.methods.serving import Center, Message, Replies, Rule, pull
 from thinwire.worker import Worker
+from thinwire.worker.stepping import Guessing, is_sgd
 
 Down: TypeAlias = Literal["none", "topk"]
 """How replies are compressed."""
@@ -48,7 +49,8 @@ class Changes:
         w: the worker.
         down: as the rule's.
         released: as in ASHL's released code: each layer has the density, and unsent entries are
-            lost. Otherwise they are added to the next commit.
+            lost. Otherwise they are added to the next commit, and under any optimizer but SGD they
+            stay in the worker's weights until then.
     """
 
     def __init__(self, w: Worker, down: Down, released: bool = False):
@@ -57,6 +59,8 @@ class Changes:
         self._copy_P = torch.empty_like(w.params) if down == "topk" else None
         self._unsent_P: torch.Tensor | None = None
         self._stamp = 0.0
+        # Adam would take an unsent step again and again at full length, and their sum overshoots.
+        self._keeps_unsent = isinstance(w.replica, Guessing) and not is_sgd(w.replica.optimizer)
 
     @property
     def numbers(self) -> dict[str, float]:
@@ -111,7 +115,9 @@ class Changes:
             reply = Message((copy_P,))
         pull(w, reply)
         self._start_P.copy_(w.params)
-        if self._unsent_P is not None:
+        if self._unsent_P is not None and self._keeps_unsent:
+            w.params.add_(self._unsent_P)
+        elif self._unsent_P is not None:
             self._start_P.sub_(self._unsent_P)
         self._unsent_P = None
 

@@ -67,7 +67,7 @@ class Training:
         self.loops = loops
         self.peers = Peers(loops)
         self.pacer = Pacer(loops)
-        self.obstacle = "its batches don't come from a plain DataLoader with a DistributedSampler"
+        self.obstacle = "the loop doesn't read a plain DataLoader with a DistributedSampler"
         self.refused = self.busy = self.even = self.left_early = False
         self.last: Epoch | None = None
         self.speeds: Sequence[float] = ()
