@@ -392,6 +392,7 @@ UNDIVIDED = {
         train(Model(), lambda net, x, y: F.mse_loss(net(x), x[:, :4]))
     """,
     "Batch norm needs 8 rows": "train(nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 4)))",
+    "its batch has one row": "train(Net(), rows=1)",
     "builds no such model there": "train(Net(17 if HOST == 'bob' else 16))",
 }
 

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from thinwire._base.flat import widened
+from thinwire._base.observing import one_line
 from thinwire.share._check import InconclusiveError, Trial, UndividableError
 from thinwire.share._forward import CallTask, Inputs, Probe, probe, sketch_inputs, sketch_outputs
 from thinwire.share._rows import (
@@ -165,7 +166,13 @@ class CallCheck:
                 raise
             except Exception as error:  # a wrong cut may fail in any way
                 errors.append(error.with_traceback(None))
-        raise next((x for x in errors if isinstance(x, UndividableError)), errors[0])
+        if len(next(x for x in tensors_of(self._task.inputs) if x.ndim)) == 1:
+            raise UndividableError("its batch has one row", "A batch of 2 or more would help")
+        failure = UndividableError(
+            f"cut by rows, it fails with {one_line(errors[0])[:200]}",
+            "Each input needs one entry for each row, and the model must take any number of rows",
+        )
+        raise next((x for x in errors if isinstance(x, UndividableError)), failure)
 
     def _random_slopes(self, outputs: list[torch.Tensor]) -> dict[int, torch.Tensor]:
         generator = np.random.default_rng(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -83,6 +84,8 @@ class History:
         """Whether joiners get the first host's value."""
         if isinstance(mark, Code) or (isinstance(mark, Items) and not mark.is_whole):
             return False
+        if isinstance(mark, Items) and mark.kind not in (list, tuple, set, deque):
+            return path in self.changed  # a library's own list may hold what can't be sent
         if isinstance(mark, str) and str(path[-1]).lower().endswith("token"):
             return False
         if path in self.changed or path[-1] == "training":

@@ -18,7 +18,7 @@ import torch
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import next_node_number
 from thinwire.seeds import seed_for
-from thinwire.share._check import UndividableError
+from thinwire.share._check import Trial, UndividableError
 from thinwire.share._dealer import Piece, deal_batches, work_of
 from thinwire.share._devices import finished
 from thinwire.share._effects import Record, apply_record, merged, verify_records
@@ -185,7 +185,13 @@ class SharedTrainer:
                 sample = batch
                 form.is_due = True
         self._refuse_single(form, is_checked=False)
-        replicas = form.ready(state, StepCheck(step, task, sample, plan))
+
+        def check(still: State, max_rows: float) -> Trial:
+            trial = StepCheck(step, task, sample, plan)(still, max_rows)
+            self._refuse_single(form, is_checked=False)  # before a joiner is asked in vain
+            return trial
+
+        replicas = form.ready(state, check)
         self._refuse_single(form, is_checked=bool(replicas))
         if not replicas:
             return []

@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 
-from thinwire._base.observing import one_line
 from thinwire.share._check import InconclusiveError, Trial, UndividableError, tolerance
 from thinwire.share._effects import Kind, classify, merged, mismatch
 from thinwire.share._pieces import PieceTask, Step, StepProbe, StepTask, probe_pieces
@@ -76,7 +75,7 @@ class StepCheck:
                 raise
             except Exception as error:  # a wrong cut may fail in any way
                 is_ours = isinstance(error, UndividableError)
-                problems.append(str(error) if is_ours else f"it fails with {one_line(error)[:200]}")
+                problems.append(str(error) if is_ours else "the step doesn't run")
             else:
                 rows = cut.count(inputs)
                 break
