@@ -64,6 +64,7 @@ OPTIONAL = (
     "httpx",
     "uvicorn",
     "opacus",
+    "openpyxl",
 )
 """Of the extras: imported where it is used, with an error that says what to install."""
 
