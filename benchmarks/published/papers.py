@@ -41,10 +41,12 @@ FOR_SGD = [
     "oktopk:density=0.03",
     "odsgd:local_momentum=0",
 ]
+LONG_ROUNDS = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
+UNSUITED = [*FOR_SGD, LONG_ROUNDS]
 BATCHES = 1600
 TIMED_PACE = 0.007
-BUSY_PACE = 0.04
-"""Seconds of the fast host's batch where speeds decide the loss: long, so that load is harmless."""
+BUSY_PACE = 0.1
+"""Seconds of the fast host's batch where speeds decide the loss: long, to lessen other load's part."""
 
 
 def serve_runs() -> None:
@@ -117,7 +119,7 @@ def cells(runs: list[Row], ddp: list[Row], timed: Row | None) -> list[str]:
         f"{fmean(run['loss'] for run in runs):.3f}",
         f"{fmean(above):z.1f} ({min(above):z.1f} to {max(above):z.1f})",
         f"{fmean(run['bytes'] for run in runs) / 1e6:.1f}",
-        f"{100 * fmean(run['batches'] for run in runs) / BATCHES:.0f}",
+        f"{100 * timed['batches'] / BATCHES:.0f}" if timed else "",
         f"{timed['seconds']:.1f}" if timed else "",
     ]
 
@@ -129,7 +131,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--methods", nargs="+", default=["ddp", *ALONE, *lines, *FOR_SGD])
+    parser.add_argument("--methods", nargs="+", default=["ddp", *ALONE, *lines, *UNSUITED])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--lr", type=float, default=0.02)
     parser.add_argument("--time", action="store_true", help="time one run of each line")
@@ -150,7 +152,7 @@ def main() -> None:
     with Hosts() as hosts:
         for method in options.methods:
             timed = dict(method=method, seed=options.seeds[0], lr=options.lr, pace=TIMED_PACE)
-            if options.time and method not in FOR_SGD:
+            if options.time and method not in UNSUITED:
                 rows.get(timed, functools.partial(hosts.run, **timed))
             name = method if method in ALONE else f"`{method}`"
             row = [name, *cells(losses(method), losses("ddp"), rows.find(timed))]

@@ -27,6 +27,7 @@ from thinwire.wire.virtual import World
 
 DOCS = Path(__file__).parents[2] / "docs"
 ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", (DOCS / "papers.md").read_text(), re.M))
+del ENTRIES["The lines on one script"]
 LINES = {name: re.search(r"```\w+\n(.*)\n```", text)[1] for name, text in ENTRIES.items()}
 ON_SCRIPTS = [name for name, line in LINES.items() if line.endswith(" train.py")]
 
