@@ -516,3 +516,9 @@ def test_no_text_in_code_settings_or_tables_fails_or_selects_the_project(project
     project({"t.py": ascii(texts), "a.json": json.dumps(settings), "private.txt": "", "d/a": ""})
     project({"a.csv": "\n".join(texts).replace("\0", "").encode(errors="replace")})
     assert "private.txt" not in sent(make_bundle(["t.py", "a.json"], read=[Path("a.csv")]))
+
+
+def test_send_is_not_advised_for_a_path_that_the_code_would_not_find_on_the_joiner(project):
+    folder = project({"t.py": "MNIST('../data')", "../data/a": ""})
+    [remark] = make_bundle(["t.py"]).remarks
+    assert remark.endswith(f"needs its own copy): {folder.parent / 'data'}")

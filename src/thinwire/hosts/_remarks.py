@@ -12,6 +12,10 @@ from thinwire.hosts._selection import LINK, Selection, is_written_by_training
 
 _MAX_NAMES = 12
 
+_IN_SETTING = "a setting may mean it"
+_FIXED_PATH = "outside the working folder; a joiner that reads it needs its own copy"
+"""`--send` would put it in another place, and paths in code and tables are not rewritten."""
+
 
 def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[Path]) -> list[str]:
     """A line for each reason.
@@ -32,12 +36,15 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
     hints = {
         "named only inside the code": [path for path in named if path not in outer],
         "named in a table or list": named_in_tables(selection.files.values(), selection),
-        "a setting may mean it": doubtful,
+        _IN_SETTING: doubtful,
     }
+    homes = {selection.root, *(file.parent for file in known if file.suffix == ".py")}
     for reason, paths in hints.items():
         for path in _summed_up([path for path in paths if path not in known], selection.root):
             if path not in known and selection.send_adds(path) and _may_be_missed(path, known):
-                by_reason.setdefault(selection.why_not(path) or reason, []).append(path)
+                would_be_found = reason == _IN_SETTING or not homes.isdisjoint(path.parents)
+                why = (selection.why_not(path) or reason) if would_be_found else _FIXED_PATH
+                by_reason.setdefault(why, []).append(path)
                 known.add(path)
     if LINK in by_reason:
         links = [path for path in by_reason[LINK] if path.is_symlink()]
@@ -46,7 +53,8 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
     lines: dict[str, list[str]] = {}
     for reason, paths in by_reason.items():
         for path in paths:
-            remedy = "; --send adds it" if selection.send_adds(path) else ""
+            helps = reason != _FIXED_PATH and selection.send_adds(path)
+            remedy = "; --send adds it" if helps else ""
             lines.setdefault(reason + remedy, []).append(selection.shown(path))
     return [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
 

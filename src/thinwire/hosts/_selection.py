@@ -261,6 +261,7 @@ def is_text(name: str) -> bool:
 def is_written_by_training(folder: Path) -> bool:
     """Whether a folder looks like the output of a Trainer, of Lightning or of thinwire."""
     marks = ("training_args.bin", "checkpoint-*", "*.ckpt", "lightning_logs", "record.jsonl")
+    marks += ("events.out.tfevents.*",)
     if folder.name in _TRACKERS:
         return True
     return folder.is_dir() and any(any(folder.glob(mark)) for mark in marks)
