@@ -1,0 +1,220 @@
+"""Other people's scripts under `python` and under `thinwire share`, on Linux.
+
+    python benchmarks/sharing/public.py same SCRIPTS [NAME ...]    # files, weights, joiner's part
+    python benchmarks/sharing/public.py time SCRIPTS [NAME ...]    # the defaults, by the clock
+
+SCRIPTS has a folder for each script:
+
+    NAME/project/    the working folder, which only the first host has
+    NAME/case.json   {"command": "train.py --epochs 1", "longer": "--epochs 9", "env": {}}
+    NAME/...         what each host would download itself, such as data/ or home/.cache/
+
+`time` appends "longer" to the command, and gives each host one core. Everything runs in a network
+namespace without a route out. A finished run is kept in --out, and --again repeats it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+PROBE = Path(__file__).resolve().with_name("public_probe")
+EXACT = ["--hosts", "2", "--parts", "1:1", "--bits", "32"]
+TOLERANCE = 1e-4
+STAMP = re.compile(r"(?<=tfevents).*|\d{4}-\d\d-\d\d[-\d_]*|\d{10}\.\d+")
+"""The dates and process ids in names, which differ between any two runs."""
+
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "WANDB_MODE": "disabled",
+    "MPLBACKEND": "agg",
+    "RES_OPTIONS": "attempts:0",
+}
+NOTEBOOK = """
+import json, sys
+for cell in json.load(open(sys.argv[1]))["cells"]:
+    if cell["cell_type"] == "code":
+        exec("".join(line for line in cell["source"] if not line.startswith(("!", "%"))))
+"""
+
+
+class Script:
+    """One script's runs. Each has a fresh copy of the script's folder, and a log beside it."""
+
+    def __init__(self, source: Path, out: Path, is_timed: bool, timeout: float):
+        case = json.loads((source / "case.json").read_text("utf-8"))
+        self.out = out
+        self._source = source
+        self._is_timed = is_timed
+        self._timeout = timeout
+        self._variables = case.get("env", {})
+        self._command = shlex.split(case["command"])
+        if is_timed:
+            self._command += shlex.split(case.get("longer", ""))
+
+    def result(self, run: str) -> dict[str, Any]:
+        """The exit code, seconds and written files of the run "python", "nudged" or "share"."""
+        kept = self.out / f"{run}.json"
+        if not kept.exists():
+            kept.write_text(json.dumps(self._run(run)), "utf-8")
+        return json.loads(kept.read_text("utf-8"))
+
+    def log(self, run: str) -> str:
+        """All that a run has printed."""
+        return (self.out / f"{run}.log").read_text("utf-8", "replace")
+
+    def distance(self, run: str) -> float:
+        """How far a run's last weights are from those of `python`, over their whole change."""
+        import torch
+
+        plain, other = (torch.load(self.out / f"{name}.pt") for name in ("python", run))
+        change = error = 0.0
+        for (first, last), (_, others_last) in zip(plain, other, strict=True):
+            change += (last.double() - first).square().sum().item()
+            error += (last.double() - others_last).square().sum().item()
+        return (error / change) ** 0.5
+
+    def _run(self, run: str) -> dict[str, Any]:
+        words = ["-c", NOTEBOOK] if self._command[0].endswith(".ipynb") else []
+        if run == "share":
+            words = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0", "--out", "../record"]
+            words += [] if self._is_timed else EXACT
+        with contextlib.ExitStack() as stack:
+            first = stack.enter_context(self._started(run, [*words, *self._command]))
+            began = time.monotonic()
+            joiner = None
+            while first.poll() is None and time.monotonic() < began + self._timeout:
+                if joiner is None and (match := re.search(r"join (tw\w+)\s", self.log(run))):
+                    words = ["-m", "thinwire", "join", "--yes", "--name", "second", match[1]]
+                    joiner = stack.enter_context(self._started("joiner", words))
+                elif joiner is not None and joiner.poll() and not self._is_timed:
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        first.wait(30)  # or it waits for another joiner
+                    break
+                time.sleep(0.05)
+            result = {"code": first.poll(), "seconds": time.monotonic() - began}
+        written = files_in(self.out / run / "project") - files_in(self._source / "project")
+        return result | {"files": sorted(written)}
+
+    @contextlib.contextmanager
+    def _started(self, run: str, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
+        import termios
+
+        host = self.out / run
+        is_joiner = run == "joiner"
+        shutil.rmtree(host, ignore_errors=True)
+        (self.out / f"{run}.pt").unlink(missing_ok=True)
+        shutil.copytree(self._source, host, ignore=lambda *_: ["project"] if is_joiner else [])
+        (host / "home").mkdir(exist_ok=True)
+        env = {"PATH": os.environ["PATH"], "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}
+        command = [sys.executable, "-u", *words]
+        if self._is_timed:
+            command = ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[is_joiner]), *command]
+        else:
+            seed = "1" if is_joiner else "0"
+            env |= {"PYTHONPATH": str(PROBE), "PROBE_SEED": seed, "PYTHONHASHSEED": seed}
+            env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{host}.pt"}
+            env |= {"PROBE_NUDGE": "1"} if run == "nudged" else {}
+        keyboard, terminal = os.openpty()  # scripts ask their terminal for its width
+        termios.tcsetwinsize(terminal, (24, 100))
+        with open(f"{host}.log", "wb") as log, open(keyboard, "rb"), open(terminal, "rb"):
+            process = subprocess.Popen(
+                command,
+                cwd=host if is_joiner else host / "project",
+                env=env | OFFLINE | self._variables,
+                stdin=terminal,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+            try:
+                yield process
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+
+def files_in(folder: Path) -> set[str]:
+    """The files below a folder, without Python's caches."""
+    files = (file for file in folder.rglob("*") if file.is_file() and file.suffix != ".pyc")
+    return {file.relative_to(folder).as_posix() for file in files}
+
+
+def joiners_part(script: Script) -> str:
+    """As the run's record gives it."""
+    record = script.out / "share/record/share.json"
+    parts = json.loads(record.read_text("utf-8"))["parts"] if record.exists() else {}
+    return f"{100 * parts.get('second', 0):.0f} %"
+
+
+def cells_of(script: Script, mode: str) -> list[str]:
+    """A script's row of the table."""
+    for run in ("python",) if mode == "python" else ("python", "share"):
+        if (code := script.result(run)["code"]) != 0:
+            return [f"{'no end' if code is None else f'exit code {code}'}: {script.out / run}.log"]
+    plain = script.result("python")
+    if mode == "python":
+        return [f"{plain['seconds']:.0f} s", f"{len(plain['files'])} files"]
+    shared = script.result("share")
+    if mode == "time":
+        times = [f"{result['seconds']:.0f} s" for result in (plain, shared)]
+        return [*times, f"{plain['seconds'] / shared['seconds']:.2f}×", joiners_part(script)]
+    ours, theirs = (sorted(STAMP.sub("*", name) for name in x["files"]) for x in (shared, plain))
+    files = f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
+    distance = script.distance("share")
+    nudged = ""
+    if distance > TOLERANCE and script.result("nudged")["code"] == 0:
+        nudged = f"{script.distance('nudged'):.1e}"
+    return [files, joiners_part(script), f"{distance:.1e}", nudged]
+
+
+def main() -> None:
+    """Print a row for each script."""
+    columns = {
+        "python": ["time", "files"],
+        "same": ["files", "joiner's part", "weights", "`python`, nudged"],
+        "time": ["`python`", "`share`", "gain", "joiner's part"],
+    }
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("mode", choices=columns, help="`python` only tries the scripts alone")
+    parser.add_argument("scripts", type=Path)
+    parser.add_argument("names", nargs="*")
+    parser.add_argument("--out", type=Path, help="by default SCRIPTS-runs")
+    parser.add_argument("--again", action="store_true")
+    parser.add_argument("--timeout", type=float, default=300, help="seconds for one run")
+    args = parser.parse_args()
+    if "PUBLIC_INSIDE" not in os.environ:  # the namespaces take a script's leftovers with them
+        unshare = "unshare --map-root-user --net --pid --fork --kill-child --mount-proc sh -c"
+        inside = ['ip link set lo up && PUBLIC_INSIDE=1 "$@"', "sh", sys.executable, *sys.argv]
+        os.execvp("unshare", [*unshare.split(), *inside])
+    scripts = args.scripts.resolve()
+    is_timed = args.mode == "time"
+    out = (args.out or Path(f"{scripts}-runs")).resolve() / ("time" if is_timed else "same")
+    print("| script |", " | ".join(columns[args.mode]), "|")
+    print("|---" * (len(columns[args.mode]) + 1) + "|")
+    for name in args.names or sorted(case.parent.name for case in scripts.glob("*/case.json")):
+        script = Script(scripts / name, out / name, is_timed, args.timeout)
+        if args.again:
+            for run in ("python", "nudged", "share") if args.mode == "python" else ("share",):
+                (script.out / f"{run}.json").unlink(missing_ok=True)
+        print(f"| {name} |", " | ".join(cells_of(script, args.mode)), "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()
