@@ -46,7 +46,7 @@ UNSUITED = [*FOR_SGD, LONG_ROUNDS]
 BATCHES = 1600
 TIMED_PACE = 0.007
 BUSY_PACE = 0.1
-"""Seconds of the fast host's batch where speeds decide the loss: long, to lessen other load's part."""
+"""Seconds of the fast host's batch where speeds decide the loss: long, so load matters less."""
 
 
 def serve_runs() -> None:
