@@ -110,7 +110,7 @@ DIVIDED = {
                 self.words, self.rnn = nn.Embedding(9, 6), nn.LSTM(6, 6, 2)
             def forward(self, x, hidden):
                 z, hidden = self.rnn(self.words(x), hidden)
-                return (z @ self.words.weight.T).view(-1, 9), hidden
+                return (z @ self.words.weight.T).view(-1, 9) - 200, hidden  # nearly equal rows
         carried = [torch.zeros(2, 6, 6), torch.zeros(2, 6, 6)]
         def loss_of(net, *_):
             x = torch.randint(9, (5 - train.step % 2, 6))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -236,10 +237,10 @@ class CallCheck:
             raise InconclusiveError  # a mean over a part without labels
         if any(output.shape != expected.shape for output in outputs):
             rows = (Rows(dim, steps) for dim in range(expected.ndim) for steps in (False, True))
-            if merge := next(
-                (x for x in rows if _fits(division, x, outputs, expected, epsilon)), None
-            ):
-                return [merge]
+            distances = {x: _distance(division, x, outputs, expected, epsilon) for x in rows}
+            # Rows that are nearly equal, as at a training's start, also fit in a wrong order.
+            if min(distances.values(), default=math.inf) < math.inf:
+                return [min(distances, key=distances.__getitem__)]
         else:
             earlier = self._plan.merges[index : index + 1]
             for candidates in (*earlier, weightings_of(self._task.inputs, state)):
@@ -275,18 +276,21 @@ class CallCheck:
         )
 
 
-def _fits(
+def _distance(
     division: Division, rows: Rows, outputs: Any, expected: torch.Tensor, epsilon: float
-) -> bool:
+) -> float:
+    """How far the joined rows are from the whole's output. Infinite beyond rounding."""
     if division.shape(rows, outputs[0].shape, division.total) != expected.shape:
-        return False
+        return math.inf
     try:
         joined = division.join(rows, outputs).view(expected.shape)
     except RuntimeError:
-        return False
+        return math.inf
     if not (expected.is_floating_point() or expected.is_complex()):
-        return bool((joined == expected).float().mean() > 0.9)  # rounding may move an argmax
-    return not sketch_outputs({0: expected}).mismatch([sketch_outputs({0: joined}).rows], epsilon)
+        wrong = float((joined != expected).float().mean())
+        return wrong if wrong < 0.1 else math.inf  # rounding may move an argmax
+    whole, parts = (sketch_outputs({0: tensor}) for tensor in (expected, joined))
+    return math.inf if whole.mismatch([parts.rows], epsilon) else float(whole.rows.dist(parts.rows))
 
 
 def _grouped(division: Division, fitting: list[Weighting], epsilon: float) -> list[Merge]:

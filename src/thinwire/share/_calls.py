@@ -1,11 +1,7 @@
-"""The first host in any script without a Trainer: which calls are divided, and how."""
+"""The first host in any script without a Trainer: its calls, and the passes that reach them."""
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-import functools
-import itertools
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator
@@ -16,156 +12,19 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import gradient_hooks, next_node_number, node_number, view_base
-from thinwire.seeds import seed_for
-from thinwire.share._call_check import CallCheck, CallPlan, Division
 from thinwire.share._check import UndividableError
-from thinwire.share._dealer import MIN_GAIN, Speed, deal_rows, duration
-from thinwire.share._deferred import Deferred
 from thinwire.share._devices import finished
-from thinwire.share._divided import DividedCall, Tally
-from thinwire.share._following import save_statistics
+from thinwire.share._divided import Tally
 from thinwire.share._form import Form
-from thinwire.share._forward import CallTask, Inputs, autocast_type
-from thinwire.share._random import Draws, Generators, python_generators
+from thinwire.share._forward import Inputs, autocast_type
 from thinwire.share._replicas import Replicas
-from thinwire.share._rows import NORM_ROWS, cost_of, cuts_of, trial_parts
+from thinwire.share._route import Pause, Route
+from thinwire.share._rows import cost_of
 from thinwire.share._state import State, structure_of
-from thinwire.share._stream import NotFiniteError
 from thinwire.share._team import Team
-from thinwire.share._trees import detached, outline, tensors_of, with_tensors
-
-Pause = Callable[[], contextlib.AbstractContextManager[None]]
+from thinwire.share._trees import outline, tensors_of
 
 _MAX_FORMS = 64
-
-
-class _Route:
-    """The calls of one form. The first of them stays undivided, to see what the script does."""
-
-    def __init__(self, form: Form, pause: Pause):
-        self.form = form
-        self.plan = CallPlan()
-        self._pause = pause
-        self._draws = Draws()
-        self._counts: list[int] = []
-        self._num_small = 0
-        self._was_ambiguous = False
-        self._deferred: deque[list[weakref.ref[Deferred]]] = deque()
-
-    def divide(
-        self, model: Callable[..., Any], state: State, inputs: Inputs, tally: Tally
-    ) -> tuple[DividedCall, Division] | None:
-        """Check what is due, and deal the rows. None leaves this call to the first host."""
-        form = self.form
-        plan = self.plan
-        if not self._has_enough_rows(state, inputs):
-            return None
-        if plan.cut and self._was_ambiguous:
-            trial = Division(plan.cut, inputs, trial_parts(plan.cut.count(inputs)))
-            form.is_due |= plan.is_ambiguous(trial)
-        task = CallTask(inputs=inputs, autocast=autocast_type(state.device))
-        replicas = form.ready(state, CallCheck(model, task, plan, form.team.scale))
-        if not (replicas and plan.cut) or (plan.draws_by_rows and self._draws.wants(inputs)):
-            return None
-        work = cost_of(inputs)
-        speeds = form.speeds(replicas, work, work)
-        counts = self._deal(plan.cut.count(inputs), work, speeds)
-        if not form.pays(speeds, [work * count / sum(counts) for count in counts]):
-            return None
-        edges = [0, *itertools.accumulate(filter(None, counts))]
-        division = Division(plan.cut, inputs, list(map(range, edges, edges[1:])))
-        self._was_ambiguous = plan.is_ambiguous(division)
-        if self._was_ambiguous:
-            return None
-        task = dataclasses.replace(
-            task,
-            withheld=plan.withheld,
-            effects=list(plan.effects),
-            choices=python_generators() if plan.chooses else None,
-        )
-        tasks = {}
-        for replica in itertools.compress(replicas, counts[1:]):
-            part = detached(division.parts[1 + len(tasks)])
-            seed = seed_for(torch.initial_seed(), "share", next(form.team.piece_numbers))
-            tasks[replica] = dataclasses.replace(task, inputs=part, seed=seed)
-        return DividedCall(form, plan, model, state, division, tasks, tally), division
-
-    def run_divided(
-        self, call: DividedCall, division: Division, state: State, inputs: Inputs
-    ) -> tuple[Any, list[torch.Tensor]] | None:
-        """The output and its tensors in the graph. None if the call is to be repeated whole."""
-        generators = Generators(state.device)
-        undo_statistics = save_statistics(state)
-        try:
-            output, joined = call.run()
-            whole = with_tensors(output, self._defer(call, tensors_of(output), joined))
-        except Exception as error:  # if it is the script's own, the whole call raises it again
-            state.restore()
-            undo_statistics()
-            generators.restore()
-            if not isinstance(error, NotFiniteError):
-                self.form.note_surprise(error)
-            return None
-        if self.plan.draws_by_rows:
-            self._draws.skip(generators, inputs, len(division.rows[0]) / division.total)
-        return whole, joined
-
-    def run_whole(self, model: Callable[..., Any], inputs: Inputs, device: torch.device) -> Any:
-        """The plain call."""
-        if not (self.plan.draws_by_rows and self._draws.wants(inputs)):
-            return model(*inputs[0], **inputs[1])
-        generators = Generators(device)
-        output = model(*inputs[0], **inputs[1])
-        self._draws.note(generators, inputs)
-        return output
-
-    def _has_enough_rows(self, state: State, inputs: Inputs) -> bool:
-        cuts = [self.plan.cut] if self.plan.cut else cuts_of(inputs, in_trainer=False)
-        needed = 2 * NORM_ROWS if state.norms else 2
-        if any(cut.count(inputs) >= needed for cut in cuts):
-            self._num_small = 0
-            return True
-        self._num_small += 1
-        if self._num_small == 2:  # one may be an epoch's last
-            team = self.form.team
-            why = f"Batch norm needs {NORM_ROWS} rows on each machine, so a" if state.norms else "A"
-            team.say_once(
-                f"{self.form.replicas.name} trains on {team.name} alone: its batch is too small to "
-                f"divide. {why} batch of {needed} or more would help"
-            )
-        return False
-
-    def _deal(self, rows: int, work: float, speeds: list[Speed]) -> list[int]:
-        """Parts stay while they are nearly as good, since a new shape may need a new compile."""
-        counts = deal_rows(rows, work, speeds, self.form.least_rows)
-        before = self._counts
-        if sum(before) == rows and len(before) == len(counts) and not self.form.team.fixed:
-            old, new = (duration(speeds, [n * work / rows for n in x]) for x in (before, counts))
-            fits = all(n <= speed.max_rows for n, speed in zip(before, speeds, strict=True))
-            if fits and new > (1 - MIN_GAIN) * old:
-                return before
-        self._counts = counts
-        return counts
-
-    def _defer(
-        self, call: DividedCall, own: list[torch.Tensor], joined: list[torch.Tensor]
-    ) -> list[torch.Tensor]:
-        def compute(index: int, mine: torch.Tensor) -> torch.Tensor:
-            with self._pause():
-                return call.compute_withheld(index, mine)
-
-        deferred = {
-            index: Deferred.of(
-                joined[index], functools.partial(compute, index, own[index].detach())
-            )
-            for index in call.withheld
-        }
-        # Outputs that the script collects would each keep a copy of the weights alive.
-        self._deferred.append(list(map(weakref.ref, deferred.values())))
-        for reference in self._deferred.popleft() if len(self._deferred) > 4 else []:
-            if (collected := reference()) is not None:
-                collected.whole()
-        return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
 
 
 @dataclass(eq=False)
@@ -177,7 +36,7 @@ class _Trace:
         sources: The edges of the graph that lead to its inputs.
     """
 
-    route: weakref.ref[_Route]
+    route: weakref.ref[Route]
     tally: Tally
     seconds: float
     device: torch.device
@@ -198,8 +57,8 @@ class Calls:
     def __init__(self, team: Team, pause: Pause):
         self._team = team
         self._pause = pause
-        self._models: dict[int, tuple[Replicas, dict[Hashable, _Route]] | None] = {}
-        self._recent: deque[tuple[range, weakref.ref[_Route], bool]] = deque(maxlen=64)
+        self._models: dict[int, tuple[Replicas, dict[Hashable, Route]] | None] = {}
+        self._recent: deque[tuple[range, weakref.ref[Route], bool]] = deque(maxlen=64)
         self._scaled: tuple[Any, torch.Tensor] | None = None
 
     def on_call(
@@ -287,7 +146,7 @@ class Calls:
         team.end_pass(frozenset(map(id, traces.values())), works, was_sent, seconds, loss)
         return result
 
-    def _route(self, module: nn.Module, inputs: Inputs) -> _Route | None:
+    def _route(self, module: nn.Module, inputs: Inputs) -> Route | None:
         """None while there is nobody to share with, and for a model that can't be read."""
         team = self._team
         try:
@@ -301,7 +160,7 @@ class Calls:
             modes = tuple(part.training for part in nn.Module.modules(module))
             key = outline(inputs), modes, autocast_type(next(nn.Module.parameters(module)).device)
             if key not in routes and len(routes) < _MAX_FORMS:
-                routes[key] = _Route(Form(team, replicas), self._pause)
+                routes[key] = Route(Form(team, replicas), self._pause)
             elif key not in routes:
                 reason = "the kinds of its inputs change from call to call"
                 team.keep_alone(replicas.name, UndividableError(reason, "Tensors alone would help"))
@@ -312,7 +171,7 @@ class Calls:
             return None
 
     def _divide(
-        self, route: _Route, module: nn.Module, model: Any, inputs: Inputs, tally: Tally
+        self, route: Route, module: nn.Module, model: Any, inputs: Inputs, tally: Tally
     ) -> tuple[Any, list[torch.Tensor]] | None:
         try:
             state = State({"": module})
@@ -325,9 +184,9 @@ class Calls:
             return None
         return dealt and route.run_divided(*dealt, state, inputs)
 
-    def _reached(self, roots: list[torch.Tensor], is_double: bool) -> dict[_Trace, _Route]:
+    def _reached(self, roots: list[torch.Tensor], is_double: bool) -> dict[_Trace, Route]:
         """The calls that a backward pass goes through. It must enter each by its outputs."""
-        traces: dict[_Trace, _Route] = {}
+        traces: dict[_Trace, Route] = {}
         for node, mark in _walk(roots):
             if mark is None:
                 self._refuse_inner(node_number(node))
