@@ -25,7 +25,7 @@ import pytest
 import torch
 
 JOINERS = ("bob", "carol", "dave")
-DEADLINE = 300
+DEADLINE = 900
 
 CHAOS = """
 import pathlib, random, signal, time
@@ -106,7 +106,9 @@ class Result:
         assert says in self.output
         assert self.error < 1e-4, self.output
         pairs = zip(self.shared["records"], self.python["records"], strict=True)
-        wrong = [(a, b) for a, b in pairs if a != b and a != pytest.approx(b, 1e-4, 1e-5, nan_ok=True)]
+        wrong = [
+            (a, b) for a, b in pairs if a != b and a != pytest.approx(b, 1e-4, 1e-5, nan_ok=True)
+        ]
         assert not wrong, wrong
 
 

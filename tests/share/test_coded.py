@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import gc
 import io
 import random
 import re
@@ -300,6 +301,7 @@ def test_a_checkpoint_is_plain_torch_and_loads_again():
         def save(model, optimizer):
             torch.save((optimizer.state_dict(), model.first, model.state_dict()), file)
             assert b"thinwire" not in file.getvalue()
+            gc.collect()  # torch 2.9's `save` holds the weights in a cycle, which delays a new loan
 
         def load(model, optimizer):
             state, _, weights = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
