@@ -95,6 +95,7 @@ class Worker:
                 self._apply(load(message.changes, tensors, self._device))
             if task is None and message.has_weights:
                 self.follow(exchange)
+        assert task is not None
         is_check = task.slopes is not None if isinstance(task, CallTask) else task.is_check
         lazily = not is_check and message.has_weights and self._overlaps()
         torch.clear_autocast_cache()
