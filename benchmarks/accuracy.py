@@ -32,8 +32,8 @@ from thinwire.report.charts import Axis, line_chart
 from thinwire.report.curves import curve_of
 from thinwire.report.reader import Follower, Record, RunRecord
 from thinwire.report.record import End
+from thinwire.run._tasks.pool import run_jobs
 from thinwire.run.experiment import Job
-from thinwire.run.pool import run_jobs
 from thinwire.run.settings import MethodSpec, assign
 from thinwire.tasks import load_task
 from tune import HEADER, job_of

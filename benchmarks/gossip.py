@@ -28,8 +28,8 @@ from torch import nn
 from netns import Lab, why_not
 from thinwire.cluster import Cluster, Link, cluster_to_toml, load_cluster
 from thinwire.report import read_record
+from thinwire.run._tasks.foresee import foresee
 from thinwire.run.experiment import Job, Programs
-from thinwire.run.foresee import foresee
 from thinwire.run.settings import MethodSpec, TrainSettings
 from thinwire.tasks.digits import Digits
 from thinwire.testing.toys import Moons

@@ -21,9 +21,9 @@ from pathlib import Path
 
 from thinwire.cluster import Cluster, load_cluster
 from thinwire.report import read_record
+from thinwire.run._tasks.pool import run_jobs
+from thinwire.run._tasks.recipes import DEFAULT_METHODS
 from thinwire.run.experiment import Job
-from thinwire.run.pool import run_jobs
-from thinwire.run.recipes import DEFAULT_METHODS
 from thinwire.run.settings import Assigned, MethodSpec, assign, parse_assignments
 from thinwire.tasks import load_task
 

@@ -3,7 +3,7 @@
     python benchmarks/tune_example.py
 
 Every method tries the same batches and learning rates, on a seed that no comparison reports. The
-setting with the earliest simulated time to the target is what `run/recipes.py` holds. A run stops
+setting with the earliest simulated time to the target is in `run/_tasks/recipes.py`. A run stops
 at the target, or once it is behind the method's best. It takes about seven minutes on one core.
 """
 
@@ -16,9 +16,9 @@ import math
 from thinwire.cluster import load_cluster
 from thinwire.errors import WorkerFailedError
 from thinwire.report import Eval, Line
-from thinwire.run import example
+from thinwire.run._tasks import example
+from thinwire.run._tasks.recipes import TARGETS, recipes_for
 from thinwire.run.experiment import Job, run_virtual
-from thinwire.run.recipes import TARGETS, recipes_for
 from thinwire.run.settings import MethodSpec, assign, parse_assignments
 from thinwire.tasks import Task, load_task
 from tune import job_of

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire._base.moved import MOVED
+
 SRC = Path(__file__).parents[1] / "src"
 ROOT = SRC / "thinwire"
 FILES = sorted(ROOT.rglob("*.py"))
@@ -80,10 +82,10 @@ RESERVED = {
         "loop/core/_catching_up.py",
         "loop/hooks/_group.py",
         "loop/hooks/_waits.py",
-        "run/_guards.py",
-        "run/_ddp.py",
-        "run/_imposed.py",
-        "run/unedited.py",
+        "run/_simulated/_guards.py",
+        "run/_simulated/_ddp.py",
+        "run/_unedited/_imposed.py",
+        "run/_unedited/rank.py",
     ),
     "greenlet": ("_base/fibers.py",),
 }
@@ -158,6 +160,8 @@ def work_in_cli(path: Path, text: str) -> list[str]:
     for line, name in imports(text, path):
         top, package, *rest = [*name.split("."), ""]
         foreign = top == "thinwire" and package not in ("api", "cli", "_version")
+        released = any(f"{name}.".startswith(f"{module}.") for module in MOVED.values())
+        rest = rest[2:] if released else rest  # a public module in a private folder
         private = foreign and any(part.startswith("_") for part in rest)
         if private or any(f"{name}.".startswith(f"{module}.") for module in NOT_IN_CLI):
             found.append(f"{path.name}:{line}: imports {name}")
@@ -231,6 +235,12 @@ def test_the_design_says_what_the_core_imports():
     assert imported - core - set(LAYERS[: LAYERS.index("cluster")]) == listed
 
 
+def test_the_source_imports_no_module_by_a_former_path():
+    former = tuple(f"{module}." for module in MOVED)
+    names = [name for path in FILES for _, name in imports(path.read_text(), path)]
+    assert [name for name in names if f"{name}.".startswith(former)] == []
+
+
 def test_modules_lie_in_packages():
     loose = {path.stem for path in ROOT.glob("[!_]*.py")}
     assert loose == {"errors", "extras", "optim", "seeds", "units", *FORWARDING}
@@ -257,7 +267,7 @@ def test_only_the_command_line_needs_typer_or_click():
         ("def f():\n    import torch", True),
         ("from thinwire.report.table import Table", True),
         ("from thinwire._base.files import write_file", True),
-        ("from thinwire.run._hosts import load_hosts", True),
+        ("from thinwire.run._ssh._hosts import load_hosts", True),
         ("(out / 'a.json').write_text(text)", True),
         ("open(out, 'w')", True),
         ("from thinwire._base.files import check_file", False),
@@ -272,11 +282,11 @@ def test_work_in_the_command_line_is_found(text: str, found: bool):
     ("file", "text", "found"),
     [
         ("wire/base.py", "from thinwire.methods import SSGD", True),
-        ("wire/base.py", "def f():\n    import thinwire.run.real", True),
+        ("wire/base.py", "def f():\n    import thinwire.run._tasks.real", True),
         ("wire/base.py", "from thinwire import cli", True),
         ("wire/base.py", "from ..worker import Worker", True),
         ("wire/base.py", "from thinwire import errors\nfrom .packet import Packet", False),
-        ("run/real.py", "from thinwire.methods import SSGD", False),
+        ("run/_tasks/real.py", "from thinwire.methods import SSGD", False),
         ("methods/base.py", "from thinwire.testing import toys", True),
     ],
 )

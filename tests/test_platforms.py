@@ -32,10 +32,14 @@ NOT_EVERYWHERE = re.compile(
     r"|socket\.(SO_REUSEADDR|AF_UNIX)|tempfile\.NamedTemporaryFile"
 )
 REFUSED_ON_WINDOWS = (
-    *("run/guest.py", "run/_processes.py", "wire/virtual/clock_server.py"),  # simulated scripts
-    "run/launch.py",
+    *(
+        "run/_simulated/guest.py",
+        "run/_simulated/_processes.py",
+        "wire/virtual/clock_server.py",
+    ),  # simulated scripts
+    "run/_ssh/launch.py",
 )
-SENT_AS_TEXT = "run/_supervisor.py"
+SENT_AS_TEXT = "run/_ssh/_supervisor.py"
 """It runs on a host of `launch --ssh` before thinwire is known to be there."""
 
 WINDOWS = """

@@ -51,9 +51,14 @@ LIBRARIES = (
     *("sklearn.datasets", "torch.utils.data", "torch.distributed.launcher.api"),
     *(f"{ELASTIC}.agent.server.local_elastic_agent", f"{ELASTIC}.rendezvous.registry"),
     *("thinwire.cli.main", "thinwire.report", "thinwire.run.experiment", "thinwire.tasks"),
-    *("thinwire.wire.sockets", "thinwire.run.guest", "thinwire.run.real", "thinwire.run.script"),
+    *(
+        "thinwire.wire.sockets",
+        "thinwire.run._simulated.guest",
+        "thinwire.run._tasks.real",
+        "thinwire.run._simulated.script",
+    ),
     *("thinwire.compress._numba", "thinwire.loop", "thinwire.testing.processes", "pytest"),
-    *("thinwire.run.unedited", "thinwire.hosts.first", "thinwire.hosts.joiner"),
+    *("thinwire.run._unedited.rank", "thinwire.hosts.first", "thinwire.hosts.joiner"),
     *("thinwire._backend.group", "thinwire.compress._numba_rounds", "torch.utils.flop_counter"),
     *("networkx", "cryptography.x509", "safetensors.torch", "safetensors.numpy"),
 )

@@ -28,7 +28,7 @@ import thinwire as tw
 from _spread import spread
 from choosing._advice_workloads import WORKLOADS
 from thinwire.cluster import Cluster, Node, cluster_to_toml
-from thinwire.loop.core._auto import Chooser
+from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.interface import running
 from thinwire.wire.base import Work
 

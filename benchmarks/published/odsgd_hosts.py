@@ -29,7 +29,7 @@ from _spread import spread
 from netns import Lab, awake, why_not
 from thinwire.cluster import Cluster, Node, cluster_to_toml
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.tasks.digits import Digits
 
 HOSTS, BATCH, COMPUTE = 4, 16, 0.15

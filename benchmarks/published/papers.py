@@ -51,7 +51,7 @@ BUSY_PACE = 0.1
 
 def serve_runs() -> None:
     """A host imports torch once, and forks for each run that its standard input names."""
-    for module in ("torch._dynamo", "thinwire.run.unedited", "thinwire.report.html"):
+    for module in ("torch._dynamo", "thinwire.run._unedited.rank", "thinwire.report.html"):
         importlib.import_module(module)
     for line in sys.stdin:
         child = multiprocessing.get_context("fork").Process(target=train, args=json.loads(line))

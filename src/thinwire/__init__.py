@@ -21,6 +21,7 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from thinwire._base.moved import keep_released_paths as _keep_released_paths
 from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
 
@@ -161,6 +162,7 @@ class _Package(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Package
+_keep_released_paths()
 
 # At the import, because frameworks make their process group before they call any of thinwire.
 _watch_process_groups()

@@ -13,7 +13,7 @@ from thinwire._base import files
 from thinwire._base.files import parse_toml, read_text
 from thinwire.cluster import Trace, cluster_from_toml, load_cluster
 from thinwire.errors import InputError
-from thinwire.run._hosts import load_hosts
+from thinwire.run._ssh._hosts import load_hosts
 from thinwire.run.settings import read_settings
 
 CLUSTER = """\

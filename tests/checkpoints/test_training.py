@@ -19,7 +19,7 @@ import thinwire as tw
 from thinwire.errors import InputError
 from thinwire.loop import checkpoint
 from thinwire.loop.core._running import running
-from thinwire.run.script import Scripting, run_script
+from thinwire.run._simulated.script import Scripting, run_script
 from thinwire.testing.processes import Ended, run_processes
 
 AREA = "Checkpoints"

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from thinwire.report import read_record
-from thinwire.run import compare as comparing
-from thinwire.run import example
-from thinwire.run.weights import KeptWeights, weights_file
+from thinwire.run._tasks import compare as comparing
+from thinwire.run._tasks import example
+from thinwire.run._tasks.weights import KeptWeights, weights_file
 from thinwire.tasks import load_task
 
 

@@ -15,7 +15,7 @@ import pytest
 from thinwire._version import __version__
 from thinwire.report.record import End, Eval, Header, Run
 from thinwire.report.recorder import Recorder
-from thinwire.run import compare as comparing
+from thinwire.run._tasks import compare as comparing
 
 cli = importlib.import_module("thinwire.cli.main")  # the package has a function of that name
 MOONS = "thinwire.testing.toys:Moons"

@@ -8,7 +8,7 @@ import xml.etree.ElementTree as ET
 import pytest
 
 from thinwire.report import read_record
-from thinwire.run import pilot as training
+from thinwire.run._tasks import pilot as training
 
 NODES = ("--nodes", "2", "--link", "100 Mbit/s", "--device-flops", "2 GFLOP/s")
 SHORT = ("--pilot", "--pilot-steps", "16", "--pilot-best", "1")

@@ -10,7 +10,7 @@ import pytest
 
 from thinwire.cluster import cluster_to_toml, load_cluster
 from thinwire.report import compare, read_record
-from thinwire.run import script
+from thinwire.run._simulated import script
 
 SCRIPT = """
 import os, sys, torch

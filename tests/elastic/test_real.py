@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.testing.toys import Moons
 from thinwire.wire._late_join import LateJoin

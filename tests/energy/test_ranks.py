@@ -16,7 +16,7 @@ from thinwire.energy import device, measured
 from thinwire.energy.ranks import RankMeter, Reading, energy_fields, estimated_joules
 from thinwire.energy.tracks import Source
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.testing.processes import run_processes
 
 

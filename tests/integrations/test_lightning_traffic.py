@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.loop.core import _auto
+from thinwire.loop.auto import _chooser
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
@@ -70,9 +70,11 @@ def fit(method, saver, callbacks=(), **settings):
 def test_auto_is_given_the_steps_at_which_lightning_validates_and_saves(
     saver, settings, validation, checkpoint, monkeypatch
 ):
-    situations, advise = [], _auto.Chooser._advise
+    situations, advise = [], _chooser.Chooser._advise
     monkeypatch.setattr(
-        _auto.Chooser, "_advise", lambda self, at, *a: situations.append(at) or advise(self, at, *a)
+        _chooser.Chooser,
+        "_advise",
+        lambda self, at, *a: situations.append(at) or advise(self, at, *a),
     )
     validated, saved, _ = fit({"method": "auto"}, saver, **settings)
     for steps, period in (validated, validation), (saved, checkpoint):
@@ -84,8 +86,8 @@ def test_auto_is_given_the_steps_at_which_lightning_validates_and_saves(
 
 def test_auto_takes_no_local_steps_whose_checkpoints_cost_more_than_they_save(monkeypatch):
     clock = itertools.count()
-    monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, 5.0))
-    monkeypatch.setattr(_auto.Chooser, "_busy", lambda _: next(clock))
+    monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, 5.0))
+    monkeypatch.setattr(_chooser.Chooser, "_busy", lambda _: next(clock))
     chosen = [
         fit({"method": "auto", "steps": 1000}, saver, limit_val_batches=0, max_steps=10)[2].method
         for saver in (None, {"every_n_train_steps": 2})

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.run._imposed import impose
+from thinwire.run._unedited._imposed import impose
 from thinwire.run.settings import MethodSpec
 from thinwire.testing.processes import run_processes
 

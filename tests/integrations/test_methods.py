@@ -23,7 +23,7 @@ import thinwire as tw
 from thinwire.collectives import all_reduce
 from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.errors import InputError
-from thinwire.loop.core import _auto
+from thinwire.loop.auto import _chooser
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.methods import METHODS, load_method
 
@@ -289,8 +289,8 @@ def with_adam(folder, shown_every, resume):
 def fix_times(monkeypatch, exchange, step=1):
     """For `auto`, an exchange and a step take so many seconds."""
     clock = itertools.count(step=step)
-    monkeypatch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, exchange))
-    monkeypatch.setattr(_auto.Chooser, "_busy", lambda _: next(clock))
+    monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
+    monkeypatch.setattr(_chooser.Chooser, "_busy", lambda _: next(clock))
 
 
 @pytest.mark.parametrize("exchange", [0.0, 100.0])

@@ -14,7 +14,7 @@ import torch
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop import pacing
-from thinwire.loop.core import _auto
+from thinwire.loop.auto import _chooser
 from thinwire.loop.core._running import running
 from thinwire.measure.host import memory_facts
 from thinwire.methods import LocalSGD, StreamingDiLoCo
@@ -38,10 +38,10 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     optimizers = [torch.optim.AdamW(group, lr) for group in groups]
     scaler = torch.GradScaler("cpu", enabled=bool(overflows))
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()) as said:
-        for timed in (_auto.Chooser, pacing.Pacer):
+        for timed in (_chooser.Chooser, pacing.Pacer):
             patch.setattr(timed, "_busy", lambda _: clock[0])
-        patch.setattr(_auto, "time_all_reduce", lambda *_: (0.0, exchange))
-        patch.setattr(_auto, "_spare_memory", lambda: spare if rank else 1e9)
+        patch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
+        patch.setattr(_chooser, "_spare_memory", lambda: spare if rank else 1e9)
         with tw.distribute(model, optimizers, method=method, **more):
             first = tw.load(folder).steps if folder else 0
             steps = itertools.chain.from_iterable(tw.rounds(stop)) if rounds else range(first, stop)
@@ -141,7 +141,7 @@ class TestTwoRanks:
 
     def test_one_process_resumes_as_the_plain_loop(self, ranks, folder):
         _, method, _, _ = train(FAST, rounds=True, stop=80, folder=folder / "rounds")
-        assert method == _auto.Auto()
+        assert method == _chooser.Auto()
 
     def test_one_rank_without_memory_rules_out_methods_with_state(self, ranks):
         without, free = (ranks[0][name][1] for name in ("no memory", "slow"))
@@ -167,8 +167,8 @@ class TestTwoRanks:
             assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
 
     def test_the_first_round_goes_by_the_speeds_that_were_timed_for_the_choice(self, ranks):
-        fast, slow = (each["first round"][3] - _auto.TIMED_STEPS for each in ranks)
-        assert fast + slow == 2 * (ranks[0]["first round"][1].every - _auto.TIMED_STEPS)
+        fast, slow = (each["first round"][3] - _chooser.TIMED_STEPS for each in ranks)
+        assert fast + slow == 2 * (ranks[0]["first round"][1].every - _chooser.TIMED_STEPS)
         assert fast / slow == pytest.approx(3, rel=0.1)
 
 
@@ -180,7 +180,7 @@ def test_one_process_is_the_plain_loop():
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
     world = World(quick_cluster(size, 1.25e6, latency=0.005)[0])
-    found = world.run(lambda comm: _auto.time_all_reduce(comm, 10**9))
+    found = world.run(lambda comm: _chooser.time_all_reduce(comm, 10**9))
     assert found[0] == found[size - 1]
     assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
     assert world.elapsed < 1
@@ -188,7 +188,7 @@ def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
 
 def test_a_distant_link_is_timed_in_twenty_round_trips():
     world = World(quick_cluster(2, 2.5e6, latency=0.05)[0])
-    latency, exchange = world.run(lambda comm: _auto.time_all_reduce(comm, 2_400_000))[0]
+    latency, exchange = world.run(lambda comm: _chooser.time_all_reduce(comm, 2_400_000))[0]
     assert latency == pytest.approx(0.1, rel=0.01)
     # It takes 1.01 s. Bytes hide one way of the latency in the probe of a quarter of them.
     assert 1.01 - 3 * 0.05 <= exchange <= 1.01
@@ -200,7 +200,9 @@ def test_the_exchange_inside_the_hosts_is_timed_apart_from_the_slow_link():
     alike = {"flops": 1e12, "memory_rate": 1e12, "egress": 1e8, "ingress": 1e8}
     nodes = tuple(Node(name=f"n{i}", site=site, **alike) for i, site in enumerate("aab"))
     world = World(Cluster(name="hosts", nodes=nodes, sites=sites, default_latency=1e-5))
-    assert world.run(lambda comm: _auto._time_inside(comm, 10**7)) == [pytest.approx(0.1, 0.1)] * 3
+    assert (
+        world.run(lambda comm: _chooser._time_inside(comm, 10**7)) == [pytest.approx(0.1, 0.1)] * 3
+    )
 
 
 def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):
@@ -214,7 +216,7 @@ def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
-    monkeypatch.setattr(_auto, "memory_facts", lambda: memory_facts(tmp_path))
-    assert _auto._spare_memory() == 800
-    monkeypatch.setattr(_auto, "memory_facts", lambda: memory_facts(tmp_path / "no such system"))
-    assert _auto._spare_memory() == float("inf")
+    monkeypatch.setattr(_chooser, "memory_facts", lambda: memory_facts(tmp_path))
+    assert _chooser._spare_memory() == 800
+    monkeypatch.setattr(_chooser, "memory_facts", lambda: memory_facts(tmp_path / "no such system"))
+    assert _chooser._spare_memory() == float("inf")

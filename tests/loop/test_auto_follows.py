@@ -25,13 +25,13 @@ import itertools, json, os
 import torch
 import thinwire as tw
 from thinwire._base.flat import digest
-from thinwire.loop.core import _auto
+from thinwire.loop.auto import _chooser
 from thinwire.loop.core._running import running
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.base import Work
 
 said, TEACHER = [], torch.randn(256, 256, generator=torch.Generator().manual_seed(1)) / 16
-_auto.Chooser._say = lambda self, text: said.append(text)
+_chooser.Chooser._say = lambda self, text: said.append(text)
 
 
 def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=0.0, shown=0,

@@ -37,7 +37,7 @@ import thinwire as tw
 from thinwire.checkpoints._writing import wait_for_writers
 from thinwire.errors import InputError
 from thinwire.methods import METHODS, build_method, load_method
-from thinwire.run.script import Scripting, run_script
+from thinwire.run._simulated.script import Scripting, run_script
 from thinwire.testing.processes import run_processes
 
 COUNT = int(os.environ.get("COMBINATIONS", "120"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.loop.core._following import Following, Report, following_from
+from thinwire.loop.auto._following import Following, Report, following_from
 
 
 def review(following, apart, *, seed, ranks=2, every=32):

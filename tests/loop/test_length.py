@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop.core._length import _lowest_at, scheduled_steps
+from thinwire.loop.auto._length import _lowest_at, scheduled_steps
 from thinwire.loop.core._running import running
 
 

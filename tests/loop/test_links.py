@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from thinwire.loop.core import _links
-from thinwire.loop.core._links import time_all_reduce
+from thinwire.loop.auto import _links
+from thinwire.loop.auto._links import time_all_reduce
 from thinwire.planner import quick_cluster
 from thinwire.wire.virtual import World
 

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import DeadlockError, NonFiniteError, PeerDiedError
+from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.core import _catching_up
-from thinwire.loop.core._auto import Chooser
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire import _deadlock, _transport
 
@@ -133,7 +133,7 @@ def steps_on_nan():
 def fast_link():
     """Within, `auto` finds the link so fast that it takes exact steps."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("thinwire.loop.core._auto.time_all_reduce", lambda *_: (1e-9, 1e-9))
+        patch.setattr("thinwire.loop.auto._chooser.time_all_reduce", lambda *_: (1e-9, 1e-9))
         clock = itertools.count(step=10.0)
         patch.setattr(Chooser, "_busy", lambda _: next(clock))
         yield

@@ -19,7 +19,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._refuse import check_method
 from thinwire.methods import build_method
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.testing.toys import Moons
 

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.run._agreement import compare_ranks, source_of
+from thinwire.run._unedited._agreement import compare_ranks, source_of
 
 X = torch.randn(400, 3, generator=torch.Generator().manual_seed(0))
 ROWS = [(x, number % 4) for number, x in enumerate(X[:200])]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from thinwire.run._processes import _place
+from thinwire.run._simulated._processes import _place
 from thinwire.testing.processes import run_processes
 
 

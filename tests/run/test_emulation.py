@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from thinwire.cluster import cluster_to_toml
-from thinwire.run import real
+from thinwire.run._tasks import real
 from thinwire.testing.processes import run_processes
 
 

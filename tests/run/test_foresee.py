@@ -9,8 +9,8 @@ from thinwire.methods import SSGD, Alone, GTopK, LocalSGD, Method
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
 from thinwire.planner.workload import cautions
 from thinwire.report.record import End
+from thinwire.run._tasks.foresee import foresee
 from thinwire.run.experiment import Job, run_virtual
-from thinwire.run.foresee import foresee
 from thinwire.run.settings import TrainSettings
 from thinwire.testing.toys import Moons
 

@@ -17,7 +17,7 @@ COMMON = """
 import glob, json, os, random, time, numpy, torch, torch.distributed as dist
 from pathlib import Path
 from torch.utils.data import DataLoader, DistributedSampler, random_split
-from thinwire.run import _rescue
+from thinwire.run._unedited import _rescue
 _rescue._TURN = 0.05
 rank = int(os.environ["RANK"])
 def report(**values): Path("report.json").write_text(json.dumps(values))

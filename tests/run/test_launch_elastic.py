@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from thinwire.run.launch import Elastic, Hosts, Machine, launch_lines
+from thinwire.run._ssh.launch import Elastic, Hosts, Machine, launch_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 

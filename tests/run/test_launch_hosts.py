@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.run._supervisor import _below
-from thinwire.run.launch import (
+from thinwire.run._ssh._supervisor import _below
+from thinwire.run._ssh.launch import (
     Elastic,
     Hosts,
     Limits,

@@ -10,8 +10,8 @@ from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError
 from thinwire.methods import Method
 from thinwire.report import read_record
-from thinwire.run import pilot
-from thinwire.run.pilot import Piloting, _shortened, train_pilot
+from thinwire.run._tasks import pilot
+from thinwire.run._tasks.pilot import Piloting, _shortened, train_pilot
 from thinwire.run.settings import MethodSpec
 from thinwire.tasks import TASKS, Split
 from thinwire.testing.toys import Moons

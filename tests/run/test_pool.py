@@ -15,7 +15,7 @@ import pytest
 from thinwire.methods import Method
 from thinwire.report import Recorder, read_record
 from thinwire.report.record import Header
-from thinwire.run.pool import run_jobs
+from thinwire.run._tasks.pool import run_jobs
 from thinwire.tasks import Task, load_task
 from thinwire.testing.toys import Moons
 

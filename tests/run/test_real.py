@@ -17,7 +17,7 @@ from simulated_accelerator import simulate_accelerator
 
 from thinwire._base.rounding import REMEDY
 from thinwire.report import Record, read_record
-from thinwire.run.real import Running, begin_alike, run_here, start_processes
+from thinwire.run._tasks.real import Running, begin_alike, run_here, start_processes
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons, Quadratic
 from thinwire.wire.packet import header_nbytes

@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from thinwire.run import _relay
-from thinwire.run._relay import Printer, Text, read_lines, shorten_tracebacks
+from thinwire.run._ssh import _relay
+from thinwire.run._ssh._relay import Printer, Text, read_lines, shorten_tracebacks
 
 
 def whole_lines(monkeypatch, data, chunk):

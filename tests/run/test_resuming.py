@@ -14,8 +14,8 @@ import torch
 from thinwire.cluster import cluster_to_toml, load_cluster
 from thinwire.errors import InputError
 from thinwire.report import read_record
-from thinwire.run import _resuming
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks import _resuming
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 

@@ -2,7 +2,7 @@
 
 import socket
 
-from thinwire.run._supervisor import _watch_master
+from thinwire.run._ssh._supervisor import _watch_master
 
 
 def test_a_first_host_that_does_not_answer_is_named_with_its_port(capsys):

@@ -14,7 +14,7 @@ import thinwire as tw
 from thinwire.checkpoints._writing import wait_for_writers
 from thinwire.errors import InputError
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 

@@ -12,8 +12,8 @@ import torch
 from split_models import largest_difference, once, run_ranks, save_family
 
 from thinwire.errors import InputError
-from thinwire.run.launch import with_method
-from thinwire.run.unedited import check_method
+from thinwire.run._ssh.launch import with_method
+from thinwire.run._unedited.rank import check_method
 from thinwire.split.unedited import suggest_split
 
 transformers = pytest.importorskip("transformers")
@@ -47,8 +47,8 @@ if trainer.is_world_process_zero():
 
 def rank_of(rank, size, root, method, *words):
     """The exit code or the error of `thinwire run`, and what it has printed."""
+    from thinwire.run._unedited.rank import run_with_method
     from thinwire.run.program import Program
-    from thinwire.run.unedited import run_with_method
 
     os.chdir(root)
     os.environ |= {"XDG_CACHE_HOME": str(root / "cache"), "LOCAL_RANK": str(rank)}

@@ -45,7 +45,7 @@ def every_module_imports():
     failed = {}
     for module in pkgutil.walk_packages(thinwire.__path__, "thinwire."):
         try:
-            if module.name != "thinwire.run._supervisor":  # a text for the hosts of `launch`
+            if module.name != "thinwire.run._ssh._supervisor":  # a text for the hosts of `launch`
                 importlib.import_module(module.name)
         except Exception:
             failed[module.name] = traceback.format_exc()

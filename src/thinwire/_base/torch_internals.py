@@ -35,7 +35,7 @@ SIMULATED_DDP = (
     "nn.parallel.distributed._get_default_group",
     "nn.parallel.distributed._verify_param_shape_across_processes",
 )
-"""What `run/_ddp.py` replaces or calls in the processes of simulated ranks."""
+"""What `run/_simulated/_ddp.py` replaces or calls in the processes of simulated ranks."""
 
 # Attributes that are set, or read with a default.
 STEP_UNSCALES = "_step_supports_amp_scaling"

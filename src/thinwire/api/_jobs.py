@@ -15,11 +15,11 @@ from thinwire._base import forks
 from thinwire.api._arguments import parse_seeds
 from thinwire.errors import InputError
 from thinwire.report import read_record
-from thinwire.run import example
+from thinwire.run._tasks import example
 
 if TYPE_CHECKING:
-    from thinwire.run.compare import Outcome
-    from thinwire.run.script import Scripting
+    from thinwire.run._simulated.script import Scripting
+    from thinwire.run._tasks.compare import Outcome
 
 
 def compare_task(
@@ -30,7 +30,7 @@ def compare_task(
         seeds = parse_seeds(str(seeds))
     if not any(name.startswith("__main__:") for name in (asked["task"], *asked["methods"])):
         forks.start_server()  # imports torch for the runs' processes while this one does
-    from thinwire.run.compare import compare, with_defaults
+    from thinwire.run._tasks.compare import compare, with_defaults
 
     request = with_defaults(seeds=None if seeds is None else tuple(map(int, seeds)), **asked)
     return compare(request, out, console)
@@ -40,7 +40,7 @@ def compare_script(
     methods: Sequence[str], target: str | None, console: Console, **script: Any
 ) -> Outcome:
     """Run a script once with each method. `script` has the arguments of `simulate_script`."""
-    from thinwire.run import compare_script as comparing
+    from thinwire.run._simulated import compare_script as comparing
 
     return comparing.compare_script(_scripting(**script), methods, target, console)
 
@@ -51,24 +51,24 @@ def resume_comparison(folder: Path, processes: int, console: Console) -> Outcome
     if record.header.settings.keys() >= {"script", "specs"}:
         if processes:
             raise InputError("--processes has no effect with a script: each worker is a process")
-        from thinwire.run.compare_script import resume_script
+        from thinwire.run._simulated.compare_script import resume_script
 
         return resume_script(record, console)
     forks.start_server()
-    from thinwire.run.compare import resume
+    from thinwire.run._tasks.compare import resume
 
     return resume(folder, console, processes)
 
 
 def simulate_script(command: Sequence[str], cluster: str, **options: Any) -> None:
     """Run a script and its arguments on a virtual cluster, with the options of `Scripting`."""
-    from thinwire.run.script import run_script
+    from thinwire.run._simulated.script import run_script
 
     run_script(_scripting(command, cluster, **options))
 
 
 def _scripting(command: Sequence[str], cluster: str, **options: Any) -> Scripting:
-    from thinwire.run.script import Scripting
+    from thinwire.run._simulated.script import Scripting
 
     cluster, script = cluster or example.CLUSTER, Path(command[0])
     return Scripting(cluster=cluster, script=script, arguments=tuple(command[1:]), **options)

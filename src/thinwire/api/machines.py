@@ -35,7 +35,7 @@ def probe(
     Returns:
         1 if something could not be measured, else 0.
     """
-    from thinwire.run.pilot import own_settings
+    from thinwire.run._tasks.pilot import own_settings
 
     files = probes.Files(cluster=out, layers=layers or layers_beside(out), json=json, name=name)
     request = Request(

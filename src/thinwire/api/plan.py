@@ -198,7 +198,7 @@ class Planning:
         q = self.question
         step_time = parse_time(q.step_time) if q.step_time else None
         if q.task:
-            from thinwire.run.pilot import own_settings
+            from thinwire.run._tasks.pilot import own_settings
             from thinwire.tasks import load_task
 
             task, train = load_task(q.task, q.data), own_settings(q.task)
@@ -288,7 +288,7 @@ class Planning:
         self, steps: int | None, best: int | None, seed: int, settings: list[str]
     ) -> Callable[[Plan], Pilot]:
         """Check the options of `--pilot`; returns what trains a plan's best rows."""
-        from thinwire.run.pilot import Piloting, run_pilot
+        from thinwire.run._tasks.pilot import Piloting, run_pilot
         from thinwire.run.settings import parse_assignments
 
         if self.cluster.size == 1:

@@ -32,11 +32,11 @@ from thinwire.cli.everyday import (
 )
 from thinwire.cluster import PRESETS
 from thinwire.errors import InputError
-from thinwire.run import example
+from thinwire.run._tasks import example
 from thinwire.run.folders import Stopped, refuse_used
 
 if TYPE_CHECKING:
-    from thinwire.run.compare import Outcome
+    from thinwire.run._tasks.compare import Outcome
 
 
 _SCRIPT_OPTIONS = ("what", "cluster", "methods", "target", "workers", "out")

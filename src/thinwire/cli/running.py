@@ -197,7 +197,7 @@ def run(
     if what and _is_program(what[0]):
         return _run_program(context, what, method, interface, out)
     refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
-    from thinwire.run.real import Running, run_here, start_processes
+    from thinwire.run._tasks.real import Running, run_here, start_processes
 
     request = Running(
         cluster=_one_cluster(what or []),
@@ -308,7 +308,7 @@ def _run_program(
     refuse_others(context, allowed, "with a script, which torchrun starts")
     if interface:
         os.environ["THINWIRE_INTERFACE"] = interface
-    from thinwire.run.unedited import run_with_method
+    from thinwire.run._unedited.rank import run_with_method
 
     options = {"out": out and str(out), "quiet": context.params["quiet"]}
     return run_with_method(program, method if has_method else None, **options)
@@ -409,7 +409,7 @@ def launch(
     output is shown with its name. If one host fails, or at Ctrl-C, the script is ended on all
     hosts. The exit code is that of the first host that failed.
     """
-    from thinwire.run.launch import (
+    from thinwire.run._ssh.launch import (
         Elastic,
         launch_lines,
         load_hosts,

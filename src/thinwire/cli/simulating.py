@@ -13,7 +13,7 @@ from thinwire._base.printing import progress
 from thinwire.cli._arguments import cluster_and_script, one_thread_a_rank, refuse_late_cluster
 from thinwire.cli.everyday import ClusterOption, WorkersOption
 from thinwire.errors import InputError
-from thinwire.run import example
+from thinwire.run._tasks import example
 
 
 class SimulateCommand(TyperCommand):

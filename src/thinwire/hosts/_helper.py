@@ -23,7 +23,7 @@ from thinwire.hosts._entering import reconnect
 from thinwire.hosts._messages import Hello
 from thinwire.hosts._quiet import keep_quiet
 from thinwire.hosts._watch import say
-from thinwire.run.children import keep_training_here
+from thinwire.run._unedited.children import keep_training_here
 from thinwire.run.program import Program, hide_launcher
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose
@@ -63,7 +63,9 @@ def main() -> NoReturn:
 
 
 def _allow_any_device(_: object) -> None:
-    from thinwire.run._frameworks import allow_any_device  # imports torch, as the script has by now
+    from thinwire.run._unedited._frameworks import (
+        allow_any_device,  # imports torch, as the script has by now
+    )
 
     allow_any_device()
 

@@ -158,7 +158,7 @@ def _before_torch() -> None:
 def _check_method(method: str | None) -> None:
     if method is not None:
         _before_torch()
-        from thinwire.run.unedited import check_method
+        from thinwire.run._unedited.rank import check_method
 
         check_method(method)
 

@@ -24,7 +24,7 @@ from thinwire.hosts._ranks import reads_utf8, seed_in
 from thinwire.hosts._sending import ANSWER, hand_out, host_name
 from thinwire.hosts._stock import Stock
 from thinwire.hosts._watch import say
-from thinwire.run.children import keep_training_here
+from thinwire.run._unedited.children import keep_training_here
 from thinwire.run.program import Program, hide_launcher
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Kind

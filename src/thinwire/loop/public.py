@@ -17,10 +17,10 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.loop.core._auto import Chooser
+from thinwire.loop.auto._chooser import Chooser
+from thinwire.loop.auto._length import scheduled_steps
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
-from thinwire.loop.core._length import scheduled_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
     UnexchangedCheck,

@@ -20,7 +20,7 @@ from thinwire.errors import InputError
 from thinwire.methods import METHODS, load_method
 from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
-from thinwire.run.recipes import recipes_for
+from thinwire.run._tasks.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
 from thinwire.serve.auto import AutoRounds
 from thinwire.serve.facts import short_digest

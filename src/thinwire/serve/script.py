@@ -22,8 +22,8 @@ from thinwire.errors import InputError
 from thinwire.loop.interface import Loop, alive, begin_loops, end_loops, schedulers_of
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import METHODS
-from thinwire.run._frameworks import when_imported
-from thinwire.run._imposed import add_trainer_callback
+from thinwire.run._unedited._frameworks import when_imported
+from thinwire.run._unedited._imposed import add_trainer_callback
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.serve.facts import (

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, TypeAlias
 from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
-from thinwire.loop.core._length import scheduled_steps
+from thinwire.loop.auto._length import scheduled_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._settings import same_setting
 from thinwire.loop.dealing._dealer import Dealer, deal

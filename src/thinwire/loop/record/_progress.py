@@ -19,7 +19,7 @@ from thinwire._base.observing import tell
 from thinwire._base.patches import WAITING
 from thinwire._base.patching import patch_everywhere
 from thinwire._base.printing import printable
-from thinwire.loop.core._links import time_all_reduce
+from thinwire.loop.auto._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.record._journal import Training
 from thinwire.loop.record._outcome import (

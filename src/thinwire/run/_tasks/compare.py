@@ -33,13 +33,13 @@ from thinwire.report import (
 from thinwire.report.heading import header
 from thinwire.report.sample import print_samples
 from thinwire.report.target import target_meaning
-from thinwire.run import example
+from thinwire.run._tasks import example
+from thinwire.run._tasks.pool import Failure, run_jobs, threads_of
+from thinwire.run._tasks.recipes import DEFAULT_METHODS, TARGETS, recipes_for
+from thinwire.run._tasks.weights import KeptWeights, weights_file
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.folders import Stopped, claim_folder
-from thinwire.run.pool import Failure, run_jobs, threads_of
-from thinwire.run.recipes import DEFAULT_METHODS, TARGETS, recipes_for
 from thinwire.run.settings import Assigned, MethodSpec, assign
-from thinwire.run.weights import KeptWeights, weights_file
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.text import AbstractText

@@ -23,7 +23,7 @@ from typing import BinaryIO
 import torch
 
 from thinwire._base.forks import load_compiler
-from thinwire.run.guest import LINE, run_forked
+from thinwire.run._simulated.guest import LINE, run_forked
 
 _GRACE = 5.0
 """Seconds that the others get to end by themselves when one has failed."""
@@ -106,7 +106,7 @@ class Processes:
         if fork:
             child = self._fork(place, writing)
         else:
-            guest = "from thinwire.run.guest import main; main()"
+            guest = "from thinwire.run._simulated.guest import main; main()"
             child = subprocess.Popen(
                 [sys.executable, "-c", guest, *self._command],
                 env={**os.environ, **place},

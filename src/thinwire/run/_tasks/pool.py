@@ -26,8 +26,8 @@ from thinwire._base.forks import end_with_parent, fork_context, without_main
 from thinwire._base.system.signals import without_interrupts
 from thinwire.errors import ThinwireError
 from thinwire.report import End, Line, Recorder
+from thinwire.run._tasks.weights import KeptWeights, weights_file
 from thinwire.run.experiment import Job, run_virtual
-from thinwire.run.weights import KeptWeights, weights_file
 from thinwire.tasks import Task
 
 

@@ -31,13 +31,13 @@ from thinwire.errors import (
 )
 from thinwire.loop import rank
 from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
-from thinwire.run.failure import LOST_FILE, STARTED_FILE, tell_launcher
+from thinwire.run._unedited.failure import LOST_FILE, STARTED_FILE, tell_launcher
 
 _WAITING = (
     "thinwire.wire.",
     "thinwire._backend.",
     "thinwire.loop.hooks._buckets",
-    "thinwire.run._starting",
+    "thinwire.run._unedited._starting",
     "torch.distributed.distributed_c10d",
     "torch.distributed.utils",
 )

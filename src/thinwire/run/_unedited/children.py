@@ -69,7 +69,7 @@ class Handover:
         """Have every Python that this process starts from now on take the request."""
         folder, pid = tempfile.mkdtemp(prefix="thinwire-"), os.getpid()
         atexit.register(lambda: os.getpid() == pid and shutil.rmtree(folder, ignore_errors=True))
-        _call_at_start(Path(folder), "thinwire.run.unedited", "adopt_child")
+        _call_at_start(Path(folder), "thinwire.run._unedited.rank", "adopt_child")
         _call_at_start(Path(folder, "helpers"), __name__, "guard_helper")
         (handover := Handover(folder)).request.write_bytes(request)
         _set_path([folder, *_path()])

@@ -23,10 +23,10 @@ import torch
 from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire._base.patching import Patch
-from thinwire.loop.core._drift import DriftMeter
-from thinwire.loop.core._following import Following, Report, StepClock, following_from
-from thinwire.loop.core._length import scheduled_steps
-from thinwire.loop.core._links import slowest, time_all_reduce
+from thinwire.loop.auto._drift import DriftMeter
+from thinwire.loop.auto._following import Following, Report, StepClock, following_from
+from thinwire.loop.auto._length import scheduled_steps
+from thinwire.loop.auto._links import slowest, time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.data._timing import LoadingClock

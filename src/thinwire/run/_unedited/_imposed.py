@@ -43,7 +43,7 @@ from thinwire.loop.interface import (
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods import Auto, load_method
 from thinwire.methods.serving import Served
-from thinwire.run._frameworks import LIGHTNINGS, when_trainer_imported
+from thinwire.run._unedited._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
 

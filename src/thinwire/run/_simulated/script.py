@@ -22,8 +22,8 @@ from thinwire.report import Recorder
 from thinwire.report.heading import header
 from thinwire.report.record import Run
 from thinwire.report.writer import MAX_SPANS, RunWriter, Totals
-from thinwire.run._processes import Processes
-from thinwire.run.compare import named_cluster
+from thinwire.run._simulated._processes import Processes
+from thinwire.run._tasks.compare import named_cluster
 from thinwire.run.experiment import joules_of
 from thinwire.run.folders import claim_folder, refuse_used
 from thinwire.run.settings import MethodSpec

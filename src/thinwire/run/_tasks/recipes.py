@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from thinwire.methods import load_method
-from thinwire.run import example
+from thinwire.run._tasks import example
 
 DEFAULT_METHODS = (
     "alone",

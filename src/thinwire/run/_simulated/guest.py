@@ -18,9 +18,9 @@ import torch
 
 import thinwire.loop  # noqa: F401 - what forked processes share
 from thinwire._base.system.processes import die_with_starter
-from thinwire.run._compared import join_comparison
-from thinwire.run._frameworks import place_frameworks
-from thinwire.run._guards import install
+from thinwire.run._simulated._compared import join_comparison
+from thinwire.run._simulated._guards import install
+from thinwire.run._unedited._frameworks import place_frameworks
 from thinwire.wire.virtual.remote import attach, session
 
 LINE = "THINWIRE_CLOCK"

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from thinwire.loop.core._drift import Drift, drift_of
+from thinwire.loop.auto._drift import Drift, drift_of
 from thinwire.methods import Method
 from thinwire.planner.rule import Option, Situation
 

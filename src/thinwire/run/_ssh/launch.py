@@ -30,8 +30,8 @@ from typing import IO, TextIO
 from thinwire._base.interrupts import handling
 from thinwire._base.system.kind import refuse_windows
 from thinwire.errors import InputError
-from thinwire.run._hosts import Hosts, Machine, load_hosts
-from thinwire.run._relay import Printer, read_lines, shorten_tracebacks
+from thinwire.run._ssh._hosts import Hosts, Machine, load_hosts
+from thinwire.run._ssh._relay import Printer, read_lines, shorten_tracebacks
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback, source_address
 from thinwire.wire.keys import (
@@ -116,8 +116,8 @@ def with_method(command: Sequence[str], method: str) -> list[str]:
     Raises:
         InputError: an unknown method or setting.
     """
+    from thinwire.run._unedited.rank import check_method
     from thinwire.run.settings import MethodSpec
-    from thinwire.run.unedited import check_method
 
     if ":" not in MethodSpec.parse(method).name:  # a user's own method may lie on the hosts only
         check_method(method)

@@ -27,9 +27,9 @@ from thinwire.loop.interface import (
     sharded_loaders,
     watch_losses,
 )
-from thinwire.run._agreement import Facts, Source, compare_ranks, source_of
-from thinwire.run._folder_order import FirstHostsOrder, answer_listings, roots_of
-from thinwire.run._seeding import Seeding, launchers_seed
+from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
+from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
+from thinwire.run._unedited._seeding import Seeding, launchers_seed
 from thinwire.wire.rendezvous import local_rank
 from thinwire.wire.store import launchers_store
 

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 
 from thinwire._base.flat import digest
-from thinwire.run._frameworks import redirect_outputs, when_trainer_imported
-from thinwire.run._imposed import impose
+from thinwire.run._unedited._frameworks import redirect_outputs, when_trainer_imported
+from thinwire.run._unedited._imposed import impose
 from thinwire.run.settings import MethodSpec
 
 NEEDS_DISTRIBUTE = (

@@ -41,15 +41,15 @@ from thinwire.planner.workload import cautions, measured_beside, model_of
 from thinwire.report import RunView, render
 from thinwire.report.heading import header
 from thinwire.report.writer import RunWriter, Totals
-from thinwire.run._elastic import quit_on_signal, start_independently
-from thinwire.run._resuming import TaskCheckpoints, refuse_unresumable_run
+from thinwire.run._tasks._elastic import quit_on_signal, start_independently
+from thinwire.run._tasks._resuming import TaskCheckpoints, refuse_unresumable_run
+from thinwire.run._tasks.foresee import foresee
+from thinwire.run._tasks.recipes import recipes_for
+from thinwire.run._tasks.weights import KeptWeights
 from thinwire.run.devices import choose_device, use_device
 from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.folders import claim_folder, refuse_used
-from thinwire.run.foresee import foresee
-from thinwire.run.recipes import recipes_for
 from thinwire.run.settings import MethodSpec, assign
-from thinwire.run.weights import KeptWeights
 from thinwire.runtime.control import share
 from thinwire.runtime.frozen import frozen_digests, listed, note_origin, replaceable
 from thinwire.runtime.results import RankResult, gather_results

@@ -15,7 +15,7 @@ from torch.utils.data import DistributedSampler, IterableDataset
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
 from thinwire.loop.interface import Schedule, ShardedLoader, UnequalDataWarning, warn_of_unequal
-from thinwire.run._samples import (
+from thinwire.run._unedited._samples import (
     Row,
     common_rows,
     moved_sample,

@@ -19,11 +19,11 @@ from thinwire.methods import build_method, load_method
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
-from thinwire.run._compared import NEEDS_DISTRIBUTE, comparing
-from thinwire.run.compare import Outcome, Stopped, method_specs
+from thinwire.run._simulated._compared import NEEDS_DISTRIBUTE, comparing
+from thinwire.run._simulated.script import Scripting, cluster_for, recorded_run, script_settings
+from thinwire.run._tasks.compare import Outcome, Stopped, method_specs
+from thinwire.run._tasks.pool import Failure
 from thinwire.run.folders import claim_folder
-from thinwire.run.pool import Failure
-from thinwire.run.script import Scripting, cluster_for, recorded_run, script_settings
 from thinwire.run.settings import MethodSpec
 from thinwire.units import format_time
 

@@ -20,7 +20,7 @@ from thinwire import collectives
 from thinwire._base.patching import substitute
 from thinwire.errors import ThinwireError
 from thinwire.loop.interface import charging_backward
-from thinwire.run._ddp import replace_reducer
+from thinwire.run._simulated._ddp import replace_reducer
 from thinwire.wire.virtual.remote import RemoteComm, Session
 
 

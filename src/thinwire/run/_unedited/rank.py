@@ -35,20 +35,20 @@ from thinwire.loop.interface import (
     running,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
-from thinwire.run._frameworks import allow_any_device, place_frameworks
-from thinwire.run._imposed import impose
-from thinwire.run._report import RunReport
-from thinwire.run._rescue import Rescue
-from thinwire.run._starting import Start
-from thinwire.run._updates import watch_updates
-from thinwire.run.children import (
+from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
+from thinwire.run._unedited._imposed import impose
+from thinwire.run._unedited._report import RunReport
+from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited._starting import Start
+from thinwire.run._unedited._updates import watch_updates
+from thinwire.run._unedited.children import (
     Handover,
     keep_launchers_here,
     keep_script_here,
     refuse_group,
     this_program,
 )
-from thinwire.run.failure import tell_launcher
+from thinwire.run._unedited.failure import tell_launcher
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.split.unedited import (

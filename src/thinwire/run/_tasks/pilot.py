@@ -29,10 +29,10 @@ from thinwire.planner.pilot import (
 from thinwire.planner.workload import model_of, table_of_task
 from thinwire.report import Follower, LiveView, Recorder, RunRecord, read_record
 from thinwire.report.heading import header
+from thinwire.run._tasks.pool import Failure, run_jobs
+from thinwire.run._tasks.recipes import RECIPES, TARGETS, recipes_for
 from thinwire.run.experiment import Job
 from thinwire.run.folders import claim_folder
-from thinwire.run.pool import Failure, run_jobs
-from thinwire.run.recipes import RECIPES, TARGETS, recipes_for
 from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, assign
 from thinwire.tasks import Task, load_task
 from thinwire.units import format_count

@@ -1,0 +1,1 @@
+"""`thinwire launch`: torchrun on every host of a list, started over ssh."""

@@ -1,0 +1,1 @@
+"""A rank of a script that has no line of thinwire: its start, its method and its end."""
