@@ -171,10 +171,8 @@ def optional_modules() -> list[str]:
 
 @pytest.mark.slow
 def test_the_two_commands_and_their_ranks_load_no_extra():
-    modules = (
-        "thinwire.cli, thinwire.hosts.first, thinwire.hosts.joiner"
+    modules = "thinwire.cli, thinwire.hosts.first, thinwire.hosts.joiner"
     modules += ", thinwire.run._unedited.rank"
-    )
     loaded = f"{set(optional_modules())} & (set(sys.modules) - before)"
     check = f"import sys, torch; before = set(sys.modules); import {modules}; "
     check += f"sys.exit(', '.join({loaded}) or 0)"
