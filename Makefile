@@ -83,7 +83,7 @@ docs: $(READY) ## write the generated pages again, and build the manual as a sit
 	$(BIN)/python tools/worth_it.py
 	$(BIN)/python tools/website.py
 
-figures: $(READY) ## train the default comparison and put its figures and picture into README
+figures: $(READY) ## train the default comparison and put its figures and picture into its guide
 	$(BIN)/python tools/figures.py
 
 bench: $(READY) ## measure: virtual world, real wire and the rest, each beside what it is compared with

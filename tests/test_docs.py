@@ -30,14 +30,14 @@ import typer
 HOUSE = Path(__file__).parents[1]
 DOCS = HOUSE / "docs"
 PAGES = [HOUSE / f"{name}.md" for name in ("README", "CONTRIBUTING", "CHANGELOG")]
-PAGES += sorted(DOCS.rglob("*.md"))
+PAGES += sorted(DOCS.rglob("*.md")) + sorted((HOUSE / "benchmarks").rglob("*.md"))
 EARLIER = os.environ.get("DOCS_OF", "").split()
 BLOCK = re.compile(
     r"(?:^<!-- (?P<role>skip|file): (?P<value>[^\n]*?) -->\n+)?"
     r"^```(?P<kind>\w+)\n(?P<text>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
-REFERENCES = ("api", "packages", "commands", "settings", "torch")
+REFERENCES = ("api", "commands", "settings", "torch")
 IMAGE_LIMIT = 300_000
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 BIN = Path(sys.executable).parent
@@ -159,7 +159,7 @@ def test_the_code_of_a_page_runs(page: Path, own: list[Block], desk: Path, monke
 @pytest.mark.warm
 @pytest.mark.parametrize(("page", "own"), with_kind("console"))
 def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path, request):
-    checker, by_shell = Checker(), page.name == "README.md"
+    checker, by_shell = Checker(), page.name == "plan.md"
     for name in re.findall(r"<!-- hub: (\S+) -->", page.read_text() if page.exists() else ""):
         fetch_model(name, request)
     if any(block.file and "transformers" in block.text for block in own):
@@ -239,6 +239,14 @@ def anchors(page: Path) -> list[str]:
     return [word.replace(" ", "-") for word in words]
 
 
+def test_the_pages_that_the_code_names_exist():
+    folders = ("src", "examples", "benchmarks", "tools")
+    code = "".join(file.read_text() for name in folders for file in (HOUSE / name).rglob("*.py"))
+    named = sorted(set(re.findall(r"(?<![\w/])(?:docs|benchmarks)/[\w/-]+\.md", code)))
+    assert "docs/guides/own_loop.md" in named
+    assert [page for page in named if not (HOUSE / page).exists()] == []
+
+
 def test_every_page_is_in_the_index():
     index = (DOCS / "index.md").read_text()
     for page in PAGES:
@@ -249,7 +257,7 @@ def test_every_page_is_in_the_index():
 def test_every_reproduction_has_a_verdict():
     from thinwire.reproduce.table import REPRODUCTIONS
 
-    page = (DOCS / "results/reproduce.md").read_text()
+    page = (HOUSE / "benchmarks/published/RESULTS.md").read_text()
     verdicts = page.split("\n## ")[0]
     assert re.findall(r"^\| \[?`([\w-]+)`", verdicts, flags=re.MULTILINE) == list(REPRODUCTIONS)
 
@@ -307,14 +315,9 @@ def test_every_public_name_and_flag_is_in_the_reference():
     import thinwire
     from thinwire.cli.main import app
 
-    api, packages, commands, *_ = ((DOCS / f"reference/{x}.md").read_text() for x in REFERENCES)
+    api, commands, *_ = ((DOCS / f"reference/{x}.md").read_text() for x in REFERENCES)
     api = api.replace("\\_", "_")
     assert [name for name in thinwire.__all__ if f"### tw.{name}\n" not in api] == []
-    for file in (HOUSE / "src/thinwire").glob("[!_]*/__init__.py"):
-        module = importlib.import_module(f"thinwire.{file.parent.name}")
-        section = packages.partition(f"## {module.__name__}\n")[2].partition("\n## ")[0]
-        names = getattr(module, "__all__", ())
-        assert [name for name in names if not re.search(rf"\* `{name}\b", section)] == [], file
     todo = [("thinwire", typer.main.get_command(app))]
     for name, group in todo:
         todo += [(f"{name} {verb}", x) for verb, x in getattr(group, "commands", {}).items()]

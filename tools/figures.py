@@ -1,4 +1,4 @@
-"""Makes README's figures and picture again: trains the default comparison and shows what it says.
+"""Trains the default comparison, and puts its table and picture into the guide to simulations.
 
     python tools/figures.py [--folder RUN]
 
@@ -21,7 +21,7 @@ from PIL import Image
 __all__ = ["printed", "with_figures"]
 
 DOCS = Path(__file__).parents[1] / "docs"
-README = DOCS.parent / "README.md"
+GUIDE = DOCS / "guides/simulate.md"
 PICTURE = DOCS / "images/report.png"
 BLOCK = re.compile(r"(<!-- figures: [^\n]* -->\n```text\n).*?(\n```)", re.DOTALL)
 WIDTH, HEIGHT, SCALE = 1080, 1372, 1.5
@@ -40,7 +40,7 @@ def printed(arguments: list[str]) -> str:
 def with_figures(page: str, text: str) -> str:
     """The page with its block of figures replaced."""
     replaced, count = BLOCK.subn(lambda m: m[1] + text + m[2], page)
-    assert count == 1, "README has lost its block of figures"
+    assert count == 1, "the guide has lost its block of figures"
     return replaced
 
 
@@ -69,7 +69,7 @@ def main() -> None:
             folder = Path(temporary) / "compare"
             printed(["compare", "--out", str(folder)])
         text = printed(["report", str(folder)])
-        README.write_text(with_figures(README.read_text(), text))
+        GUIDE.write_text(with_figures(GUIDE.read_text(), text))
         take_picture(folder / "report.html")
 
 

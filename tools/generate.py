@@ -22,7 +22,7 @@ HEAD = """\
 
 <!-- Written by tools/generate.py (`make docs`): change the docstrings, not this page. -->
 
-Start with [which method first](../guides/worth_it.md#which-method-first). Settings follow the name,
+Start with [`auto`](auto.md), or [choose by hand](../guides/methods.md). Settings follow the name,
 `gtopk:density=0.001:losses=kept`, or come as `--set gtopk.density=0.001`.
 
 ```console

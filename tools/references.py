@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import inspect
-import pkgutil
 import re
 import textwrap
 from collections.abc import Iterator
@@ -75,7 +74,8 @@ def api_page() -> str:
     parts = [
         "# Python API",
         "This page lists what a training script uses after `import thinwire as tw`. "
-        "[The packages](packages.md) have further names, for methods and tools of your own.",
+        "[The packages](../design.md#layers) have further names, for methods and tools of your "
+        "own, which Python's `help` describes.",
         "\n".join(["| task | names |", "|---|---|", *contents]),
     ]
     for task, source, entries in sections:
@@ -91,32 +91,6 @@ def _exported(module: ModuleType) -> list[tuple[str, Any]]:
 
 def _anchor(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
-
-
-def packages_page() -> str:
-    """Every name that a package exports, with its arguments and its first paragraph."""
-    parts = [
-        "# Packages",
-        "This page lists every name that a package exports. `help(NAME)` shows the whole "
-        "docstring. Most scripts need only the [Python API](api.md).",
-    ]
-    for module in packages():
-        parts += [f"## {module.__name__}", _summary(module)]
-        rows = []
-        for name in module.__all__:
-            value = getattr(module, name)
-            text = _summary(value) if _has_docstring(value) else _constant(value)
-            rows.append(f"* `{name}{_signature(value)}`: {text}")
-        parts.append("\n".join(rows))
-    return _page(parts)
-
-
-def packages() -> list[ModuleType]:
-    """The public packages and modules directly below `thinwire` that export names."""
-    names = [each.name for each in pkgutil.iter_modules(thinwire.__path__)]
-    found = [importlib.import_module(f"thinwire.{n}") for n in names if not n.startswith("_")]
-    current = [module for module in found if not _summary(module).startswith("Forwards to")]
-    return [module for module in current if getattr(module, "__all__", ())]
 
 
 def commands_page() -> str:
@@ -301,7 +275,6 @@ def _cell(text: str) -> str:
 
 PAGES = {
     "api.md": api_page,
-    "packages.md": packages_page,
     "commands.md": commands_page,
     "settings.md": settings_page,
     "torch.md": torch_page,

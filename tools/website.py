@@ -31,7 +31,7 @@ def copy_pages() -> None:
     shutil.rmtree(SOURCE, ignore_errors=True)
     for page in [
         *HOUSE.glob("*.md"),
-        HOUSE / "benchmarks/README.md",
+        *(HOUSE / "benchmarks").rglob("*.md"),
         *(HOUSE / "docs").rglob("*.md"),
     ]:
         linked = [(page.parent / "".join(x)).resolve() for x in _LINK.findall(page.read_text())]
@@ -46,13 +46,13 @@ def copy_pages() -> None:
 
 
 def menu() -> list[Any]:
-    """A section for each heading of the index, with the pages that it links to first.
+    """A section for each heading after the index's table, with the pages that it links to first.
 
     The menu shows the pages' titles, because the index's links are parts of sentences.
     """
     found: list[Any] = [{"Home": "README.md"}, {"Contents": "docs/index.md"}]
     seen = {"README.md"}
-    for section in (HOUSE / "docs/index.md").read_text().split("\n## ")[1:]:
+    for section in (HOUSE / "docs/index.md").read_text().split("\n## ")[2:]:
         title, _, text = section.partition("\n")
         pages = []
         for target in re.findall(r"\]\(([^)#]+\.md)\)", text):

@@ -162,9 +162,9 @@ def test_the_line_of_sazd_codes_a_model():
 
 
 def test_the_help_begins_with_the_commands_of_the_ways_to_train(thinwire):
-    commands = re.findall("`(.*?)`", ADVICE)
-    table = (DOCS / "guides/ways.md").read_text().partition("\n## ")[0]
-    assert len(commands) > 5
-    assert [command for command in commands if f"`{command}`" not in table] == []
+    advice = re.findall(r"^\* (.*?): (.*)", ADVICE, re.M)
+    rows = re.findall(r"^\| (.*?) \| (.*?) \| \[", (DOCS / "index.md").read_text(), re.M)
+    assert advice == rows
+    assert advice[0][1].startswith("`thinwire share")
     out = thinwire("--help")[1]
     assert out.index("run --hosts 2") < out.index("Options")

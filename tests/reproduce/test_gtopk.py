@@ -25,7 +25,7 @@ from thinwire.reproduce.gtopk import (
 )
 
 VGG = MODELS[0]
-PAGE = Path(__file__).parents[2] / "docs/results/reproduce.md"
+PAGE = Path(__file__).parents[2] / "benchmarks/published/RESULTS.md"
 
 
 @pytest.fixture(scope="module")

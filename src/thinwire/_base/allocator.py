@@ -3,7 +3,7 @@
 glibc returns large blocks to the system at once and asks for them again in the next step; the
 system clears every page of them each time. A step of training on a CPU frees and takes what it took
 before, so that keeping it saves a tenth of the time, for up to an eighth more memory at the peak
-(docs/results/benchmarks.md). thinwire's commands do so; a script asks for it with
+(benchmarks/RESULTS.md). thinwire's commands do so; a script asks for it with
 THINWIRE_KEEP_MEMORY=1.
 """
 

@@ -15,11 +15,11 @@ ADVICE = """Train a PyTorch model on the machines that you have: slow links, une
 
 * A script for one PC: `thinwire share train.py`, then `thinwire join` on the others
 
-* A script for several ranks, or a very slow link: `thinwire run --hosts 2 train.py`
+* A script for several ranks, a named method, or a very slow link: `thinwire run --hosts 2 train.py`
 
-* A model that fits on none of them: `thinwire run --hosts 2 --split train.py`
+* A language model that fits on no machine: `thinwire run --hosts 2 --split train.py`
 
-* Machines that come and go: `thinwire serve --listen 0.0.0.0 --method auto train.py`
+* Many machines across the Internet: `thinwire serve --listen 0.0.0.0 --method auto train.py`
 
 * A cluster: your torchrun line, with `-m thinwire run` before the script
 
@@ -27,7 +27,7 @@ ADVICE = """Train a PyTorch model on the machines that you have: slow links, une
 
 * Not sure that it will help: `thinwire plan --model gpt2 --nodes 2 --link 100mbit`
 """
-"""The beginning of `--help`. The manual's table of the ways to train has the same commands."""
+"""The beginning of `--help`. The manual's table of the ways to train has the same rows."""
 
 _NEED_POSIX = {
     "launch": "train with thinwire run --hosts",

@@ -106,11 +106,11 @@ def plan_report(plan: Plan, *more: RenderableType) -> RenderableType:
     parts = [Text(plan.verdict, "bold"), Text(), Text(plan.title), plan_table(plan)]
     parts += [Text(" ".join(_legend(plan)), "dim"), bullets(sections), *more]
     if plan.split:
-        heading = "\nIn your script, in place of from_pretrained (docs/guides/split.md):"
+        heading = "\nIn your script, in place of from_pretrained (docs/reference/split.md):"
         parts += [Text(heading, "bold"), unbroken(plan.line)]
     elif row and plan.line:
         paced = row.settings.get("pace") == "speed"
-        how = ", which takes its steps from tw.rounds (docs/guides/rounds.md)" if paced else ""
+        how = ", which takes its steps from tw.rounds (docs/guides/own_loop.md)" if paced else ""
         parts += [Text(f"\nIn your script{how}:", "bold"), unbroken(plan.line)]
     elif row:
         parts.append(Text(f"\nRun your script unchanged, on {plan.fastest}.", "bold"))

@@ -2,7 +2,7 @@
 
 All methods had the same tuning budget on each task: `benchmarks/tune.py` tries the same grid of
 learning rates for each and takes the one with the earliest median time to the target. The figures
-are in docs/results/benchmarks.md. `benchmarks/tune_example.py` does so for the task `shakespeare`.
+are in benchmarks/RESULTS.md. `benchmarks/tune_example.py` does so for the task `shakespeare`.
 """
 
 from __future__ import annotations
