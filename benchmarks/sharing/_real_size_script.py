@@ -2,10 +2,14 @@
 
     python _real_size_script.py SECONDS ROWS BATCHES STEPS
 
-SECONDS is the time of a whole step. The variable SLOWDOWN makes a host slower.
+SECONDS is the time of a whole step. The variable SLOWDOWN makes a host slower, FREEZE stops it in
+that forward pass, and SHRINK divides the number of values.
 """
 
+import itertools
 import os
+import resource
+import signal
 import sys
 import time
 
@@ -13,7 +17,8 @@ import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 LAYERS = 32
-VALUES = 42_000_000 // LAYERS
+VALUES = 42_000_000 // LAYERS // int(os.environ.get("SHRINK", 1))
+PASSES = itertools.count(1)
 
 
 class Layer(torch.autograd.Function):
@@ -45,10 +50,12 @@ class Model(torch.nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.weights = torch.nn.ParameterList(direction / 100 for _ in range(LAYERS))
+        self.lora = torch.nn.ParameterList(direction / 100 for _ in range(LAYERS))
 
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        for weight in self.weights:
+        if next(PASSES) == int(os.environ.get("FREEZE", 0)):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        for weight in self.lora:
             x = Layer.apply(x, weight)
         return {"loss": x.square().mean()}
 
@@ -77,3 +84,4 @@ if __name__ == "__main__":
     )
     data = [{"x": x} for x in 1 + torch.rand(rows * batches * steps, 512)]
     Trainer(Model(), args, train_dataset=data, callbacks=[Stopwatch]).train()
+    print(f"peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024}")

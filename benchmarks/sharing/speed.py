@@ -1,155 +1,125 @@
-"""`thinwire share` beside `python`, by the README's commands, on hosts of one core.
+"""The steps of `thinwire share` beside those of `python`, with 42M trained values.
 
-    python benchmarks/sharing/speed.py example [--repeats 3] [--only cable]
-    python benchmarks/sharing/speed.py real-size [--repeats 3] [--only "half the speed"]
+    python benchmarks/sharing/speed.py [--repeats 3] [--only "half the speed"]
 
-`example` trains the tutorial's script, and times it from the command to its end. `real-size` has
-real bytes, codecs and TLS, but sleeps in place of a GPU, and times the steps after the checks.
-Both need root and two idle cores. Each run is appended to `--out`, and is not repeated.
+Bytes, codecs and TLS are real, but sleeps stand in for the GPU. The last steps are timed, after the
+first checks. It needs root and two idle cores. Each run is kept in `--out`, and is not repeated.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import os
+import itertools
 import re
-import shutil
-import subprocess
+import statistics
 import sys
-import tempfile
-import time
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from pydoc_data.topics import topics
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from _runs import run_python, run_shared
+
 from _spread import spread
+from _stored_rows import Row, StoredRows
 from netns import Lab, awake, why_not
 
-HERE = Path(__file__).resolve().parent
-ENV = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1"}
-TIMED_STEPS = 6
+SCRIPT = Path(__file__).with_name("_real_size_script.py")
+WEIGHTS = 4 * 42_000_000
+TIMED_STEPS = 4
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """A link with its round trip in seconds, the joiner's slowness, and the script's arguments."""
+    """A link with its round trip in seconds, the hosts, and the script's arguments and variables."""
 
     rate: str = "940mbit"
     round_trip: float = 0.0
     slowdown: float = 1.0
+    hosts: int = 2
     arguments: str = "4 2 6"
-    steps: int = 20
+    shrink: int = 1
+    freeze: int = 0
+    steps: int = 17
 
 
 SCENARIOS = {
-    "example": {
-        "cable": Scenario(arguments="book.txt", steps=120),
-        "20 Mbit/s": Scenario("20mbit", arguments="book.txt", steps=120),
-    },
-    "real-size": {
-        "cable, equal": Scenario(),
-        "Wi-Fi, equal": Scenario("145mbit", 0.005, steps=22),
-        "between homes, equal": Scenario("50mbit", 0.03, steps=28),
-        "cable, half the speed": Scenario(slowdown=2),
-        "Wi-Fi, half the speed": Scenario("145mbit", 0.005, 2, steps=22),
-        "between homes, half the speed": Scenario("50mbit", 0.03, 2, steps=28),
-        "cable, fast cards": Scenario(arguments="1.5 1 4", steps=22),
-        "cable, 50 times slower": Scenario(slowdown=50),
-        "1 Mbit/s": Scenario("1mbit", steps=10),
-    },
+    "cable, equal": Scenario(),
+    "Wi-Fi, equal": Scenario("145mbit", 0.005, steps=19),
+    "between homes, equal": Scenario("50mbit", 0.03, steps=24),
+    "cable, half the speed": Scenario(slowdown=2),
+    "Wi-Fi, half the speed": Scenario("145mbit", 0.005, 2, steps=19),
+    "between homes, half the speed": Scenario("50mbit", 0.03, 2, steps=24),
+    "cable, fast cards": Scenario(arguments="1.5 1 4", steps=22),
+    "four hosts, a tenth of values and cable": Scenario("94mbit", hosts=4, shrink=10, steps=22),
+    "eight hosts, a tenth of values and cable": Scenario("94mbit", hosts=8, shrink=10, steps=26),
+    "four hosts, for the memory": Scenario(hosts=4),
+    "no joiner": Scenario(hosts=1, steps=5),
+    "a joiner that is 50 times slower": Scenario(slowdown=50, steps=22),
+    "1 Mbit/s": Scenario("1mbit", steps=7),
+    "a joiner that freezes": Scenario(freeze=8, steps=8),
 }
 
 
-def run(kind: str, scenario: Scenario, shared: bool) -> dict[str, Any]:
-    """One run's figures, in new folders."""
-    is_example = kind == "example"
-    script = HERE / ("../../examples/finetune_plain.py" if is_example else "_real_size_script.py")
-    steps = scenario.steps if shared or is_example else TIMED_STEPS + 1
-    words = [script.name, *scenario.arguments.split(), str(steps)]
-    if shared:
-        words = ["-m", "thinwire", "share", *([] if is_example else ["--hosts", "2"]), *words]
-    with (
-        Lab(2, scenario.rate, delay=scenario.round_trip / 2) as lab,
-        tempfile.TemporaryDirectory() as folder,
-        tempfile.TemporaryDirectory() as empty,
-    ):
-        shutil.copy(script, folder)
-        Path(folder, "book.txt").write_text("".join(topics.values()), "utf-8")
-        began = time.perf_counter()
-        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        first = lab.start_on(0, _python(0, *words), cwd=folder, env=ENV, **streams)
-        output = ""
-        for line in first.stdout:
-            output += line
-            if invitation := re.search(r"thinwire join (\S+)", line):
-                join = _python(1, "-m", "thinwire", "join", "--yes", invitation[1])
-                env = ENV | {"SLOWDOWN": str(scenario.slowdown)}
-                lab.start_on(
-                    1, join, cwd=empty, env=env, **streams | {"stdout": subprocess.DEVNULL}
-                )
-        if first.wait():
-            sys.exit(f"the run has failed:\n{output}")
-        figures: dict[str, Any] = {"seconds": time.perf_counter() - began, "output": output}
-        for report in Path(folder).glob("runs/*/share.json"):
-            figures["report"] = json.loads(report.read_text("utf-8"))
-    if is_example:
-        return figures | {"loss": float(re.findall(r"(\S+) after$", output, re.M)[-1])}
-    ends = list(map(float, re.findall(r"step ends at ([\d.]+)", output)))
-    return figures | {"seconds": (ends[-1] - ends[-1 - TIMED_STEPS]) / TIMED_STEPS}
+def run(scenario: Scenario, shared: bool) -> Row:
+    """The seconds of each step, the first host's peak memory, and what thinwire has said."""
+    words = [SCRIPT.name, *scenario.arguments.split(), str(scenario.steps)]
+    first = {"SHRINK": str(scenario.shrink)}
+    joiner = first | {"SLOWDOWN": str(scenario.slowdown), "FREEZE": str(scenario.freeze)}
+    env = dict(enumerate([first] + [joiner] * (scenario.hosts - 1)))
+    with Lab(scenario.hosts, scenario.rate, delay=scenario.round_trip / 2) as lab, awake():
+        if shared:
+            result = run_shared(lab, [SCRIPT], ["--hosts", str(scenario.hosts), *words], env)
+        else:
+            (result,) = run_python(lab, [SCRIPT], words, env)
+    ends = [float(end) for _, end in result.find(r"step ends at ([\d.]+)")]
+    return {
+        "steps": [round(b - a, 3) for a, b in itertools.pairwise(ends)],
+        "memory": int(result.find(r"peak memory (\d+)")[0][1]),
+        "lines": [line for _, line in result.find("thinwire: (.*)")],
+    }
 
 
-def _python(core: int, *words: str) -> list[str]:
-    return ["taskset", "-c", str(core), sys.executable, *words]
-
-
-def _row(name: str, pairs: list[tuple[dict[str, Any], dict[str, Any]]]) -> str:
-    cells = [name, *(spread([pair[side]["seconds"] for pair in pairs]) for side in (0, 1))]
-    cells.append(spread([alone["seconds"] / shared["seconds"] for alone, shared in pairs]))
-    if "loss" in pairs[0][0]:
-        cells += [", ".join(str(pair[side]["loss"]) for pair in pairs) for side in (0, 1)]
-        cells.append(spread([b["report"]["seconds_alone"] / a["seconds"] for a, b in pairs]))
-    return f"| {' | '.join(cells)} |"
+def cells_of(scenario: Scenario, pairs: list[tuple[Row, Row]]) -> list[str]:
+    """A scenario's figures, from its runs under `python` and under `share`."""
+    times = [[statistics.mean(row["steps"][-TIMED_STEPS:]) for row in pair] for pair in pairs]
+    said = " ".join(line for _, shared in pairs for line in shared["lines"])
+    bits = ", ".join(dict.fromkeys(re.findall(r"travel in (\d+) bits", said)))
+    copies = [(b["memory"] - a["memory"]) * scenario.shrink / WEIGHTS for a, b in pairs]
+    return [
+        str(len(pairs)),
+        spread([alone for alone, _ in times]),
+        spread([alone / shared for alone, shared in times]),
+        f"{1 + (scenario.hosts - 1) / scenario.slowdown:.3g}",
+        bits + ", delayed" * ("the step before" in said),
+        f"{max(max(shared['steps'][-TIMED_STEPS:]) for _, shared in pairs):.3g}",
+        spread(copies),
+    ]
 
 
 def main() -> None:
     """Make the runs that are missing, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("kind", choices=SCENARIOS)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--only", default="", help="a pattern for the scenarios' names")
     parser.add_argument("--out", type=Path, default=Path("build/share_speed.jsonl"))
     args = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
-    columns = ["scenario", "python, s", "share, s", "gain"]
-    if args.kind == "example":
-        from transformers import AutoModelForCausalLM, AutoTokenizer
+    stored = StoredRows(args.out)
 
-        for kind in (AutoModelForCausalLM, AutoTokenizer):  # the hosts have no route to the hub
-            kind.from_pretrained("distilbert/distilgpt2")
-        columns += ["python's loss", "share's loss", "closing line's time alone over python's"]
-    args.out.parent.mkdir(parents=True, exist_ok=True)
-    args.out.touch()
-    stored = dict(map(json.loads, args.out.read_text("utf-8").splitlines()))
+    def figures(scenario: Scenario, repeat: int, shared: bool) -> Row:
+        settings = asdict(scenario) | {"repeat": repeat, "shared": shared}
+        return stored.get(settings, lambda: run(scenario, shared))
 
-    def figures(name: str, repeat: int, shared: bool) -> dict[str, Any]:
-        scenario = SCENARIOS[args.kind][name]
-        key = f"{args.kind}; {name if shared else scenario.arguments}; {repeat}"
-        if key not in stored:
-            with awake():
-                stored[key] = run(args.kind, scenario, shared)
-            with args.out.open("a", encoding="utf-8") as file:
-                print(json.dumps([key, stored[key]]), file=file)
-        return stored[key]
-
+    columns = ["scenario", "runs", "python's step, s", "gain", "limit", "bits", "longest step, s"]
+    columns.append("more memory, in copies of the weights")
     print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|")
-    for name in filter(re.compile(args.only).search, SCENARIOS[args.kind]):
-        pairs = [(figures(name, i, False), figures(name, i, True)) for i in range(args.repeats)]
-        print(_row(name, pairs), flush=True)
+    for name in filter(re.compile(args.only).search, SCENARIOS):
+        shared = SCENARIOS[name]
+        alone = Scenario(hosts=1, arguments=shared.arguments, shrink=shared.shrink, steps=5)
+        pairs = [(figures(alone, i, False), figures(shared, i, True)) for i in range(args.repeats)]
+        print(f"| {' | '.join([name, *cells_of(shared, pairs)])} |", flush=True)
 
 
 if __name__ == "__main__":

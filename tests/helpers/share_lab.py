@@ -114,19 +114,20 @@ class Result:
 
 class Lab:
     def __init__(self, setup=""):
+        paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]
         self._server = subprocess.Popen(
             [sys.executable, __file__, setup],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=os.environ | {"PYTHONPATH": str(Path(__file__).parent)},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
         )
 
-    def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False):
+    def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False, delay=False):
         for host in ("python", "first", *JOINERS):
             (folder / host).mkdir(parents=True, exist_ok=True)
         (folder / "train.py").write_text("\n".join(map(textwrap.dedent, texts)))
-        settings = dict(parts=parts, bits=bits, hosts=len(parts) if parts else hosts)
+        settings = dict(parts=parts, bits=bits, delay=delay, hosts=len(parts) if parts else hosts)
         print(json.dumps([str(folder), settings, restart]), file=self._server.stdin, flush=True)
         codes = json.loads(self._server.stdout.readline())
         logs = {path.stem: path.read_text() for path in folder.glob("*.log")}

@@ -7,7 +7,8 @@ import pytest
 
 from thinwire.errors import InputError
 from thinwire.share._clock import Clock
-from thinwire.share._dealer import Speed, choose_bits, deal_batches, deal_rows, duration, work_of
+from thinwire.share._dealer import Speed, deal_batches, deal_rows, duration, work_of
+from thinwire.share._precision import Load, Precision
 from thinwire.share._report import Journal, Outcome
 from thinwire.share._settings import Sharing, parse_parts
 
@@ -53,9 +54,19 @@ def test_micro_batches_go_by_tokens_speed_and_link(costs, joiner, sizes):
     assert [[len(piece.rows) for piece in hand] for hand in hands] == sizes
 
 
-def test_a_slower_link_gets_fewer_bits():
-    rates = (4e6, 3.9e6, 1e6, 0.9e6, 1.0)
-    assert [choose_bits(10**6, rate, 3.0) for rate in rates] == [32, 16, 8, 4, 4]
+def test_a_slower_link_gets_fewer_bits_and_only_adapters_get_two_and_the_delay():
+    rates = (4e6, 3.9e6, 1.1e6, 0.9e6, 0.2e6, 0.1e6)
+    sizes = dict(count=10**6, piece=3.0, step=12.0)
+    usual = list(map(Precision, [32, 16, 8, 4, 4, 4]))
+    assert list(map(Load(**sizes).choose, rates)) == usual
+    coarse = [*usual[:4], Precision(2), Precision(2, is_delayed=True)]
+    assert list(map(Load(**sizes, of_adapters=True).choose, rates)) == coarse
+
+
+def test_neither_a_useless_link_nor_a_wavering_one_changes_the_bits():
+    load = Load(count=10**6, piece=3.0, step=12.0)
+    assert load.choose_for_all([4e6, 1.1e6, 1e3], None).bits == 8
+    assert [load.choose_for_all([x], Precision(32)).bits for x in (3.9e6, 3e6)] == [32, 16]
 
 
 @pytest.mark.parametrize(("divided", "most"), [(0.5, 0.52), (1.1, 1.02), (3.0, 1.02)])

@@ -1,6 +1,7 @@
 """Trainers, Lightning and Accelerate under share end with the weights and logs of `python`."""
 
 import pytest
+import torch
 from share_lab import CHAOS, Lab
 from simulated_card import needs_card
 
@@ -279,6 +280,34 @@ def test_a_joiner_in_bfloat16_takes_part(share):
     assert "bob's part has another device's precision" in result.output
     assert result.part() > 0.3
     assert result.error < 0.05
+
+
+def test_delayed_joiners_get_extrapolated_weights_but_never_those_from_before_a_reset(share):
+    script = """
+        from thinwire.share import _form
+        _form._CHECK_EVERY = 1e9  # a check would bring the present weights
+        class Slope(nn.Linear):
+            def forward(self, x, labels):
+                return {"loss": self.bias.sum() + 0 * self.weight.sum()}
+        class Reset(hf.TrainerCallback):
+            def on_step_begin(self, args, state, control, model, **_):
+                model.bias.data += 100 * (state.global_step == 14)
+        class Mine(hf.Trainer):
+            def compute_loss(self, model, inputs, **_):
+                self.log({"seen": model.bias.item()})
+                return model(**inputs)["loss"]
+        args = arguments(rows=1, batches=2, max_steps=18, optim="sgd", learning_rate=1.0,
+            lr_scheduler_type="constant", max_grad_norm=0)
+        (trainer := Mine(track(Slope(1, 1)), args, callbacks=[Reset], **POINTS)).train()
+        record(*[entry["seen"] for entry in trainer.state.log_history if "seen" in entry])
+    """
+    result = share(script, bits=8, delay=True)
+    assert "weights of the step before" in result.output
+    seen = zip(result.shared["records"], result.python["records"], strict=True)
+    pairs = torch.tensor([shared - plain for shared, plain in seen]).view(-1, 2)
+    # Each step moves the weight by 1. The joiner expects 0.8 of that, but not after the reset.
+    lags = pairs[:, 1] - pairs[:, 0]
+    assert lags[12:].tolist() == pytest.approx([0.2, 0.2, 0, 1, 0.2, 0.2], abs=0.03)
 
 
 def test_checkpoints_resume_under_python_and_the_other_way_round(lab, tmp_path):

@@ -35,16 +35,24 @@ def params():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bits", [16, 8, 4])
+@pytest.mark.parametrize("bits", [16, 8, 4, 2])
 def test_rounding_loses_nothing_and_the_kernel_gives_the_same_bits(params, bits):
-    x = params[0].detach().flatten()[:6400] * torch.logspace(-20, 20, 6400)
+    reach = 15 if bits == 2 else 20  # two bits need the squares
+    x = params[0].detach().flatten()[:6400] * torch.logspace(-reach, reach, 6400)
     x[:64] = 0
     rest, compiled_rest = x.clone(), x.clone()
     buffers = _codec.encode(rest, bits)
     assert sum(buffer.nbytes for buffer in buffers) == _codec.size_of(6400, bits)
-    assert torch.equal(_codec.decode(buffers, bits) + rest, x)
-    largest = x.view(-1, 64).abs().amax(1, keepdim=True)
-    assert (rest.view(-1, 64).abs() <= 1.02 * largest / (2**bits - 2)).all()
+    decoded = _codec.decode(buffers, bits)
+    assert torch.equal(x - decoded, rest)
+    assert not decoded[:64].any()
+    for compiled in (False, True):
+        assert torch.equal(_codec.decode(buffers, bits, compiled, onto=x.clone()), x + decoded)
+    blocks, errors = x.view(-1, 64)[1:], rest.view(-1, 64)[1:]
+    if bits == 2:  # the best four levels miss normal values by 0.34
+        assert (errors.norm(dim=1) / blocks.norm(dim=1)).mean() < 0.38
+    else:
+        assert (errors.abs() <= 1.02 * blocks.abs().amax(1, keepdim=True) / (2**bits - 2)).all()
     assert all(map(torch.equal, buffers, _codec.encode(compiled_rest, bits, compiled=True)))
     assert torch.equal(rest, compiled_rest)
 
@@ -69,6 +77,19 @@ def test_early_and_late_joiners_have_one_reference_which_stays_near_the_weights(
         assert all(map(torch.equal, joiner.weights(), stream.reference.weights()))
     # Without the prediction, four bits would miss by a tenth of a step.
     assert (joiners[0].weights()[0] - params[0]).norm() < 0.04 * direction[0].norm()
+
+
+def test_weights_that_were_handed_out_stay_and_a_jump_is_no_step(params):
+    stream, gaps, kept = WeightStream(params), [], []
+    for step, stride in enumerate([1, 1, 2, 2, 200, 2, 2]):
+        params[0].data += stride / 100
+        gaps.append(stream.measure_gap(params, 1))
+        ((_, [sent, *_]), _) = stream.update(params, 2, gaps[-1])
+        kept.append((sent, sent.clone()))
+        if step % 3 == 2:
+            kept += [(x, x.clone()) for x in stream.reference.weights()]
+    assert gaps == [1, 1, 1, 1, 100, 1, 1]
+    assert all(torch.equal(*pair) for pair in kept)
 
 
 def test_rounded_gradients_add_up_across_changes_of_scale_and_an_overflow(params):

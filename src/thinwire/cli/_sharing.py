@@ -47,6 +47,15 @@ def share(
             help="The bits of each value that travels. 32 is exact. Default: by the link."
         ),
     ] = None,
+    delay: Annotated[
+        bool,
+        typer.Option(
+            "--delay",
+            help="In a Trainer, let joiners compute with the weights of the step before, so that "
+            "they don't wait for a slow link. Default: for LoRA where the link needs it, and never "
+            "with --bits.",
+        ),
+    ] = False,
     coded: Annotated[
         bool,
         typer.Option(
@@ -109,7 +118,7 @@ def share(
 
     request = Inviting(
         command=command,
-        settings=read_settings(hosts, parts, bits, out),
+        settings=read_settings(hosts, parts, bits, out, delay),
         coded=coded,
         send=None if no_send else send,
         listen=Address.parse(listen) if listen else None,

@@ -58,13 +58,14 @@ class Inviting:
 
 
 def read_settings(
-    hosts: int | None, parts: str | None, bits: int | None, out: Path | None
+    hosts: int | None, parts: str | None, bits: int | None, out: Path | None, delay: bool
 ) -> Sharing:
     """The options of these names, each None if it wasn't given. Raises an InputError."""
     return Sharing(
         hosts=hosts or 1,
         parts=None if parts is None else parse_parts(parts),
         bits=bits,
+        delay=delay,
         out=out and out.absolute(),
     )
 

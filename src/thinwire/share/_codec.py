@@ -1,4 +1,7 @@
-"""Values in 16, 8 or 4 bits: whole multiples of a unit, which each block of 64 has in bfloat16.
+"""Values in 16, 8, 4 or 2 bits: whole multiples of a unit, which each block of 64 has in bfloat16.
+
+Two bits are too few to reach a block's largest value. They stand for -3, -1, 1 and 3 times half of
+its root mean square.
 
 The work is done on the device of the values. A code times its unit is exact in float32, so all
 machines decode the same bits.
@@ -15,6 +18,9 @@ import torch
 
 BLOCK = 64
 
+_FOLDS = {4: (4,), 2: (2, 4)}
+"""Codes are packed by laying their second half above the first, which is so many bits wide."""
+
 
 @functools.cache
 def kernels() -> ModuleType | None:
@@ -23,6 +29,13 @@ def kernels() -> ModuleType | None:
         return importlib.import_module("thinwire.share._numba")
     except (ImportError, RuntimeError):
         return None
+
+
+def load_kernels() -> None:
+    """Take the seconds of their first use now."""
+    for bits in (4, 2):
+        x = torch.zeros(BLOCK, dtype=torch.float32, device="cpu")
+        decode(encode(x, bits, compiled=True), bits, compiled=True, onto=x)
 
 
 def size_of(count: int, bits: int) -> int:
@@ -49,24 +62,51 @@ def encode(x: torch.Tensor, bits: int, compiled: bool = False) -> list[torch.Ten
         codes = torch.empty_like(x, dtype=dtype)
         upper = x.new_empty(len(x) // BLOCK, dtype=torch.int16)
         values = x.numpy()
-        loops.round_blocks(values, values.dtype.type(top), codes.numpy(), upper.numpy())
+        if bits == 2:
+            loops.round_to_odd(values, codes.numpy(), upper.numpy())
+        else:
+            loops.round_blocks(values, values.dtype.type(top), codes.numpy(), upper.numpy())
     else:
         blocks = x.view(-1, BLOCK)
-        exact = blocks.abs().amax(1).div_(top).clamp_(min=1e-37)
+        if bits == 2:
+            exact = blocks.square().mean(1).clamp_(max=1e36).sqrt_().div_(2)
+        else:
+            exact = blocks.abs().amax(1).div_(top).clamp_(min=1e-37)
         upper = (exact.view(torch.int32) + 0xFFFF) >> 16  # rounded up, so no code passes `top`
         units = (upper << 16).view(torch.float32)[:, None]
-        multiples = (blocks / units).round_()
-        blocks.addcmul_(multiples, units, value=-1)
-        codes = multiples.view(-1).to(dtype)
-    if bits == 4:
+        if bits == 2:
+            codes = (blocks / (2 * units).clamp_(min=1e-37)).floor_().clamp_(-2, 1)
+        else:
+            codes = (blocks / units).round_()
+        blocks.addcmul_(2 * codes + 1 if bits == 2 else codes, units, value=-1)
+        codes = codes.view(-1).to(dtype)
+    for width in _FOLDS.get(bits, ()):
         low, high = codes.chunk(2)
-        codes = (low & 15).add_(high, alpha=16)
+        codes = (low & (2**width - 1)).add_(high, alpha=2**width)
     return [codes, upper.to(torch.int16).view(torch.bfloat16)]
 
 
-def decode(buffers: Sequence[torch.Tensor], bits: int) -> torch.Tensor:
-    """The float32 vector that `encode` has rounded."""
+def decode(
+    buffers: Sequence[torch.Tensor],
+    bits: int,
+    compiled: bool = False,
+    onto: torch.Tensor | None = None,
+) -> torch.Tensor:
+    """The float32 vector that `encode` has rounded. It is added to `onto`, if that is given."""
     codes, units = buffers
-    if bits == 4:
-        codes = torch.cat([codes * 16 >> 4, codes >> 4])
-    return codes.float().view(-1, BLOCK).mul_(units.float()[:, None]).view(-1)
+    units = units.float()
+    loops = kernels() if compiled and codes.is_cpu else None
+    for width in reversed(_FOLDS.get(bits, ())):
+        if loops:
+            codes = torch.from_numpy(loops.unfold(codes.numpy(), width))
+        else:
+            codes = torch.cat([codes * 2 ** (8 - width) >> 8 - width, codes >> width])
+    if bits == 2:
+        codes = codes.add_(codes).add_(1)
+    if onto is None:
+        return codes.float().view(-1, BLOCK).mul_(units[:, None]).view(-1)
+    if loops:
+        loops.add_blocks(codes.numpy(), units.numpy(), onto.numpy())
+    else:
+        onto.view(-1, BLOCK).addcmul_(codes.float().view(-1, BLOCK), units[:, None])
+    return onto

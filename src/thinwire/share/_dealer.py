@@ -6,8 +6,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from thinwire.share._settings import BITS
-
 MIN_GAIN = 0.03
 """The part of a step that a plan must save to be preferred to a simpler one."""
 
@@ -136,18 +134,3 @@ def _fitted(pieces: Sequence[Piece], max_rows: float) -> list[Piece]:
         edges = [len(piece.rows) * index // count for index in range(count + 1)]
         fitted += [Piece(piece.batch, piece.rows[edges[i] : edges[i + 1]]) for i in range(count)]
     return fitted
-
-
-def choose_bits(count: int, rate: float, seconds: float) -> int:
-    """The most bits in which the weights cross the link during a forward pass.
-
-    Args:
-        count: The number of trained values.
-        rate: The link's bytes per second for each joiner.
-        seconds: The time of one piece, of which the forward pass takes about a third.
-
-    >>> choose_bits(42_000_000, 117e6, 2.0), choose_bits(1_000_000, 117e6, 2.0)
-    (8, 32)
-    """
-    hidden = max(seconds / 3, 0.002)
-    return next((bits for bits in BITS if count * bits / 8 / rate <= hidden), 4)

@@ -246,7 +246,7 @@ class DividedCall:
                     outputs=list(part.slopes),
                     scale=self._scale,
                     keep=self.tally.keeps_graph,
-                    bits=form.bits,
+                    bits=form.precision.bits,
                 )
                 slopes = [slope.to("cpu", copy=True) for slope in part.slopes.values()]
                 size = 2 * sum(tensor.nbytes for tensor in sources_of(part.task.inputs))

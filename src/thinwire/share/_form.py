@@ -20,10 +20,10 @@ import torch
 
 from thinwire._base.torch_internals import accumulation_hooks
 from thinwire.share._check import Graphs, InconclusiveError, SurpriseError, Trial, UndividableError
-from thinwire.share._codec import size_of
-from thinwire.share._dealer import MIN_GAIN, Speed, choose_bits, duration
+from thinwire.share._dealer import MIN_GAIN, Speed, duration
 from thinwire.share._messages import Done, Failed, MalformedError
 from thinwire.share._peer import Request
+from thinwire.share._precision import Load, Precision
 from thinwire.share._replicas import PATIENCE, Replica, Replicas
 from thinwire.share._rows import NORM_ROWS
 from thinwire.share._state import Kept, State, same
@@ -71,7 +71,7 @@ class Form:
         is_due: Whether the next divided pass needs a check first.
         num_divided: The passes that were sent out.
         least_rows: The fewest rows that a piece may have.
-        bits: Those of the present pass.
+        precision: That of the present pass.
     """
 
     def __init__(self, team: Team, replicas: Replicas):
@@ -82,7 +82,7 @@ class Form:
         self.num_divided = 0
         self.least_rows = 1
         self.graphs = Graphs()
-        self.bits = team.settings.bits or 32
+        self.precision = Precision(team.settings.bits or 32)
         self._standings: weakref.WeakKeyDictionary[Replica, _Standing] = weakref.WeakKeyDictionary()
         self._paces: deque[float] = deque(maxlen=5)
         self._traffic = 0.0
@@ -146,10 +146,13 @@ class Form:
         """Each host's speed, for a pass of this work whose pieces have at most `piece`."""
         team = self.team
         pace = statistics.median_low(self._paces)
-        count = self.replicas.stream.reference.count
-        seconds = pace * min(piece, work / (1 + len(replicas)))
-        rate = min(replica.peer.rate for replica in replicas)
-        self.bits = team.settings.bits or choose_bits(count, rate, seconds)
+        load = Load(
+            count=self.replicas.stream.reference.count,
+            piece=pace * min(piece, work / (1 + len(replicas))),
+            step=pace * work,
+            of_adapters=self.replicas.of_adapters,
+        )
+        self._choose_precision(load, [replica.peer.rate for replica in replicas])
         if parts := team.settings.parts:
             fixed = [Speed(1 / team.part_of(x.peer), 0.0, x.max_rows) for x in replicas]
             return [Speed(1 / parts[0]), *fixed]
@@ -158,9 +161,8 @@ class Form:
             standing = self._standings[replica]
             times = list(standing.times)
             if len(times) < 3:  # a first part may have been slow for a compile
-                exchange = 2 * size_of(count, self.bits) / replica.peer.rate
                 guess = pace * standing.slowness + self._traffic / replica.peer.rate
-                times.append(Speed(guess, max(0.0, exchange - seconds)))
+                times.append(Speed(guess, load.wait(self.precision, replica.peer.rate)))
             delay = statistics.median_low(x.delay for x in times)
             pace_there = statistics.median_low(x.pace for x in times)
             speeds.append(Speed(pace_there, delay, replica.max_rows))
@@ -184,24 +186,34 @@ class Form:
             )
         return False
 
+    def sends_ahead(self, state: State) -> bool:
+        """Whether this pass only sends its weights, which a delayed pass needs from the one before."""
+        if self.team.fixed or not self.precision.is_delayed or self.replicas.age <= 1:
+            return False
+        self.replicas.send(state, {}, self.precision)
+        return True
+
     def send(
         self, state: State, tasks: Mapping[Replica, tuple[object, int]]
     ) -> dict[Replica, Request]:
         """Hand out the parts, and announce how the training will differ from that of one PC."""
+        bits = self.precision.bits
         differences = {
             "dropout and noise get other random numbers": self._has_noise,
             f"batch norm sees each machine's rows, at least {NORM_ROWS} of a divided batch": bool(
                 state.norms
             ),
-            f"joiners' weights and gradients travel in {self.bits} bits, with error feedback "
-            "(--bits 32 sends exact values)": self.bits < 32,
+            f"joiners' weights and gradients travel in {bits} bits, with error feedback "
+            "(--bits 32 sends exact values)": bits < 32,
+            "joiners compute with the weights of the step before, moved on along their last change "
+            "(--bits turns that off)": self.precision.is_delayed,
         }
         for text in filter(differences.get, differences):
             self.team.say_once(f"unlike on one PC, {text}")
         self.num_divided += 1
         if self.team.clock.passes > self._idle_until + 50:
             self._idle_for = 2
-        return self.replicas.send(state, tasks, self.bits)
+        return self.replicas.send(state, tasks, self.precision)
 
     def collect(
         self,
@@ -267,6 +279,17 @@ class Form:
         if self._num_surprises > 5 + self.num_divided / 300:
             self.refuse(UndividableError(str(error)) if isinstance(error, SurpriseError) else error)
 
+    def _choose_precision(self, load: Load, rates: list[float]) -> None:
+        settings = self.team.settings
+        precision = load.choose_for_all(rates, self.precision if self.num_divided else None)
+        if settings.bits:
+            precision = Precision(settings.bits)
+        if settings.delay and self.replicas.in_trainer:
+            precision = Precision(min(8, precision.bits), is_delayed=True)
+        elif settings.delay:
+            self.team.say_once("--delay has no effect outside Transformers' Trainer")
+        self.precision = precision
+
     def _refuse_unfit(self, state: State) -> None:
         if any(map(accumulation_hooks, state.params)):
             raise UndividableError("its optimizer steps inside backward", "A usual one would help")
@@ -328,12 +351,13 @@ class Form:
         """The first host computes with the joiners' weights, so rounding is no part of a check."""
         began = time.perf_counter()
         replicas = self.replicas
-        replicas.send(state, {}, self.bits)
+        precision = Precision(self.precision.bits)
+        replicas.send(state, {}, precision)
         with running_statistics(state) as still:
             with weights_as(state.params, replicas.stream.reference.weights()):
                 trial = check(still, min(replica.max_rows for replica in tested))
             size = sum(sketch.rows.nbytes for sketch in trial.expected)
-            requests = replicas.send(still, dict.fromkeys(tested, (trial.task, size)), self.bits)
+            requests = replicas.send(still, dict.fromkeys(tested, (trial.task, size)), precision)
         for replica, request in requests.items():
             self._standings[replica].trial = trial, request
         if not self._paces:

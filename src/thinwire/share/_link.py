@@ -85,10 +85,12 @@ class Link:
 
     @property
     def rate(self) -> float:
-        """Bytes per second at which the last large frames came. Infinite before the first."""
+        """Bytes per second at which the last large frames came. Infinite while it is unknown."""
         with self._changed:
             seconds = sum(seconds for _, seconds in self._transfers)
-            return sum(size for size, _ in self._transfers) / seconds if seconds else math.inf
+            size = sum(size for size, _ in self._transfers)
+        # One short frame shows TCP's slow start, and not the link.
+        return size / seconds if seconds > 0.5 or (seconds and size > 1 << 20) else math.inf
 
     def post(self, *buffers: bytes | bytearray | memoryview) -> None:
         """Send these bytes as one frame. Never blocks or fails. They may not change afterwards."""

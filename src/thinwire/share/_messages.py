@@ -63,6 +63,7 @@ class Work(Message, kw_only=True):
     Attributes:
         changes: What has changed in the model, apart from the trained weights.
         has_weights: Whether the buckets of the weights follow.
+        predicted: Whether to compute with the last weights, moved on along their last change.
         bits: The bits of each value of the gradient.
         released: Earlier calls that will have no further backward pass.
     """
@@ -72,6 +73,7 @@ class Work(Message, kw_only=True):
     num_changed: int
     task: bytes
     has_weights: bool
+    predicted: bool
     bits: int
     released: list[int]
 

@@ -15,6 +15,7 @@ from thinwire.share._check import UndividableError
 from thinwire.share._following import Follower, History
 from thinwire.share._messages import Accepted, MalformedError, Offer, Weights, Work, pack
 from thinwire.share._peer import Peer, Request
+from thinwire.share._precision import Precision, trains_adapters
 from thinwire.share._state import State, structure_of
 from thinwire.share._stream import WeightStream
 from thinwire.share._team import Team
@@ -63,7 +64,8 @@ class Replicas:
         self.history = team.histories.setdefault(self.structure, History(state))
         self.stream = WeightStream([])
         self._team = team
-        self._in_trainer = "<trainer>" in state.roots
+        self.in_trainer = "<trainer>" in state.roots
+        self.of_adapters = False
         self._number = next(_numbers)
         self._replicas: dict[Peer, Replica] = {}
         self._layout: list[object] = []
@@ -79,7 +81,7 @@ class Replicas:
                 offer = Offer(
                     model=self._number,
                     structure=self.structure,
-                    in_trainer=self._in_trainer,
+                    in_trainer=self.in_trainer,
                     gone=team.models_gone[-64:],
                 )
                 self._replicas[peer] = Replica(peer, peer.ask(offer, [], 1 << 23))
@@ -107,21 +109,28 @@ class Replicas:
         if layout == self._layout:
             return False
         self._layout = layout
+        self.of_adapters = self.in_trainer and trains_adapters(state)
         self.stream = WeightStream(state.params)
         for replica in self._replicas.values():
             replica.version = None
         return True
 
+    @property
+    def age(self) -> int:
+        """The passes since the weights were last sent."""
+        return self._team.clock.passes - self._updated_at
+
     def send(
-        self, state: State, tasks: Mapping[Replica, tuple[object, int]], bits: int
+        self, state: State, tasks: Mapping[Replica, tuple[object, int]], precision: Precision
     ) -> dict[Replica, Request]:
         """Send tasks, each with the bytes of its answer, and after them the weights that they need.
 
-        Without tasks this only brings the stream to the present weights.
+        Without tasks this only brings the stream to the present weights. Under the delay, a task
+        uses the weights of the step before, while the present ones travel for the next task.
         """
         dumped = {x: (*dump(task, state.device), size) for x, (task, size) in tasks.items()}
         try:
-            return self._send(state, dumped, bits)
+            return self._send(state, dumped, precision)
         except BaseException:
             # What each joiner has got is unknown now, so all connect and begin anew.
             self._layout = []
@@ -130,28 +139,34 @@ class Replicas:
             raise
 
     def _send(
-        self, state: State, tasks: Mapping[Replica, Any], bits: int
+        self, state: State, tasks: Mapping[Replica, Any], precision: Precision
     ) -> dict[Replica, Request]:
         stream = self.stream
         is_behind = stream.is_behind(state.params)
+        bits = precision.bits
+        gap = stream.measure_gap(state.params, self.age) if is_behind and bits < 32 else self.age
+        may_delay = precision.is_delayed and is_behind and gap == 1
+        delayed = [x for x in tasks if may_delay and x.version == stream.version]
         requests = {}
         for replica, (task, inputs, size) in tasks.items():
             replica.bits_behind = 0
             assert replica.follower is not None
             peer = replica.peer
             changes, changed = dump(replica.follower.changes(state, self.history), state.device)
+            lacks_weights = is_behind or replica.version != stream.version
             work = Work(
                 model=self._number,
                 changes=changes,
                 num_changed=len(changed),
                 task=task,
-                has_weights=is_behind or replica.version != stream.version,
+                has_weights=lacks_weights and replica not in delayed,
+                predicted=replica in delayed and stream.has_trend,
                 bits=bits,
                 released=[peer.released.popleft() for _ in range(len(peer.released))],
             )
             requests[replica] = peer.ask(work, changed + inputs, size)
         if is_behind:
-            self._update(state, list(tasks), bits)
+            self._update(state, [x for x in tasks if x not in delayed], bits, gap)
         self._updated_at = self._team.clock.passes
         for replica in tasks:
             if replica.version != stream.version:
@@ -166,7 +181,7 @@ class Replicas:
         spans = self.stream.reference.spans
         return 2 * sum(sum(span.sizes) * max(4, span.dtype.itemsize) for span in spans)
 
-    def _update(self, state: State, working: Sequence[Replica], bits: int) -> None:
+    def _update(self, state: State, working: Sequence[Replica], bits: int, gap: int) -> None:
         stream = self.stream
         receivers = [x for x in working if bits == 32 or x.version == stream.version]
         # Rounded changes build on each other, so a joiner needs them also while it has no part.
@@ -181,8 +196,7 @@ class Replicas:
                 replica.version = None
                 replica.rests_until = time.perf_counter() + replica.rest
                 replica.rest = min(PATIENCE, 4 * replica.rest + 1)
-        passes = self._team.clock.passes
-        for packet in stream.update(state.params, bits, passes - self._updated_at):
+        for packet in stream.update(state.params, bits, gap):
             frame = pack(*packet)
             for replica in receivers:
                 replica.peer.link.post(*frame)

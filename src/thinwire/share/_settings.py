@@ -8,7 +8,7 @@ from pathlib import Path
 
 from thinwire.errors import InputError
 
-BITS = (32, 16, 8, 4)
+BITS = (32, 16, 8, 4, 2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,12 +19,14 @@ class Sharing:
         hosts: The number of machines to wait for, this one included.
         parts: Each machine's fixed part, this one's first. None deals by measured speed.
         bits: The bits of each weight and gradient that travels. None takes what the link hides.
+        delay: Whether joiners always compute with the weights of the step before.
         out: The folder for the report. None makes one in `runs`.
     """
 
     hosts: int = 1
     parts: tuple[float, ...] | None = None
     bits: int | None = None
+    delay: bool = False
     out: Path | None = None
 
     def __post_init__(self) -> None:
@@ -32,6 +34,10 @@ class Sharing:
             raise InputError(f"--hosts {self.hosts}: count this machine too, so give 1 or more")
         if self.bits not in (None, *BITS):
             raise InputError(f"--bits {self.bits}; allowed: {', '.join(map(str, BITS))}")
+        if self.delay and (self.bits or 0) > 8:
+            raise InputError(
+                f"--delay is for slow links, so give --bits 8, 4 or 2, not {self.bits}"
+            )
         if self.parts and self.hosts not in (1, len(self.parts)):
             raise InputError(
                 f"--parts has {len(self.parts)} numbers for --hosts {self.hosts}; give one number "

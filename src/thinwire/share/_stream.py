@@ -7,6 +7,7 @@ part of the next miss. The first host's own weights are only read.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -42,8 +43,13 @@ class Span:
     sizes: list[int]
     dtype: torch.dtype
 
-    def flatten(self, tensors: Sequence[torch.Tensor | None], device: torch.device) -> torch.Tensor:
-        """The members' tensors as a new vector. None gives zeros."""
+    def flatten(
+        self,
+        tensors: Sequence[torch.Tensor | None],
+        device: torch.device,
+        out: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        """The members' tensors as a new vector, or in `out`. None gives zeros."""
         pieces = []
         for tensor, size in zip(tensors, self.sizes, strict=True):
             if tensor is not None:
@@ -51,7 +57,7 @@ class Span:
                 size -= tensor.numel()
             if size:
                 pieces.append(torch.zeros(size, dtype=self.dtype, device=device))
-        return torch.cat(pieces)
+        return torch.cat(pieces, out=out)
 
     def split(self, vector: torch.Tensor) -> list[torch.Tensor]:
         """The reverse of `flatten`, as views."""
@@ -94,6 +100,8 @@ class Reference:
         self.count = sum(sum(span.sizes) for span in spans)
         self.vectors: dict[int, torch.Tensor] = {}
         self.trends: dict[int, torch.Tensor] = {}
+        self.is_large = self.count >= _COMPILED_FROM
+        self._writable: set[int] = set()
 
     def follow(self, bucket: Bucket, buffers: Sequence[torch.Tensor], device: torch.device) -> None:
         """Apply a packet, with the arithmetic on this device."""
@@ -101,17 +109,29 @@ class Reference:
         trend = self.trends.pop(index, None)
         if bucket.bits == 32:
             self.vectors[index] = buffers[0]
+            self._writable.discard(index)
             return
-        change = _codec.decode([buffer.to(device) for buffer in buffers], bucket.bits)
-        if bucket.predicted and trend is not None:
-            change += trend.to(device)
-        # A new vector, since the old one may still be on its way, or be needed for an output.
-        self.vectors[index] = (self.vectors[index].to(device) + change).cpu()
+        trend = trend.to(device) if bucket.predicted and trend is not None else None
+        buffers = [buffer.to(device) for buffer in buffers]
+        change = _codec.decode(buffers, bucket.bits, self.is_large, onto=trend)
+        vector = self.vectors[index].to(device, torch.float32, copy=index not in self._writable)
+        self.vectors[index] = vector.add_(change).cpu()
         self.trends[index] = change.mul_(_MOMENTUM).cpu()
+        self._writable.add(index)
+
+    def predicted(self, index: int) -> torch.Tensor:
+        """A bucket's weights as they are expected after the next step."""
+        return self.vectors[index] + self.trends.get(index, 0)
+
+    def lend(self) -> list[torch.Tensor]:
+        """Each bucket's weights. Later packets don't change these tensors."""
+        self._writable.clear()
+        return [self.vectors[index] for index in range(len(self.spans))]
 
     def weights(self) -> list[torch.Tensor]:
-        """Each parameter's value. Later packets don't change these tensors."""
-        return [x for i, span in enumerate(self.spans) for x in span.split(self.vectors[i])]
+        """As `lend`, for each parameter."""
+        pairs = zip(self.spans, self.lend(), strict=True)
+        return [weight for span, vector in pairs for weight in span.split(vector)]
 
 
 class WeightStream:
@@ -119,13 +139,17 @@ class WeightStream:
 
     Attributes:
         version: Counts the updates. A joiner that has missed one needs `whole`.
+        has_trend: Whether the last change says something about the next.
     """
 
     def __init__(self, params: Sequence[torch.Tensor]):
         self.reference = Reference(spans_of([p.shape for p in params], [p.dtype for p in params]))
         self.version = 0
         self._fingerprint: list[int] = []
-        self._has_trend = False
+        self.has_trend = False
+        self._gap = 0
+        self._sample: torch.Tensor | None = None
+        self._strides: deque[float] = deque(maxlen=8)
 
     def is_behind(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have changed since this was last asked."""
@@ -133,43 +157,61 @@ class WeightStream:
         self._fingerprint = checksums(params) + list(map(version, params))
         return self._fingerprint != before
 
+    def measure_gap(self, params: Sequence[torch.Tensor], passes: int) -> int:
+        """How many usual steps the weights have moved since this was last asked.
+
+        That is `passes`, unless they have jumped, as when a script loads or resets them.
+        """
+        corners = [plain_data(x).reshape(-1)[:16].real.to(params[0].device) for x in params]
+        before = self._sample
+        self._sample = torch.cat(corners).float().cpu()
+        if before is None:
+            return passes
+        distance = float((self._sample - before).norm().nan_to_num())
+        usual = max(self._strides, default=0.0)
+        has_jumped = distance > 4 * usual * max(1, passes) > 0
+        self._strides.append(2 * usual if has_jumped else distance / max(1, passes))
+        return round(distance / usual) if has_jumped else passes
+
     def update(self, params: Sequence[torch.Tensor], bits: int, gap: int) -> Iterator[Packet]:
         """The packets that bring the reference to the present weights.
 
         Args:
             params: The first host's.
             bits: The bits for one step's change.
-            gap: The number of passes that the joiners have sat out. Their change is larger, so it
-                gets more bits, and it says little about the next one.
+            gap: The number of steps since the last update. The change of many gets more bits, and
+                says little about the next one.
         """
         reference = self.reference
-        bits = max(bits, 32 if not self.version else 16 if gap > 64 else 8 if gap > 8 else 0)
-        predicted = self._has_trend
-        self._has_trend = gap <= 4
+        least = 16 if gap > 64 else 8 if gap > 8 else 4 if gap > 4 else 2
+        bits = max(bits, least) if self.version else 32
+        predicted = self.has_trend
+        self.has_trend = gap <= 1 or gap == self._gap <= 4
+        self._gap = gap
         self.version += 1
         for index, span in enumerate(reference.spans):
-            device = params[span.members[0]].device
-            vector = span.flatten([params[member] for member in span.members], device)
-            packet = self._rounded(index, vector, span.bits(bits), predicted)
-            packet = packet or (Bucket(index=index, bits=32), [vector.cpu()])
+            members = [params[member] for member in span.members]
+            device = members[0].device
+            packet = None
+            if span.bits(bits) < 32:
+                packet = self._rounded(index, span.flatten(members, device), bits, predicted)
+            packet = packet or (Bucket(index=index, bits=32), [span.flatten(members, device).cpu()])
             yield packet
             reference.follow(*packet, device)
 
     def whole(self) -> list[Packet]:
         """The packets that give a joiner the reference."""
-        self._has_trend = False  # this joiner doesn't know the last change
-        return [(Bucket(index=i, bits=32), [x]) for i, x in self.reference.vectors.items()]
+        self.has_trend = False  # this joiner doesn't know the last change
+        return [(Bucket(index=i, bits=32), [x]) for i, x in enumerate(self.reference.lend())]
 
     def _rounded(self, index: int, x: torch.Tensor, bits: int, predicted: bool) -> Packet | None:
-        if bits == 32:
-            return None
         reference = self.reference
-        miss = x.float() - reference.vectors[index].to(x.device)
+        miss = x.float().sub_(reference.vectors[index].to(x.device))
         if predicted and index in reference.trends:
             miss -= reference.trends[index].to(x.device)
         if not is_finite(miss):
             return None
-        buffers = _codec.encode(miss, bits, reference.count >= _COMPILED_FROM)
+        buffers = _codec.encode(miss, bits, reference.is_large)
         bucket = Bucket(index=index, bits=bits, predicted=predicted)
         return bucket, [buffer.cpu() for buffer in buffers]
 
@@ -181,6 +223,7 @@ class GradientStream:
         self._reference = reference
         self._residuals: dict[int, torch.Tensor] = {}
         self._next_residuals: dict[int, torch.Tensor | None] = {}
+        self._spare: dict[int, torch.Tensor] = {}
 
     def packet(self, index: int, params: Sequence[torch.Tensor], scale: float, bits: int) -> Packet:
         """A bucket's gradients, divided by a GradScaler's factor.
@@ -190,7 +233,11 @@ class GradientStream:
         """
         span = self._reference.spans[index]
         gradients = [params[member].grad for member in span.members]
-        vector = span.flatten(gradients, params[span.members[0]].device)
+        first = params[span.members[0]]
+        # New memory would cost a CPU more time than the rounding does.
+        spare = self._spare.pop(index, None)
+        fits = first.is_cpu and first.dtype == span.dtype == torch.float32
+        vector = span.flatten(gradients, first.device, spare if fits else None)
         if not is_finite(torch.view_as_real(vector) if vector.is_complex() else vector):
             raise NotFiniteError
         if scale != 1:
@@ -203,12 +250,13 @@ class GradientStream:
             self._next_residuals[index] = None
             return bucket, [vector]
         vector = vector.float()
-        buffers = _codec.encode(vector, bucket.bits, self._reference.count >= _COMPILED_FROM)
+        buffers = _codec.encode(vector, bucket.bits, self._reference.is_large)
         self._next_residuals[index] = vector.cpu()
         return bucket, buffers
 
     def commit(self) -> None:
         """Keep the residuals, once all buckets are sent. An overflow thus leaves them alone."""
+        self._spare = self._residuals
         self._residuals = {i: x for i, x in self._next_residuals.items() if x is not None}
         self._next_residuals = {}
 
@@ -240,7 +288,7 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
             allowed = [[(dtype, (count,))] for dtype in dtypes]
         if [(buffer.dtype, tuple(buffer.shape)) for buffer in buffers] not in allowed:
             raise MalformedError("a gradient of a wrong size")
-        largest = buffers[0] if bucket.bits == 32 else buffers[1].float() * 2 ** (bucket.bits - 1)
+        largest = buffers[0] if bucket.bits == 32 else buffers[1].float() * 2**bucket.bits
         if not is_finite(largest.abs() if largest.is_complex() else largest):
             raise NotFiniteError
 
@@ -261,11 +309,12 @@ def gradients_in(
     spans: Sequence[Span], packets: dict[int, Packet], params: Sequence[torch.Tensor], scale: float
 ) -> Iterator[tuple[int, torch.Tensor]]:
     """Take a verified gradient out of its packets: each used parameter's index and gradient."""
+    compiled = Reference(list(spans)).is_large
     while packets:
         index, (bucket, buffers) = packets.popitem()
         span = spans[index]
         buffers = [buffer.to(params[span.members[0]].device) for buffer in buffers]
-        vector = buffers[0] if bucket.bits == 32 else _codec.decode(buffers, bucket.bits)
+        vector = buffers[0] if bucket.bits == 32 else _codec.decode(buffers, bucket.bits, compiled)
         if scale != 1:
             vector = widened(vector).mul_(scale)
         unused = set(bucket.unused)

@@ -125,7 +125,7 @@ class SharedTrainer:
             )
             parts = self._deal(self._form, step, state, task)
             task = dataclasses.replace(task, watched=self._plan.watched)
-            if not parts:
+            if not parts or self._form.sends_ahead(state):
                 self._began = self._now()
                 return
             self._send(self._form, state, task, parts[1:])

@@ -14,6 +14,7 @@ from torch import nn
 
 from thinwire._base.torch_internals import has_compiled, may_be_compiled
 from thinwire.share._check import Sketch
+from thinwire.share._codec import load_kernels
 from thinwire.share._devices import finished
 from thinwire.share._following import Changes, apply_changes, flat_statistics, set_statistics
 from thinwire.share._forward import CallTask, backward, forward, plain_values, probe, sources_of
@@ -157,20 +158,24 @@ class Worker:
             self._reference = Reference(spans_of(shapes, list(changes.trained.values())))
             self._gradients = GradientStream(self._reference)
             self._may_overlap = None
+            if self._reference.is_large and self._device.type == "cpu":
+                load_kernels()  # in a check, for which no step waits
 
     def _receive(self, exchange: Exchange) -> None:
         with self._following():
             self._reference.follow(*exchange.receive(), self._device)
 
     def _values(self, message: Work, exchange: Exchange) -> Iterator[tuple[int, torch.Tensor]]:
-        self._is_stale |= message.has_weights
-        for index, span in enumerate(self._reference.spans if self._is_stale else []):
+        reference = self._reference
+        self._is_stale |= message.has_weights or message.predicted
+        for index, span in enumerate(reference.spans if self._is_stale else []):
             began = time.perf_counter()
             if message.has_weights:
                 self._receive(exchange)
             exchange.waited += time.perf_counter() - began
-            yield from zip(span.members, span.split(self._reference.vectors[index]), strict=True)
-        self._is_stale = False
+            vector = reference.predicted(index) if message.predicted else reference.vectors[index]
+            yield from zip(span.members, span.split(vector), strict=True)
+        self._is_stale = message.predicted
 
     def _overlaps(self) -> bool:
         """Compiled code reads weights unasked. The first task shows whether there is any."""
