@@ -31,7 +31,7 @@ TIMED_STEPS = 4
 
 @dataclass(frozen=True)
 class Scenario:
-    """A link with its round trip in seconds, the hosts, and the script's arguments and variables."""
+    """A link with its round trip in seconds, the hosts, and the script's settings."""
 
     rate: str = "940mbit"
     round_trip: float = 0.0

@@ -187,7 +187,7 @@ class Form:
         return False
 
     def sends_ahead(self, state: State) -> bool:
-        """Whether this pass only sends its weights, which a delayed pass needs from the one before."""
+        """Whether this pass only sends its weights, so that the next one can be delayed."""
         if self.team.fixed or not self.precision.is_delayed or self.replicas.age <= 1:
             return False
         self.replicas.send(state, {}, self.precision)
