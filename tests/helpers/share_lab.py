@@ -212,9 +212,7 @@ def _run(folder, settings, restart):
         def connect():
             return without_delay(socket.create_connection(listeners[name].getsockname()))
 
-        return _fork(
-            folder, name, lambda: Joiner(connect, name, say, lambda why: os._exit(bool(why)))
-        )
+        return _fork(folder, name, lambda: Joiner(connect, say, lambda why: os._exit(bool(why))))
 
     codes = [os.waitpid(_fork(folder, "python", contextlib.nullcontext), 0)[1]]
     if codes[0]:

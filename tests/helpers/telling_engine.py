@@ -43,7 +43,7 @@ class FirstHost:
 
 
 class Joiner:
-    def __init__(self, connect, name, say, leave):
+    def __init__(self, connect, say, leave):
         self.connect, self.leave = connect, leave
 
     def __enter__(self):
@@ -53,6 +53,8 @@ class Joiner:
         pass
 
     def train(self, value, until=None):
+        if value == "give up":
+            self.leave("the card is lost")
         while True:
             with self.connect() as sock, contextlib.suppress(OSError):
                 sock.sendall(str(value).encode())

@@ -151,7 +151,7 @@ def test_a_tools_child_python_trains_in_the_process_that_joiners_reach(pc):
         }
     )
     a.write({"t.py": "train(5)"})
-    env = {"PYTHONPATH": str(site.folder)}
+    env = {"PYTHONPATH": os.pathsep.join(filter(None, [str(site.folder), os.getenv("PYTHONPATH")]))}
     b.join(a.share("--hosts", 2, "tool", "t.py", env=env), env=env).ends_with(0)
     a.ends_with(0, "b brings 5")
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import click
 import typer
 
-from thinwire.cli.running import PairOption
+from thinwire.cli.running import AddressOption, PairOption
 from thinwire.errors import InputError
 from thinwire.serve.address import DEFAULT_PORT, Address, parse_host
 
@@ -84,14 +84,7 @@ def share(
             help=f"The one port to listen at. Default: 0.0.0.0:{DEFAULT_PORT}.",
         ),
     ] = None,
-    address: Annotated[
-        list[str],
-        typer.Option(
-            metavar="HOST",
-            help="The address or name for the invitation, if the others reach this PC through a "
-            "forwarded port. Default: this PC's addresses.",
-        ),
-    ] = [],  # noqa: B006 - typer reads the default
+    address: AddressOption = [],  # noqa: B006 - typer reads the default
     interface: Annotated[
         str | None, typer.Option(help="The only network interface or address to use.")
     ] = None,

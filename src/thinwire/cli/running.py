@@ -31,6 +31,15 @@ _SPLIT = typer.Option(
     "machine. The script needs no edit. For settings, write --method split:cuts=[16]:bits=8.",
 )
 
+AddressOption = Annotated[
+    list[str],
+    typer.Option(
+        metavar="HOST",
+        help="The address or name for the invitation, if the others reach this PC through "
+        "forwarded ports. Default: this PC's addresses.",
+    ),
+]
+
 PairOption = Annotated[
     bool,
     typer.Option(
@@ -142,21 +151,15 @@ def run(
             f"0.0.0.0:{DEFAULT_PORT}.",
         ),
     ] = None,
-    address: Annotated[
-        list[str],
-        typer.Option(
-            metavar="HOST",
-            help="With --hosts, the address or name for the invitation, if the others reach this "
-            "machine through forwarded ports. Default: this machine's addresses.",
-        ),
-    ] = [],  # noqa: B006 - typer reads the default
+    address: AddressOption = [],  # noqa: B006 - typer reads the default
     silence: Annotated[
         float,
         typer.Option(
             min=1,
             max=400,
             metavar="SECONDS",
-            help="With --hosts, end the run when a machine has been silent for so long.",
+            help="With --hosts, end the run when a machine has been silent for so long. At most "
+            "400, since TCP itself gives up not much later.",
         ),
     ] = 90.0,
     pair: PairOption = False,

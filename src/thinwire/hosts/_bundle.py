@@ -23,7 +23,7 @@ from thinwire.hosts._listing import some
 from thinwire.hosts._mentions import named_in_code
 from thinwire.hosts._messages import File, Package
 from thinwire.hosts._packages import packages_of
-from thinwire.hosts._remarks import remarks_on
+from thinwire.hosts._remarks import may_read_more, remarks_on
 from thinwire.hosts._secrets import holds_token, is_secret_setting, suggests_secret, text_of
 from thinwire.hosts._selection import MAX_FILES, Selection, is_data, is_text
 from thinwire.hosts._settings_files import is_settings, rewritten
@@ -77,6 +77,8 @@ class Bundle:
         remarks: lines on what is not sent, and on tokens that are.
         folders: those that the program expects to exist, although no file in them is sent.
         import_folders: those of the working folder that this Python has on its path.
+        is_early: whether the program may still read further files before it trains.
+        may_grow: whether an early bundle's code, tables or settings name further files.
     """
 
     command: list[str]
@@ -87,6 +89,8 @@ class Bundle:
     remarks: list[str] = field(default_factory=list)
     folders: list[str] = field(default_factory=list)
     import_folders: list[str] = field(default_factory=list)
+    is_early: bool = False
+    may_grow: bool = False
 
 
 def make_bundle(
@@ -97,6 +101,7 @@ def make_bundle(
     options: Sequence[str] = (),
     files: bool = True,
     read: Sequence[Path] = (),
+    is_early: bool = False,
 ) -> Bundle:
     """Find what a command needs in and around the working folder.
 
@@ -108,6 +113,8 @@ def make_bundle(
         files: False to find the packages only.
         read: the files that the running program has opened, and the folders that it has listed.
             Only those in the working folder count.
+        is_early: whether the program is still being watched. A file that its code only names is
+            then not opened, since that would look like the program's own reading.
 
     Raises:
         InputError: the program or something of `send` may not be sent, a file can't be read, or
@@ -116,14 +123,15 @@ def make_bundle(
     if odd := [word for word in command if not is_text(word)]:
         raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
     try:
-        collector = _Collector(Selection(Path.cwd()), files)
+        collector = _Collector(Selection(Path.cwd()), files, is_early)
         return collector.collect(command, options, send, out, read)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
 
 class _Collector:
-    def __init__(self, selection: Selection, with_files: bool):
+    def __init__(self, selection: Selection, with_files: bool, is_early: bool):
+        self._is_early = is_early
         self._selection, self._root, self._with_files = selection, selection.root, with_files
         self._imports = Imports()
         self._on_path = [
@@ -158,7 +166,12 @@ class _Collector:
         words = [*program, *self._arguments(command[len(program) :])]
         options = [self._method(word) if ":" in word else word for word in options]
         if not self._with_files:
-            return Bundle(command=[], options=options, packages=self._packages(command))
+            return Bundle(
+                command=[],
+                options=options,
+                packages=self._packages(command),
+                is_early=self._is_early,
+            )
         self._add_demanded(command[0])
         self._add_inputs()
         self._is_named = False
@@ -173,15 +186,18 @@ class _Collector:
         if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
             tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
         sources = [self._rewritten.get(selection.files[n]) or selection.files[n] for n in names]
+        remarks = [] if self._is_early else remarks_on(selection, named, self._doubtful)
         return Bundle(
             command=words,
             options=options,
             files=list(map(described, names, sources)),
             sources=sources,
             packages=self._packages(command),
-            remarks=[*remarks_on(selection, named, self._doubtful), *self._token_warning()],
+            remarks=[*remarks, *self._token_warning()],
             folders=self._folders(named),
             import_folders=list(map(selection.name_of, self._on_path)),
+            is_early=self._is_early,
+            may_grow=self._is_early and may_read_more(selection, [*named, *self._doubtful]),
         )
 
     def _add_demanded(self, program: str) -> None:

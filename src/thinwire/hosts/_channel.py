@@ -75,6 +75,14 @@ class Channel:
         self.heard = time.monotonic()
         self._received = bytearray()
 
+    @property
+    def is_local(self) -> bool:
+        """Whether both ends have one address, and so are on one PC."""
+        try:
+            return self.socket.getpeername()[0] == self.local_address
+        except OSError:
+            raise self._closed() from None
+
     def send(self, message: Message) -> None:
         """Send a message. Blocks while the connection's buffers are full."""
         text = msgspec.json.encode(message)

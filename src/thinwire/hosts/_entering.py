@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -103,14 +103,19 @@ class Entrance:
             say(f"taking the route to {self.address} (measured: {routes})")
         self.receiver = Receiver(name, script, yes, say)
         self._patience = patience
+        self._has_greeted = False
 
     def close(self) -> None:
         """Let go of the connection and the folder."""
         self.channel.close()
         self.receiver.close()
 
-    def enter(self, ready: Ready, kind: type[M]) -> M | None:
+    def enter(
+        self, ready: Ready, kind: type[M], in_use: Callable[[Offer], bool] = lambda _: False
+    ) -> M | None:
         """Get the files, also over a link that breaks, and wait for the start. Blocks.
+
+        `in_use` is asked before an offer is taken, whether a script goes on running in the folder.
 
         Returns:
             The message that starts this host; None if the run has ended well before that.
@@ -119,7 +124,7 @@ class Entrance:
         while True:
             received = self.receiver.received
             try:
-                return self._converse(ready, kind)
+                return self._converse(ready, kind, in_use)
             except (LostError, ChangedError) as error:
                 has_moved = isinstance(error, LostError) and self.receiver.received > received
                 fruitless = 0 if has_moved else fruitless + 1
@@ -133,20 +138,24 @@ class Entrance:
         if reason:
             self.channel.end(reason)
         self.channel.close()
+        self._has_greeted = False
         self.channel, self.address = reconnect(
             self.invitation, Purpose.FILES, self.channel.peer, self._patience
         )
 
-    def _converse(self, ready: Ready, kind: type[M]) -> M | None:
+    def _converse(self, ready: Ready, kind: type[M], in_use: Callable[[Offer], bool]) -> M | None:
         channel = self.channel
         receiver = self.receiver
         leftovers: list[File] = []
         folders: list[str] = []
-        channel.send(receiver.hello)
+        if not self._has_greeted:
+            channel.send(receiver.hello)
+            self._has_greeted = True
         while isinstance(message := channel.await_turn(say), Offer):
-            receiver.take(channel, message)
-            if not receiver.hello.has_script:
-                leftovers = leftovers_in(receiver.folder, message.files)
+            is_running = in_use(message)
+            receiver.take(channel, message, is_running)
+            if not (receiver.hello.has_script or is_running):
+                leftovers = leftovers_in(receiver.folder, message.files, receiver.undecided)
                 folders = message.folders
             channel.send(msgspec.structs.replace(ready, leftovers=leftovers))
         if isinstance(message, Done):

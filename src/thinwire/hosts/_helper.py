@@ -6,6 +6,7 @@ import contextlib
 import os
 import ssl
 import sys
+import sysconfig
 import time
 import traceback
 from pathlib import Path
@@ -20,6 +21,7 @@ from thinwire._base.system.processes import use_idle_terminal
 from thinwire.errors import RendezvousError
 from thinwire.hosts._channel import PATIENCE, EndedError
 from thinwire.hosts._entering import reconnect
+from thinwire.hosts._imports import opening_of
 from thinwire.hosts._messages import Hello
 from thinwire.hosts._quiet import keep_quiet
 from thinwire.hosts._watch import say
@@ -29,6 +31,7 @@ from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose
 
 ASSIGNMENT = "assignment"
+RELEASED = "released"
 CONNECTED = "connected"
 OUTCOME = "outcome"
 """The files in a private folder by which this process and its launcher talk."""
@@ -44,16 +47,17 @@ class Assignment(msgspec.Struct, kw_only=True, frozen=True):
     command: list[str]
     coded: bool
     patience: float
+    imports_only: bool
 
 
 class Outcome(msgspec.Struct, frozen=True):
     """Why the process has ended.
 
     Attributes:
-        kind: The run is over, the first host has refused this PC or is lost, or the script failed.
+        kind: The run is over, the first host is lost, or this PC can't go on.
     """
 
-    kind: Literal["over", "refused", "lost", "failed"]
+    kind: Literal["over", "lost", "failed"]
     reason: str = ""
 
 
@@ -68,6 +72,23 @@ def _allow_any_device(_: object) -> None:
     )
 
     allow_any_device()
+
+
+def _import_ahead(program: Program) -> None:
+    """Import what the program begins with, in its order and with its arguments and variables."""
+    sys.argv = [program.target, *program.arguments]
+    tool = program.tool
+    if program.is_module:
+        return
+    script = Path(program.target).resolve()
+    if not sys.flags.safe_path:
+        sys.path[0] = sysconfig.get_path("scripts") if tool else str(script.parent)
+    if tool:
+        tool.load()
+        return
+    folders = (Path(name).resolve() for name in sys.path if "-packages" not in name)
+    roots = [script.parent, *(folder for folder in folders if folder.is_relative_to(Path.cwd()))]
+    exec(compile(opening_of(script, roots), script, "exec", dont_inherit=True), {})
 
 
 class _Helper:
@@ -95,7 +116,10 @@ class _Helper:
         reason = "has ended before any training"
         try:
             program.check()
-            with Joiner(self._connect, task.name, say, self._leave):
+            with Joiner(self._connect, say, self._leave):
+                if task.imports_only:
+                    _import_ahead(program)
+                    self._await_release()
                 program.take_over()
         except BaseException as error:
             if os.getpid() != self._pid:
@@ -132,7 +156,13 @@ class _Helper:
             return f". A joiner uses its own hub token: run `hf auth login` on {name}"
         return ""
 
+    def _await_release(self) -> None:
+        """Until the first host trains, and all files are here."""
+        while not (self._notes / RELEASED).exists():
+            time.sleep(0.02)
+
     def _connect(self) -> ssl.SSLSocket:
+        self._await_release()
         task = self._task
         invitation = Invitation.parse(task.invitation)
         while True:
@@ -151,7 +181,9 @@ class _Helper:
             time.sleep(1.0)
 
     def _leave(self, reason: str | None) -> NoReturn:
-        self._end(Outcome("over") if reason is None else Outcome("refused", reason))
+        if reason is None:
+            self._end(Outcome("over"))
+        self._end(Outcome("failed", f"{self._task.name} has left: {reason}"))
 
     def _end(self, outcome: Outcome) -> NoReturn:
         """No `finally` and no exit handler of the script runs. The launcher ends its workers."""

@@ -17,8 +17,8 @@ from thinwire._base.system.signals import describe_exit
 from thinwire.errors import RendezvousError, ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LostError
 from thinwire.hosts._entering import Entrance, GoneError, connect
-from thinwire.hosts._helper import ASSIGNMENT, CONNECTED, OUTCOME, Assignment, Outcome
-from thinwire.hosts._messages import Done, Help, Ready
+from thinwire.hosts._helper import ASSIGNMENT, CONNECTED, OUTCOME, RELEASED, Assignment, Outcome
+from thinwire.hosts._messages import Done, Help, Offer, Ready
 from thinwire.hosts._ranks import memory_hint, python_path, reads_utf8
 from thinwire.hosts._watch import say, telling
 from thinwire.serve.invited import Purpose
@@ -55,35 +55,85 @@ def help_run(entrance: Entrance, card: Mapping[str, str], patience: float) -> No
     say(f"the run {ending}. Its results are on {entrance.channel.peer}")
 
 
+class _Script:
+    """The script's process, and the private folder by which its launcher talks to it."""
+
+    def __init__(self, assignment: Assignment, variables: Mapping[str, str], folder: Path):
+        self.imports_only = assignment.imports_only
+        self._private = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
+        self.notes = Path(self._private.name)
+        (self.notes / ASSIGNMENT).write_bytes(msgspec.json.encode(assignment))
+        command = [*HELPER, self._private.name]
+        self.tree = ProcessTree(command, env=variables, cwd=folder, stdin=subprocess.DEVNULL)
+
+    def close(self) -> None:
+        self.tree.kill()  # the script's own handler of a signal might save or upload
+        self._private.cleanup()
+
+
 class _Helping:
     def __init__(self, entrance: Entrance, card: Mapping[str, str], patience: float):
         self._entrance = entrance
         self._card = card
         self._patience = patience
         self.is_cut = False
-        self._first_knows = False
+        self._is_out_of_reach = False
+        self._script: _Script | None = None
 
     def run(self) -> None:
         """Enter the run, and again whenever the script's process dies at its work. Blocks."""
         entrance = self._entrance
         for restarts in range(_RESTARTS + 1):
-            with telling(lambda: [entrance.channel], entrance.receiver.hello.name):
-                order = entrance.enter(Ready(processes=1, machine=""), Help)
             try:
+                with telling(lambda: [entrance.channel], entrance.receiver.hello.name):
+                    order = self._enter()
                 if order is not None:
                     with telling(self._listeners, order.name):
-                        self._run_script(order)
+                        self._follow(order.name)
                 return
             except _DiedError as error:
                 if restarts == _RESTARTS:
                     raise
                 say(f"{error}. Starting it again")
                 entrance.call_again()
+            finally:
+                self._stop_script()
+
+    def _enter(self) -> Help | None:
+        """Start the script at the first order, and return the last. None if the run is over."""
+        ready = Ready(processes=1, machine="")
+        while order := self._entrance.enter(ready, Help, self._keep_script):
+            self._script = self._script or self._start_script(order)
+            if not order.is_early:
+                (self._script.notes / RELEASED).touch()
+                break
+        return order
+
+    def _keep_script(self, offer: Offer) -> bool:
+        """Stop an early script, unless it has run as it would have with this offer's files."""
+        receiver = self._entrance.receiver
+        early = receiver.offer
+        if self._script is None or early is None:
+            return False
+        if self._script.imports_only:
+            fits = set(early.files) <= set(offer.files)
+        else:
+            fits = set(early.files) == set(offer.files) and set(offer.folders) <= set(early.folders)
+        if fits and early.command == offer.command:
+            return True
+        self._stop_script()
+        say("the script has started without some of its files, so it starts again")
+        return False
+
+    def _stop_script(self) -> None:
+        if self._script is not None:
+            self._script.close()
+            self._script = None
 
     def _listeners(self) -> list[Channel]:
         """The connection over which the first host learns why this PC leaves, if it has to."""
         entrance = self._entrance
-        if self._first_knows:
+        if self._is_out_of_reach:
             return []
         if self.is_cut:
             with contextlib.suppress(ThinwireError):
@@ -94,10 +144,8 @@ class _Helping:
                 channel.send(entrance.receiver.hello)
         return [entrance.channel]
 
-    def _run_script(self, order: Help) -> None:
-        """Start the script, and return when the run has ended well. Blocks."""
+    def _start_script(self, order: Help) -> _Script:
         receiver = self._entrance.receiver
-        self.is_cut = False
         assignment = Assignment(
             invitation=str(self._entrance.invitation),
             hello=receiver.hello,
@@ -106,6 +154,7 @@ class _Helping:
             command=receiver.words,
             coded=order.coded,
             patience=self._patience,
+            imports_only=order.imports_only or bool(receiver.undecided),
         )
         variables = {"PYTHONUNBUFFERED": "1", **os.environ, **self._card}
         variables |= python_path(receiver.import_folders)
@@ -115,20 +164,20 @@ class _Helping:
             variables["PYTHONHASHSEED"] = str(order.hash_seed)
         if not order.coded:
             say("running the script up to its training, to build the model")
-        with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as name:
-            notes = Path(name)
-            (notes / ASSIGNMENT).write_bytes(msgspec.json.encode(assignment))
-            with ProcessTree(
-                [*HELPER, name], env=variables, cwd=receiver.folder, stdin=subprocess.DEVNULL
-            ) as tree:
-                try:
-                    while (code := tree.wait(0.05)) is None:
-                        if self._is_done():
-                            tree.wait(_LAST_WORDS * (notes / CONNECTED).exists())
-                            return
-                finally:
-                    tree.kill()  # the script's own handler of a signal might save or upload
-            self._conclude(notes, code, order.name)
+        return _Script(assignment, variables, receiver.folder)
+
+    def _follow(self, name: str) -> None:
+        """Return when the run has ended well. Blocks."""
+        script = self._script
+        assert script is not None
+        self.is_cut = False
+        while (code := script.tree.wait(0.02)) is None:
+            if self._is_done():
+                self._entrance.channel.close()  # the first host's end waits for that
+                script.tree.wait(_LAST_WORDS * (script.notes / CONNECTED).exists())
+                return
+        script.tree.kill()
+        self._conclude(script.notes, code, name)
 
     def _is_done(self) -> bool:
         try:
@@ -142,7 +191,7 @@ class _Helping:
             kind = _DiedError if (notes / CONNECTED).exists() else EndedError
             raise kind(f"the script on {name} {describe_exit(code)}{memory_hint(code)}")
         outcome = msgspec.json.decode((notes / OUTCOME).read_bytes(), type=Outcome)
-        self._first_knows = outcome.kind != "failed"
+        self._is_out_of_reach = outcome.kind != "failed"
         if outcome.kind == "over":
             try:
                 self._entrance.channel.receive(Done, 30.0)  # or how the script has failed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import itertools
 import os
 import warnings
 from collections.abc import Iterator, Sequence
@@ -86,6 +87,26 @@ class Imports:
                 for path in [*call.args[:1], *paths]:
                     self.settings += _folders_named(path, [file.parent])
         return folders
+
+
+def opening_of(script: Path, roots: Sequence[Path]) -> ast.Module:
+    """A script's first statements, as far as they need none of its files and may run twice.
+
+    They import modules that don't lie in `roots`, or set environment variables to constants.
+    """
+
+    def belongs(statement: ast.stmt) -> bool:
+        match statement:
+            case ast.Import() | ast.ImportFrom(level=0):
+                names = _imported(ast.Module([statement], []))
+                return not any(_module_files(parts, roots) for parts, _, _ in names)
+            case ast.Assign([ast.Subscript(table, ast.Constant())], ast.Constant()):
+                return ast.unparse(table) == "os.environ"
+            case ast.Expr(ast.Call(function, [ast.Constant(), ast.Constant()], [])):
+                return ast.unparse(function) == "os.environ.setdefault"
+        return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+
+    return ast.Module(list(itertools.takewhile(belongs, _parsed(script).body)), [])
 
 
 def _folders_named(expression: ast.AST, bases: Sequence[Path]) -> list[Path]:

@@ -11,7 +11,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -26,6 +26,8 @@ _CHECKPOINT = re.compile(r"checkpoint[-_]\d+|\d+-step-\d+-[0-9a-f]+|.+\.ckpt")
 """The names of the Trainer's, Accelerate's, thinwire's and Lightning's. Each host has its own part
 of such a checkpoint, and the ranks compare them when they resume."""
 
+_ESCAPES = re.compile(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)")
+
 _NOT_READ = re.compile(r"\.set-aside|\.thinwire-.*|\.partial-.*|__pycache__")
 
 
@@ -35,9 +37,9 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
-def leftovers_in(folder: Path, sent: Sequence[File]) -> list[File]:
-    """What a folder holds beside these files. Checkpoints and empty folders get no digest."""
-    return list(islice(_unsent(folder, "", {file.name for file in sent}), MAX_FILES))
+def leftovers_in(folder: Path, sent: Sequence[File], spared: Iterable[str] = ()) -> list[File]:
+    """What a folder holds beside these files and names. Checkpoints and folders get no digest."""
+    return list(islice(_unsent(folder, "", {*spared, *(file.name for file in sent)}), MAX_FILES))
 
 
 def _unsent(folder: Path, prefix: str, sent: set[str]) -> Iterator[File]:
@@ -53,6 +55,13 @@ def _unsent(folder: Path, prefix: str, sent: set[str]) -> Iterator[File]:
                 yield from _unsent(path, f"{name}/", sent)
             elif path.is_file():
                 yield File(name, path.stat().st_size, digest_of(path))
+
+
+def needs_reading(leftovers: Sequence[File], root: Path) -> bool:
+    """Whether `removed_here` may open a file of this host."""
+    selection = Selection(root)
+    names = (file.name for file in leftovers if file.digest and not _ESCAPES.search(file.name))
+    return any(os.path.isfile(selection.path_of(name)) for name in names)
 
 
 def removed_here(
@@ -72,7 +81,7 @@ def removed_here(
     selection = Selection(root)
 
     def stays(file: File) -> bool:
-        if re.search(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)", file.name):
+        if _ESCAPES.search(file.name):
             return False
         for number in re.finditer(r"\d{1,9}", file.name):
             if int(number[0]) in ranks:

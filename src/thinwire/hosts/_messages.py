@@ -10,6 +10,8 @@
                      ←     Start for `run --hosts`, or Help for `share`
     Alive, Done      ↔     Alive, Note, Done
 
+A joiner that comes before a shared script trains gets an early Offer and an early Help first.
+
 Either side may send End in place of any message.
 """
 
@@ -79,6 +81,7 @@ class Offer(_Message, kw_only=True, frozen=True):
         options: the options of `thinwire run` that all ranks get.
         folders: The folders that must exist, although no file in them is sent.
         import_folders: Those that belong on Python's path.
+        is_early: Whether the files are only those known so far, and another offer follows.
     """
 
     host: _Line
@@ -89,6 +92,7 @@ class Offer(_Message, kw_only=True, frozen=True):
     packages: list[Package]
     folders: list[_Line] = []
     import_folders: list[_Line] = []
+    is_early: bool = False
 
 
 class Wanted(_Message, kw_only=True, frozen=True):
@@ -154,6 +158,8 @@ class Help(_Message, kw_only=True, frozen=True):
         removed: As in `Start`.
         hash_seed: The first host's PYTHONHASHSEED, if it has one.
         utf8: Whether the first host's script reads text as UTF-8 by default.
+        is_early: As in `Offer`.
+        imports_only: Whether an early script is to wait after its opening imports.
     """
 
     name: _Line
@@ -161,6 +167,8 @@ class Help(_Message, kw_only=True, frozen=True):
     removed: list[_Count]
     hash_seed: _Count | None
     utf8: bool
+    is_early: bool = False
+    imports_only: bool = False
 
 
 class Invite(_Message, kw_only=True, frozen=True):

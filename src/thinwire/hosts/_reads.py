@@ -9,6 +9,7 @@ import operator
 import os
 import sys
 import tempfile
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -56,6 +57,7 @@ class Reads:
         self._written: set[str] = set()
         self._made: set[str] = set()
         self._reported = 0
+        self._thread = threading.local()
         self._hook: Any = functools.partial(self._on_event)
         self._of_workers = None
         self._by_anybody: OpenedFiles | None = None
@@ -69,6 +71,10 @@ class Reads:
             self._of_workers = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
         self._by_anybody = OpenedFiles(_nearest_folders(self._root))
         sys.addaudithook(self._hook)
+
+    def ignore_thread(self) -> None:
+        """The calling thread is the launcher's, and not the script's."""
+        self._thread.is_ignored = True
 
     def stop(self) -> None:
         """End the watching. An audit hook can't be removed, so it becomes a cheap C function."""
@@ -106,7 +112,7 @@ class Reads:
 
     def _note(self, event: str, arguments: tuple[Any, ...]) -> None:
         path = os.path.abspath(os.fsdecode(arguments[_PATH_AT[event]]))
-        if not self._is_inside(path):
+        if not self._is_inside(path) or getattr(self._thread, "is_ignored", False):
             return
         flags = arguments[2] if event == "open" else 0
         creates = event in ("os.mkdir", "os.rename") or flags & os.O_CREAT

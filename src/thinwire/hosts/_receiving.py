@@ -86,6 +86,8 @@ class Receiver:
         words: The options, the program and its arguments.
         received: The bytes of files that have arrived.
         import_folders: Those in `folder` that belong on Python's path.
+        offer: The last one that was taken whole.
+        undecided: What an earlier run has sent, and an early offer doesn't name.
     """
 
     def __init__(self, name: str, script: Sequence[str], yes: bool, say: Say):
@@ -100,6 +102,8 @@ class Receiver:
         self.words: list[str] = []
         self.received = 0
         self.import_folders: list[str] = []
+        self.offer: Offer | None = None
+        self.undecided: set[str] = set()
         self._script = script
         self._yes = yes
         self._say = say
@@ -111,8 +115,12 @@ class Receiver:
         if self._store is not None:
             self._store.release()
 
-    def take(self, channel: Channel, offer: Offer) -> None:
-        """Get the files that are lacking. Only a run's first offer needs consent. Blocks."""
+    def take(self, channel: Channel, offer: Offer, in_use: bool = False) -> None:
+        """Get the files that are lacking. Only a run's first offer needs consent. Blocks.
+
+        With `in_use`, a script runs with the last offer's files, which are left as they are.
+        """
+        earlier = set(self.offer.files if self.offer else ())
         name = self.hello.name
         first = channel.peer = host_name(offer.host)
         warning = compare_packages(offer.packages, first, name, strict=not self._script)
@@ -128,12 +136,17 @@ class Receiver:
         self.words = [*offer.options, *(self._script or offer.command)]
         if self._script:
             channel.send(Wanted(files=[], warning=warning))
+            self.offer = offer
             return
         _check_offer(offer, first)
+        further = [file for file in offer.files if file not in earlier]
+        if self.offer and self.offer.is_early and further:
+            self._say("\n".join([f"{first} also sends {total(further)}:", *listing(further)]))
         try:
             store = self._store = self._store or self._agree(offer, first)
             self.import_folders = [str(store.path / name) for name in offer.import_folders]
-            lacking = store.prepare(offer.files, offer.folders)
+            lacking = store.prepare(offer, earlier if in_use else set())
+            self.undecided = store.received_before() - {file.name for file in offer.files}
             files = [offer.files[index] for index in lacking]
             begun = {i: size for i in lacking if (size := store.begun(offer.files[i]))}
             if resumed := sum(begun.values()):
@@ -144,7 +157,8 @@ class Receiver:
         except OSError as error:
             where = error.filename or self.folder
             raise InputError(f"{name} can't write {where}: {error.strerror}") from None
-        if present := len(offer.files) - len(lacking):
+        self.offer = offer
+        if not in_use and (present := len(offer.files) - len(lacking)):
             self._say(f"{present:,} of {len(offer.files):,} files were already here")
 
     def _agree(self, offer: Offer, first: str) -> _Folder:
@@ -155,6 +169,8 @@ class Receiver:
         command = printable(command_line(self.words), lines=False)
         if offer.files:
             self._say("\n".join([f"{first} sends {total(offer.files)}:", *listing(offer.files)]))
+        if offer.is_early:
+            self._say("Further files follow if the script reads them before it trains.")
         self._say(
             f"This machine will run {first}'s code with your rights, in {store.path}:\n  {command}"
         )
@@ -248,22 +264,29 @@ class _Folder:
         if self._lock is not None:
             self._lock.close()
 
-    def prepare(self, files: Sequence[File], folders: Sequence[str]) -> list[int]:
+    def prepare(self, offer: Offer, in_use: set[File]) -> list[int]:
         """Remove what an earlier run sent and this one doesn't. Returns the lacking positions."""
         (self.path / _RECEIVED).touch()
+        files = offer.files
         names = [file.name for file in files]
-        for name in self._received_before() - set(names):
+        if offer.is_early:  # the next offer may name them, and they may be large
+            names = sorted(self.received_before().union(names))
+        for name in self.received_before() - set(names):
             if _is_safe(name) and (stale := self._inside(name)).is_file():
                 stale.unlink()
                 with contextlib.suppress(OSError):
                     os.removedirs(stale.parent)  # an empty folder would be a class without images
         write_whole(self.path / _RECEIVED, msgspec.json.encode(names))
-        lacking = [index for index, file in enumerate(files) if not self._has(file)]
-        for name in folders:
+        lacking = [
+            index for index, file in enumerate(files) if not (file in in_use or self._has(file))
+        ]
+        for name in offer.folders:
             with contextlib.suppress(OSError):  # the script says so if it needs the folder
                 self._inside(name).mkdir(parents=True, exist_ok=True)
         resumable = {self._partial(files[index]): files[index].size for index in lacking}
         for partial in self.path.glob(".partial-*"):
+            if offer.is_early and partial not in resumable:
+                continue
             if partial.is_symlink() or partial.stat().st_size > resumable.get(partial, -1):
                 partial.unlink()
         needed = sum(files[index].size - self.begun(files[index]) for index in lacking)
@@ -314,7 +337,7 @@ class _Folder:
             return False
         return digest_of(path) == file.digest
 
-    def _received_before(self) -> set[str]:
+    def received_before(self) -> set[str]:
         with contextlib.suppress(OSError, msgspec.DecodeError):
             return msgspec.json.decode((self.path / _RECEIVED).read_bytes(), type=set[str])
         return set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -57,6 +58,16 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
             remedy = "; --send adds it" if helps else ""
             lines.setdefault(reason + remedy, []).append(selection.shown(path))
     return [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
+
+
+def may_read_more(selection: Selection, named: Iterable[Path]) -> bool:
+    """Whether these paths or a table lead to further files of the working folder. Opens none."""
+    known = set(selection.files.values())
+    paths = itertools.chain(named, named_in_tables(known, selection))
+    return any(
+        path not in known and selection.root in path.parents and _may_be_missed(path, known)
+        for path in paths
+    )
 
 
 def _summed_up(paths: Sequence[Path], root: Path) -> list[Path]:

@@ -83,6 +83,7 @@ def hand_out(
         packages=bundle.packages,
         folders=[] if hello.has_script else bundle.folders,
         import_folders=[] if hello.has_script else bundle.import_folders,
+        is_early=bundle.is_early,
     )
     with transferring():
         channel.send(Alive())  # so the joiner knows that a large message is on its way

@@ -1,7 +1,8 @@
 """The files of a shared training, for joiners that may come hours after its start.
 
 They are listed in a process of their own, so that the script's working folder, its share of the
-interpreter and its life don't depend on that.
+interpreter and its life don't depend on that. A joiner that comes before the training gets an early
+list, of what the command leads to. The same process makes both lists, and so reads a file once.
 """
 
 from __future__ import annotations
@@ -34,12 +35,15 @@ _EDITED = (".py", ".ipynb", ".yaml", ".yml", ".toml", ".json", ".cfg", ".ini")
 
 _MAX_KEPT = 32 << 20
 
+_ANSWER = "bundle: "
+"""Begins a line of the listing process. Python's start may print others."""
+
 _CLOCK_STEP = 2.0
 """Seconds by which a file system may round the time of a change."""
 
 
 class Stock:
-    """Lists the files once. The arguments are those of `make_bundle`; `send` is None for no files.
+    """Lists the files. The arguments are those of `make_bundle`; `send` is None for no files.
 
     Attributes:
         root: The folder in which the run has started.
@@ -59,20 +63,36 @@ class Stock:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._closed = False
+        self._announced = Bundle(command=[])
+
+    def early(self) -> Bundle | None:
+        """The files known before the training. None if they can't be listed yet. Blocks."""
+        with self._lock, contextlib.suppress(Exception):  # `fill` tells what is wrong
+            if not self.listed.is_set() and not self._closed:
+                bundle = self._as_at_start(self._list([], [], is_early=True))
+                self._announce(bundle)
+                return bundle
+        return None
 
     def fill(self) -> None:
         """List the files, and tell the user. Blocks, and never raises."""
         self._as_of = time.time()
         try:
-            self._bundle = self._as_at_start(self._list())
-            lines = announcement(self._bundle, "each PC that joins")
+            opened = self.reads.opened_by_anybody()
+            read = self.reads.paths()
+            with self._lock:
+                self._bundle = self._as_at_start(self._list(opened, read))
+                self._announce(self._bundle)
+                self.listed.set()
         except Exception as error:
             reason = str(error) if isinstance(error, InputError) else one_line(error)
             self._failure = f"the files can't be sent: {reason}"
-            lines = [self._failure, "The training goes on. A PC with its own copy can still join"]
-        if lines and not self._closed:
-            say("\n".join(lines))
-        self.listed.set()
+            if not self._closed:
+                say(f"{self._failure}\nThe training goes on. A PC with its own copy can still join")
+            self.listed.set()
+        if self._process is not None:
+            with contextlib.suppress(OSError), self._process:
+                self._process.kill()  # a fork of the script may hold its input open
 
     def close(self) -> None:
         """End a listing that is still under way."""
@@ -103,9 +123,16 @@ class Stock:
             self._bundle = replace(self._bundle, files=[*files], sources=[*files.values()])
             return self._bundle
 
-    def _list(self) -> Bundle:
-        request = pickle.dumps((*self._request, self.reads.opened_by_anybody(), self.reads.paths()))
-        self._process = subprocess.Popen(
+    def _announce(self, bundle: Bundle) -> None:
+        lines = announcement(bundle, "each PC that joins")
+        if bundle.files == self._announced.files:
+            lines = [line for line in bundle.remarks if line not in self._announced.remarks]
+        if lines and not self._closed:
+            say("\n".join(lines))
+        self._announced = bundle
+
+    def _list(self, opened: list[Path], read: list[Path], is_early: bool = False) -> Bundle:
+        process = self._process = self._process or subprocess.Popen(
             [sys.executable, "-P", "-c", f"from {__name__} import answer; answer()"],
             cwd=self.root,
             env=self._environment,
@@ -113,9 +140,14 @@ class Stock:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         )
-        output = self._process.communicate(request)[0]
-        if code := self._process.returncode:
-            raise InputError(f"the process that lists them {describe_exit(code)}")
+        assert process.stdin is not None
+        assert process.stdout is not None
+        with contextlib.suppress(OSError):
+            pickle.dump((*self._request, opened, read, is_early), process.stdin)
+            process.stdin.flush()
+        output = next((line for line in process.stdout if line.startswith(_ANSWER.encode())), None)
+        if output is None:
+            raise InputError(f"the process that lists them {describe_exit(process.wait())}")
         # From this process's own child. Nothing that a joiner sends is ever unpickled.
         bundle = pickle.loads(bytes.fromhex(output.split()[-1].decode()))
         if isinstance(bundle, str):
@@ -140,13 +172,19 @@ class Stock:
 
 
 def answer() -> None:
-    """The listing process: read the request, and print the bundle or what is wrong."""
-    command, send, out, opened, read = pickle.load(sys.stdin.buffer)
-    try:
-        if unseen := {*opened} - {*read}:
-            read += [path for path in named_by(command) if path in unseen]
-        read = read or [Path(command[0])]
-        bundle = make_bundle(command, send or (), out, files=send is not None, read=read)
-    except Exception as error:
-        bundle = str(error) if isinstance(error, InputError) else one_line(error)
-    print(f"\n{pickle.dumps(bundle).hex()}")  # on the last line: Python's start may print too
+    """The listing process: for each request, print the bundle or what is wrong."""
+    while True:
+        try:
+            command, send, out, opened, read, is_early = pickle.load(sys.stdin.buffer)
+        except EOFError:
+            return
+        try:
+            if unseen := {*opened} - {*read}:
+                read += [path for path in named_by(command) if path in unseen]
+            read = read or [Path(command[0])]
+            bundle = make_bundle(
+                command, send or (), out, files=send is not None, read=read, is_early=is_early
+            )
+        except Exception as error:
+            bundle = str(error) if isinstance(error, InputError) else one_line(error)
+        print(f"\n{_ANSWER}{pickle.dumps(bundle).hex()}", flush=True)

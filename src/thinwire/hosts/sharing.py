@@ -15,8 +15,9 @@ from typing import Any
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError, ThinwireError
+from thinwire.hosts._bundle import Bundle
 from thinwire.hosts._channel import PATIENCE, Channel, EndedError, LostError
-from thinwire.hosts._leftovers import removed_here
+from thinwire.hosts._leftovers import needs_reading, removed_here
 from thinwire.hosts._listing import counted
 from thinwire.hosts._lobby import Lobby
 from thinwire.hosts._messages import Done, Hello, Help, Note, Ready
@@ -141,10 +142,15 @@ class _SharedRun:
         """See `Run`."""
         channel.peer = self._lobby.name_for(hello)
         say(f"{channel.peer} has connected")
+        self._stock.reads.ignore_thread()
         self._guests.append(channel)
         try:
+            coded = self._request.coded
+            if not (self._trains or coded) and (early := self._stock.early()):
+                self._start(channel, hello, early)
             if self._await_files(channel):
-                self._start(channel, hello)
+                bundle = None if coded else self._stock.current(needs_files=not hello.has_script)
+                self._start(channel, hello, bundle)
                 if not self._attend(channel, hello):
                     return
             if self._ending:
@@ -196,20 +202,28 @@ class _SharedRun:
             channel.poll()
         return not self._over.is_set()
 
-    def _start(self, channel: Channel, hello: Hello) -> None:
+    def _start(self, channel: Channel, hello: Hello, bundle: Bundle | None) -> None:
         stock = self._stock
         leftovers = []
-        if not self._request.coded:
-            bundle = stock.current(needs_files=not hello.has_script)
+        is_early = imports_only = False
+        if bundle is not None:
             hand_out(channel, hello, bundle, self._lobby.name, say, stock.root)
             leftovers = channel.receive(Ready, ANSWER).leftovers
-            say(f"{channel.peer} starts {self._program.name}")
+            if is_early := bundle.is_early:
+                if needs_reading(leftovers, stock.root):
+                    return  # which would look like the script's own, and so select those files
+                # Two scripts on one PC might download or unpack into one place at the same time.
+                imports_only = channel.is_local or bundle.may_grow
+            else:
+                say(f"{channel.peer} starts {self._program.name}")
         message = Help(
             name=channel.peer,
             coded=self._request.coded,
             removed=removed_here(leftovers, stock.root, is_new=stock.reads.is_new),
             hash_seed=self._hash_seed,
             utf8=reads_utf8(),
+            is_early=is_early,
+            imports_only=imports_only,
         )
         channel.send(message)
 
@@ -238,4 +252,4 @@ class _SharedRun:
             # In a thread: one of the lobby's may be in the middle of a large file's digest.
             closing = threading.Thread(target=self._lobby.close, daemon=True)
             closing.start()
-            closing.join(_FAREWELL)
+            closing.join(_TURN)

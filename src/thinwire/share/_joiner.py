@@ -22,7 +22,6 @@ class Joiner:
 
     Args:
         connect: Opens a connection to the first host. It raises once the run is gone for good.
-        name: This host's.
         say: Prints a line.
         leave: Ends the process, with the reason if the run isn't simply over.
     """
@@ -30,12 +29,10 @@ class Joiner:
     def __init__(
         self,
         connect: Callable[[], socket.socket],
-        name: str,
         say: Callable[[str], None],
         leave: Callable[[str | None], NoReturn],
     ):
         self._connect = connect
-        self._name = name
         self._say = say
         self._leave = leave
         self._hooks = contextlib.ExitStack()
