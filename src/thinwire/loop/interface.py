@@ -13,6 +13,7 @@ from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.data._checks import UnequalDataWarning, sharded_loaders, warn_of_unequal
 from thinwire.loop.data._loaders import order_generators, tell_epoch
+from thinwire.loop.data._reader import Reader, batch_indices
 from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
 from thinwire.loop.ddp import HookSettings, open_hook
 from thinwire.loop.dealing._dealer import Dealer, deal
@@ -64,6 +65,7 @@ __all__ = [
     "OptimizerPatch",
     "Pacer",
     "Part",
+    "Reader",
     "Schedule",
     "ShardedLoader",
     "Training",
@@ -75,6 +77,7 @@ __all__ = [
     "alive",
     "asked",
     "at_exit",
+    "batch_indices",
     "begin_loops",
     "between_rounds",
     "charging_backward",

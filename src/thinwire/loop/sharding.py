@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import dis
 import functools
 import sys
 import warnings
 import weakref
 import zlib
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import pairwise
@@ -38,6 +36,7 @@ from thinwire.loop.data._loaders import (
     tell_epoch,
 )
 from thinwire.loop.data._position import Cursor, Pass, Position
+from thinwire.loop.data._reader import AbstractDatasetProxy, Reader, batch_indices
 from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest
@@ -111,11 +110,9 @@ class ShardedLoader(DataLoader[T]):
         self._cursor = Cursor()
         self._saved = self._loaded = False
         self._told_epoch: int | None = None
-        self._persistent: DataLoader[Any] | None = None
+        self._persistent: Reader | None = None
         self._stream = isinstance(loader.dataset, IterableDataset)
-        # Without a batch sampler, an item of the data set is a batch.
-        self._sampler_key = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        sampler = getattr(loader, self._sampler_key)
+        sampler = batch_indices(loader)
         self._items: Any = loader.dataset
         if not self._stream:
             self._items = sampler if division.whole else sampler.sampler
@@ -196,27 +193,23 @@ class ShardedLoader(DataLoader[T]):
             self._told_epoch = position.epoch
             tell_epoch(self, position.epoch)
 
-    def _reader(self, this: Pass, **changed: Any) -> DataLoader[Any]:
-        """A copy of the loader for one pass. Persistent workers serve one pass at a time."""
+    def _reader(self, this: Pass, **changed: Any) -> Reader:
+        """The reader for one pass. Persistent workers serve one pass at a time."""
         busy = any(each.open and each is not this for each in self._cursor.passes)
         lasting = self.persistent_workers and not (busy or (this.resumed and self._stream))
         if lasting and self._persistent is not None:
             return self._persistent
-        reader = copy.copy(self.whole)
-        # A DataLoader refuses to have these set.
-        vars(reader).update(changed, _iterator=None, persistent_workers=lasting)
         if self._saved:
-            vars(reader)["in_order"] = True
+            changed["in_order"] = True
+        reader = Reader(self.whole, persistent_workers=lasting, **changed)
         if lasting:
             self._persistent = reader
         return reader
 
     def _sampled(self, this: Pass) -> Iterator[tuple[T, dict[str, Any]]]:
         """The batches of a data set with indices, each with its changes to the position."""
-        order = _Order(self._items, self._division, self._generators)
-        reader = self._reader(this, **{self._sampler_key: order})
-        reached = getattr(reader, self._sampler_key).begin(this.position)
-        return ((batch, reached.popleft()) for batch in reader)
+        dealt = _in_turn(self._items, self._division, self._generators, this.position)
+        return self._reader(this).read(dealt)
 
     def _streamed(self, this: Pass) -> Iterator[tuple[T, dict[str, Any]]]:
         """The same of an IterableDataset."""
@@ -229,7 +222,7 @@ class ShardedLoader(DataLoader[T]):
         known = len(position.streams) == workers
         skipped = 0 if known else position.done // division.step
         if position.seed is None:
-            read = enumerate(self._reader(this), 1)
+            read = enumerate(self._reader(this).loader, 1)
             batches = ((batch, {"done": count * division.step}) for count, batch in read)
         else:
             if not known:
@@ -237,8 +230,8 @@ class ShardedLoader(DataLoader[T]):
             part = _Part(self.dataset, division, replace(position, order=None))
             collate = functools.partial(_collate, self.collate_fn)
             reader = self._reader(this, dataset=part, batch_sampler=None, collate_fn=collate)
-            cast(_Part, reader.dataset).start_epoch(position.epoch)
-            batches = _untagged(iter(reader), position, division.rank)
+            cast(_Part, reader.loader.dataset).start_epoch(position.epoch)
+            batches = _untagged(iter(reader.loader), position, division.rank)
         drawn = []
         for count in range(skipped):
             vars(position).update(next(batches, (None, {}))[1])
@@ -371,67 +364,37 @@ def _warn_of_order(rank: int) -> None:
         )
 
 
-class _Order:
-    """The sampler of a sharded loader: this rank's part of another sampler's order.
-
-    Args:
-        items: the other sampler.
-        division: of its items.
-        generators: from which it may draw.
-    """
-
-    def __init__(self, items: Iterable[Any], division: Division, generators: Generators):
-        self._items = items
-        self._division = division
-        self._generators = generators
-
-    def begin(self, position: Position) -> deque[dict[str, Any]]:
-        """Start the next pass there. Returns the queue of each batch's changes to the position."""
-        self._position = position
-        self._reached: deque[dict[str, Any]] = deque()
-        return self._reached
-
-    def __iter__(self) -> Iterator[Any]:
-        position, items = self._position, _Checked(self._items, self._position.check)
-        batches = self._division.batches(items, position.done)
-        if position.order is None:
-            position.order = self._generators.states()
-        else:
-            batches = _drawn(batches, self._generators, dict(position.order))
-        for batch, end in batches:
-            if items.differs:
-                items.differs = False
-                _warn_of_order(self._division.rank)
-            self._reached.append({"done": end, "check": items.check})
-            yield batch
+def _in_turn(
+    sampler: Iterable[Any], division: Division, generators: Generators, position: Position
+) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """This rank's part of a sampler's order, each batch with its changes to the position."""
+    items = _Checked(sampler, position.check)
+    batches = division.batches(items, position.done)
+    if position.order is None:
+        position.order = generators.states()
+    else:
+        batches = _drawn(batches, generators, dict(position.order))
+    for batch, end in batches:
+        if items.differs:
+            items.differs = False
+            _warn_of_order(division.rank)
+        yield batch, {"done": end, "check": items.check}
 
 
-class _Part(IterableDataset[Any]):
-    """This rank's batches of a stream, each with a tag that says how far its worker has read.
-
-    A `worker_init_fn` finds and sets the attributes of the dataset itself.
-    """
+class _Part(AbstractDatasetProxy, IterableDataset[Any]):
+    """This rank's batches of a stream, each with a tag that says how far its worker has read."""
 
     def __init__(self, dataset: Any, division: Division, start: Position, epoch: Any = None):
         if epoch is None:  # shared with persistent workers
             epoch = torch.zeros((), dtype=torch.int64, device="cpu").share_memory_()
-        vars(self)["_parts"] = dataset, division, start, epoch
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self)["_parts"][0], name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._parts[0], name, value)
-
-    def __reduce__(self) -> Any:
-        return _Part, self._parts
+        super().__init__(dataset, division, start, epoch)
 
     def start_epoch(self, epoch: int) -> None:
         """Choose the epoch of the next pass."""
-        self._parts[3].fill_(epoch)
+        self._arguments[3].fill_(epoch)
 
     def __iter__(self) -> Iterator[Any]:
-        dataset, division, start, epoch = self._parts
+        dataset, division, start, epoch = self._arguments
         worker = info.id if (info := get_worker_info()) else 0
         if worker < start.turn:
             yield None, None  # a DataLoader always asks worker 0 first

@@ -8,7 +8,6 @@ batches, a pass ends when the run has finished the epoch, and those schedulers f
 from __future__ import annotations
 
 import contextlib
-import copy
 import inspect
 import itertools
 import math
@@ -33,8 +32,10 @@ from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop.interface import (
     Loop,
     OptimizerPatch,
+    Reader,
     ShardedLoader,
     add_forward_pre_hook,
+    batch_indices,
     optimized,
     order_generators,
     schedulers_of,
@@ -346,10 +347,8 @@ class Pacing:
             if self._calls == calls or (self._calls >= _TRIALS and loader is not self._loader):
                 return
         if self._batches is None:  # one reader for all passes, so no prefetched batch is dropped
-            reader = copy.copy(loader)
-            key = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            vars(reader).update({key: self._dealt(getattr(loader, key)), "_iterator": None})
-            self._batches = iter(plain(reader))
+            dealt = self._dealt(batch_indices(loader))
+            self._batches = (batch for batch, _ in Reader(loader).read(dealt))
         batches = itertools.islice(self._batches, len(loader))
         yield from self._epoch(batches) if self._length == ENDLESS else batches
 
@@ -367,7 +366,7 @@ class Pacing:
             self._epochs += self._calls > first
             self._passed, self._rates = False, None
 
-    def _dealt(self, sampler: Any) -> Iterator[Any]:
+    def _dealt(self, sampler: Any) -> Iterator[tuple[Any, int]]:
         """This worker's part of the sampler's epochs, which all workers draw alike."""
         generators, size = order_generators(self._loader), len(sampler)
         own = self._client.settings.own_data
@@ -382,7 +381,7 @@ class Pacing:
                     tell_epoch(self._loader, epoch := ticket // size)
                     with generators.at(generators.seeded(seed_for(seed, "order", epoch))):
                         order = list(sampler)
-                yield order[ticket % size % len(order)]
+                yield order[ticket % size % len(order)], ticket
             if time.monotonic() - began < _RESERVE / 2 and not self._passed:
                 count = min(2 * count, 1 + max(size, end) // 16, 2**20)
 

@@ -79,7 +79,7 @@ class PacedTrainer:
         self._epoch: Any = None
         self._position = self._rounds = 0
         self._passes = trainer.args.gradient_accumulation_steps
-        self._dealer = Dealer(loader, hook.comm.rank, hook.comm.size)
+        self._dealer = Dealer(loader.base_dataloader, hook.comm.rank, hook.comm.size)
         self._new_epoch = True
         self._deals_early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
         hook.undo.callback(self._dealer.close)

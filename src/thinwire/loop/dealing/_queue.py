@@ -1,4 +1,4 @@
-"""Loads the batches that a rank is dealt, with the settings and as many workers as a loader has."""
+"""Lets a rank ask for batches as it learns that they are its own, and take requests back."""
 
 from __future__ import annotations
 
@@ -7,12 +7,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
-_SETTINGS = (
-    "num_workers pin_memory timeout worker_init_fn multiprocessing_context generator "
-    "prefetch_factor"
-)
+from thinwire.loop.data._reader import AbstractDatasetProxy, Reader
 
 
 class BatchQueue:
@@ -24,15 +21,15 @@ class BatchQueue:
     """
 
     def __init__(self, loader: Any):
-        self._waiting: deque[tuple[int, list[int]]] = deque()
-        self._loading: deque[int | None] = deque()
+        self._waiting: deque[tuple[list[int], int]] = deque()
         self._loaded: dict[int | None, Any] = {}
         self._requested: set[int] = set()
-        self._loader = DataLoader(
-            _AllowingEmpty(loader.dataset),
-            batch_sampler=iter(self._next_indices, None),
+        self._reader = Reader(
+            loader,
+            dataset=_AllowingEmpty(loader.dataset),
             collate_fn=functools.partial(_collate, loader.collate_fn),
-            **{name: getattr(loader, name) for name in _SETTINGS.split()},
+            persistent_workers=False,  # one pass lasts until `stop_workers`
+            in_order=True,
         )
         self._batches: Iterator[Any] | None = None
 
@@ -40,15 +37,15 @@ class BatchQueue:
         """Have a batch loaded, unless that was asked for before."""
         if number not in self._requested:
             self._requested.add(number)
-            self._waiting.append((number, indices))
+            self._waiting.append((indices, number))
 
     def take(self, number: int) -> Any:
         """Return a requested batch. Blocks until it is loaded."""
         if self._batches is None:
-            self._batches = iter(self._loader)
+            self._batches = self._reader.read(self._requests())
         while number not in self._loaded:
-            batch = next(self._batches)
-            self._loaded[self._loading.popleft()] = batch
+            batch, arrived = next(self._batches)
+            self._loaded[arrived] = batch
         batch = self._loaded[number]
         self._requested -= {n for n in self._loaded if n is not None and n <= number}
         self._loaded = {n: x for n, x in self._loaded.items() if n is not None and n > number}
@@ -62,38 +59,25 @@ class BatchQueue:
     def stop_workers(self) -> None:
         """Forget all requests. The next batch starts new workers, which see the dataset anew."""
         self._batches = None
-        for store in (self._waiting, self._loading, self._loaded, self._requested):
+        for store in (self._waiting, self._loaded, self._requested):
             store.clear()
 
-    def _next_indices(self) -> list[int]:
-        number, indices = self._waiting.popleft() if self._waiting else (None, [])
-        self._loading.append(number)
-        return indices
+    def _requests(self) -> Iterator[tuple[list[int], int | None]]:
+        while True:
+            yield self._waiting.popleft() if self._waiting else ([], None)
 
 
-class _AllowingEmpty(Dataset[Any]):
-    """A dataset that isn't asked for an empty batch. A `worker_init_fn` finds and sets the
-    attributes of the dataset itself."""
-
-    def __init__(self, dataset: Any):
-        vars(self)["_dataset"] = dataset
+class _AllowingEmpty(AbstractDatasetProxy, Dataset[Any]):
+    """A dataset that isn't asked for an empty batch."""
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        if indices and (several := getattr(self._dataset, "__getitems__", None)):
+        (dataset,) = self._arguments
+        if indices and (several := getattr(dataset, "__getitems__", None)):
             return several(indices)
-        return [self._dataset[index] for index in indices]
+        return [dataset[index] for index in indices]
 
     def __len__(self) -> int:
-        return len(self._dataset)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self)["_dataset"], name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._dataset, name, value)
-
-    def __reduce__(self) -> Any:
-        return _AllowingEmpty, (self._dataset,)
+        return len(self._arguments[0])
 
 
 def _collate(collate: Callable[[Any], Any], samples: list[Any]) -> Any:
