@@ -34,7 +34,18 @@ ON_SCRIPTS = [name for name, line in LINES.items() if line.endswith(" train.py")
 SCRIPT = DOCS.parent / "benchmarks/published/_papers_script.py"
 """A GPT with AdamW, warm-up, decay, clipping and accumulation. Rank 1 is three times as slow."""
 
-STEPS = 80
+SHORT = ["--steps=80", "--depth=1"]
+
+BY_SPEED = ("ADSP", "ASHL")
+"""Their loss depends on the order in which updates arrive, so it is judged in virtual time."""
+
+UNEVEN_HOSTS = """
+schema = 1
+name = "uneven"
+latency = "0.1 ms"
+defaults = { link = "100 Mbit/s", flops = "4 GFLOP/s", memory_rate = "8 GB/s" }
+nodes = [{ name = "fast" }, { name = "slow", slowdown = 3 }]
+"""
 
 MODEL = """
 import torch
@@ -69,14 +80,33 @@ def test_every_line_has_a_test():
     assert sorted([*ON_SCRIPTS, *ON_FILES, "SAZD"]) == sorted(LINES)
 
 
-def train(line, folder):
-    """Run a line, whose ranks start as those of `--hosts` do, but with torch imported. Returns the
-    saved model's held-out loss, the report's last loss, and the output."""
+def copy_script(folder):
     shutil.copy(SCRIPT, folder / "train.py")
     text = resources.files("thinwire.tasks").joinpath("shakespeare.txt.xz").read_bytes()
     (folder / "text.txt").write_bytes(lzma.decompress(text))
+
+
+def result_of(words, folder):
+    """What the script has found, when one `python` with these arguments has run it."""
+    copy_script(folder)
+    command = [sys.executable, *words, *SHORT]
+    process = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=300)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return json.loads((folder / "result.json").read_text())
+
+
+def reported_loss(folder):
+    assert (folder / "out/report.html").stat().st_size
+    (row,) = json.loads((folder / "out/summary.json").read_text())["methods"]
+    return row["final_loss"]["mean"]
+
+
+def train(line, folder):
+    """Run a line, whose ranks start as those of `--hosts` do, but with torch imported. Returns the
+    saved model's held-out loss, the report's last loss, and the output."""
+    copy_script(folder)
     words, store = shlex.split(line.replace("--hosts 2", "--out out")), host_store("127.0.0.1")
-    words += [f"--steps={STEPS}", "--depth=1", "--pace=0.003"]
+    words += [*SHORT, "--pace=0.003"]
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     place |= {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
     place |= {"TORCHELASTIC_RUN_ID": "none"}
@@ -90,15 +120,19 @@ def train(line, folder):
         codes = [process.wait(300) for process in ranks]
     output = (folder / "log").read_text()
     assert codes == [0, 0], output
-    assert (folder / "out/report.html").stat().st_size
-    (row,) = json.loads((folder / "out/summary.json").read_text())["methods"]
     saved = json.loads((folder / "result.json").read_text())["loss"]
-    return saved, row["final_loss"]["mean"], output
+    return saved, reported_loss(folder), output
 
 
 @pytest.fixture(scope="module")
 def ddp(tmp_path_factory):
     return train("thinwire run --hosts 2 --method ddp train.py", tmp_path_factory.mktemp("ddp"))
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory):
+    """The loss of rank 0 alone on its half of the data."""
+    return result_of(["train.py"], tmp_path_factory.mktemp("alone"))["loss"]
 
 
 @pytest.mark.slow
@@ -107,12 +141,24 @@ def ddp(tmp_path_factory):
 def test_a_line_trains_an_unedited_script(name, ddp, tmp_path):
     saved, reported, output = train(LINES[name], tmp_path)
     assert f"trains with {LINES[name].split()[-2].partition(':')[0]}" in output
-    # An asynchronous run's loss varies with its timing; test_dealing.py counts what its file holds.
-    by_speed = name in ("ADSP", "ASHL")
-    assert saved < (1.1 if by_speed else 1.04) * ddp[0]
-    assert reported == pytest.approx(saved, rel=0.1)  # of few batches
-    assert ("deals the loader's batches" in output) == by_speed
+    assert ("deals the loader's batches" in output) == (name in BY_SPEED)
     assert not re.search("LocalModelWarning|selects from gradients|never began", output), output
+    if name not in BY_SPEED:
+        assert saved < 1.04 * ddp[0]
+        assert reported == pytest.approx(saved, rel=0.1)  # of few batches
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+@pytest.mark.parametrize("name", BY_SPEED)
+def test_a_line_by_speed_keeps_the_fast_host_busy_and_beats_it_alone(name, alone, tmp_path):
+    (tmp_path / "hosts.toml").write_text(UNEVEN_HOSTS)
+    method = LINES[name].split()[-2]
+    line = f"-m thinwire compare hosts.toml train.py --out out --methods {method} --"
+    result = result_of(line.split(), tmp_path)
+    assert result["loss"] < alone
+    assert result["batches"] >= 0.7 * 320
+    assert reported_loss(tmp_path) == pytest.approx(result["loss"], rel=0.1)
 
 
 @pytest.mark.slow

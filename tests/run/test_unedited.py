@@ -177,6 +177,30 @@ def test_all_ranks_end_with_the_model_that_the_script_saves(tmp_path, script, me
     assert weight.diagonal().mean() > 0.1  # it learns the identity, from a mean of 0
 
 
+MARKS_BATCHES = """
+net.register_forward_hook(lambda *_: print("BATCH", file=sys.stderr, flush=True))
+"""
+
+
+@pytest.mark.usefixtures("frameworks")
+@pytest.mark.parametrize(
+    ("script", "method", "reason", "steps_before"),
+    [
+        pytest.param(ACCELERATE, "ashl", "the loop doesn't read a plain", 5, id="accelerate"),
+        pytest.param(LIGHTNING, "adsp", "Lightning counts the batches", 0, id="lightning"),
+    ],
+)
+def test_a_framework_whose_batches_cant_be_dealt_says_so_at_the_start(
+    tmp_path, script, method, reason, steps_before
+):
+    trained(tmp_path, MARKS_BATCHES + script, method)
+    logs = [(tmp_path / f"log-{rank}").read_text() for rank in (0, 1)]
+    before, after = "".join(logs).split("can't give faster ranks more batches, because ")
+    assert after.startswith(reason)
+    assert before.count("BATCH") == steps_before
+    assert [log.count("BATCH") for log in logs] == [23, 23]
+
+
 def test_the_method_replaces_that_of_the_scripts_own_line(tmp_path):
     script = """
 import thinwire as tw
