@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop.auto._length import _lowest_at, scheduled_steps
+from thinwire.loop.auto._length import _lowest_at, schedule_length, scheduled_steps
 from thinwire.loop.core._running import running
 
 
@@ -55,6 +55,24 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
                     if each_step:
                         scheduler.step()
         assert scheduled_steps(running[0], chooser._epoch(), probe=True) == length
+
+
+@pytest.mark.parametrize(
+    ("make", "length"),
+    [
+        (warm, 100),
+        (lambda x: schedules.PolynomialLR(x, 300), 300),
+        (lambda x: schedules.LinearLR(x, 1.0, 0.0, 300), 300),
+        (lambda x: schedules.LambdaLR(x, lambda step: 1 - step / 300), 300),
+        (lambda x: schedules.LinearLR(x, 1.0, 0.1, 300), 0),
+        (lambda x: schedules.LambdaLR(x, lambda step: max(0.1, 1 - step / 300)), 0),
+        (lambda x: schedules.LambdaLR(x, lambda step: abs(1 - step % 600 / 300)), 0),
+        (lambda x: schedules.LambdaLR(x, [lambda step: 1 - step / 300, lambda _: 1]), 0),
+    ],
+)
+def test_a_schedule_ends_no_training_that_may_still_learn(make, length):
+    groups = [{"params": [param]} for param in torch.nn.Linear(2, 1).parameters()]
+    assert schedule_length(make(torch.optim.SGD(groups, 0.1)), probe=True, final=True) == length
 
 
 COUNTING = {

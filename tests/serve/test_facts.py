@@ -101,6 +101,16 @@ def test_clipping_is_seen_however_it_was_imported(clip, words):
     assert seen == {words}
 
 
+def test_a_stored_run_of_unknown_length_admits_a_worker_that_knows_it():
+    def stored(steps):
+        return Agreement({"agreement": {"facts": {"steps": steps}}}, "command")
+
+    worker = Join("0" * 32, "w", "", facts={"steps": "300"})
+    assert "steps: open against 300" in stored("open").admit(worker, [])
+    with pytest.raises(ProtocolError, match="steps: 200 against 300"):
+        stored("200").admit(worker, [])
+
+
 def test_the_first_applied_update_fixes_the_facts_and_a_new_command_frees_only_some():
     def join(**changes):
         return Join("0" * 32, "w", "", facts={"clipping": "none", "data length": "9"} | changes)

@@ -132,6 +132,15 @@ def test_workers_share_the_epochs_and_wrong_ones_are_refused(lab):
     assert len({index for index, _ in seen_a[3:11] + seen_b[3:11]}) == 16
 
 
+def test_loops_that_count_their_own_steps_end_with_their_schedule(lab):
+    loop = "scheduler = LambdaLR(optimizer, lambda step: 1 - step / 32)\n"
+    write(lab, loop + "for _ in range(32): step(torch.randint(96, (16,))); scheduler.step()")
+    server = serve(lab, "--wait-for", "2")
+    end(lab, join(lab, "a.pt"), join(lab, "b.pt"), server)
+    assert min(rate for _, rate in torch.load("a.pt")[1]) > 0
+    assert read_record(lab.folder / "run").runs[0].end.samples == 32
+
+
 def test_a_late_joiner_has_the_runs_epoch_also_after_a_restart(lab):
     write(lab, EPOCHS)
     server = serve(lab)

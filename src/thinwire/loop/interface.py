@@ -3,6 +3,8 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
+from thinwire.loop.auto._following import times_differ
+from thinwire.loop.auto._length import schedule_length
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
@@ -108,6 +110,7 @@ __all__ = [
     "refresh_scaled_steps",
     "release_frozen",
     "running",
+    "schedule_length",
     "schedule_watchers",
     "schedulers_of",
     "sharded_loaders",
@@ -116,6 +119,7 @@ __all__ = [
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",
+    "times_differ",
     "unwrapped",
     "warn_of_unequal",
     "watch_loads",

@@ -32,6 +32,8 @@ class Agreement:
         self._command = command
         if state.get("command", command) != command:
             self._earlier = {k: self._facts.pop(k) for k in list(self._facts) if may_change(k)}
+        elif self._facts.get("steps") == "open":  # 0.5.0 saw the end of fewer schedules
+            self._earlier = {"steps": self._facts.pop("steps")}
 
     def admit(self, join: Join, others: Sequence[Join]) -> str:
         """Compare a worker with the run and the connected workers; returns a warning or "".

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from thinwire.loop.interface import times_differ
 from thinwire.methods.serving import Center, Rule
 from thinwire.planner.options import options_for
 from thinwire.planner.rule import AS_FAST, Option, Situation, advise, is_better
@@ -26,9 +27,6 @@ _FIRST = {"every": 8}
 
 _STORED_WITHOUT_CHOICE = {"every": 20, "stretch": 10.0}
 """The rounds of a folder whose server didn't ask the rule."""
-
-_CHANGED = 1.25
-"""The factor by which a time must differ from the one that the rule was last told."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +148,5 @@ def _settings_of(option: Option) -> dict[str, Any]:
 
 
 def _alike(now: Situation, then: Situation) -> bool:
-    if (len(now.step_times), now.steps) != (len(then.step_times), then.steps):
-        return False
-    pairs = zip((now.exchange, *now.step_times), (then.exchange, *then.step_times), strict=True)
-    return all(1 / _CHANGED < new / old < _CHANGED for new, old in pairs)
+    measured = (now.exchange, *now.step_times)
+    return now.steps == then.steps and not times_differ(measured, (then.exchange, *then.step_times))

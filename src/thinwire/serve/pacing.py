@@ -27,7 +27,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.patching import patch, substitute
-from thinwire._base.torch_internals import CLIP, inner_schedulers, mark_stepped
+from thinwire._base.torch_internals import CLIP, mark_stepped
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop.interface import (
     Loop,
@@ -38,6 +38,7 @@ from thinwire.loop.interface import (
     batch_indices,
     optimized,
     order_generators,
+    schedule_length,
     schedulers_of,
     tell_epoch,
 )
@@ -249,7 +250,10 @@ class Pacing:
         }
         steps = min(setup.plan.steps, self._length)
         if steps == ENDLESS:  # a loop that counts its own steps would outrun its scheduler
-            ends = [_length_of(each) // self._per_step[each] for each in self._done]
+            ends = [
+                schedule_length(scheduler, probe=True, final=True) // self._per_step[scheduler]
+                for scheduler in self._done
+            ]
             least = 1 if self._loader is None else self._epoch_steps()
             steps = max((end for end in ends if end > least), default=ENDLESS)
         if steps == ENDLESS and self._loader is None:
@@ -424,16 +428,6 @@ def _refuse_schedule(cause: str) -> NoReturn:
         "optimizer.step() or after each pass over a DataLoader, or compute the rate from the step "
         "that tw.rounds() yields"
     )
-
-
-def _length_of(scheduler: Any) -> int:
-    """The steps that a scheduler of torch or transformers was made for; 0 if it doesn't say."""
-    own = vars(scheduler)
-    if inner := inner_schedulers(scheduler):
-        last = _length_of(inner[-1])
-        return last and last + own.get("_milestones", [0])[-1]
-    given = getattr(own.get("lr_lambdas", [None])[0], "keywords", {})
-    return int(own.get("total_steps") or own.get("T_max") or given.get("num_training_steps") or 0)
 
 
 def _reseed() -> None:

@@ -26,7 +26,7 @@ _WORTH = 10.0
 """Seconds of training that must be left for another choice."""
 
 _CHANGED = 1.15
-"""The factor by which a rank's step time must differ from the one that the rule was told."""
+"""The factor by which a time must differ from the one that the rule was told."""
 
 _FIRST_PROBE = 16 << 10
 """Bytes."""
@@ -36,6 +36,18 @@ _MOMENTS = 32
 
 _DRIFTS = 3
 """So many rounds' drifts are averaged."""
+
+
+def times_differ(measured: Sequence[float], assumed: Sequence[float]) -> bool:
+    """Whether the rule must be asked again, in a script or on a server.
+
+    >>> times_differ([1.0, 2.2], [1.0, 2.0]), times_differ([1.0, 2.4], [1.0, 2.0])
+    (False, True)
+    """
+    if len(measured) != len(assumed):
+        return True
+    ratios = (now / then for now, then in zip(measured, assumed, strict=True))
+    return not all(1 / _CHANGED < ratio < _CHANGED for ratio in ratios)
 
 
 class Report(NamedTuple):
@@ -228,10 +240,7 @@ class Following:
         if not all(each.step for each in reports):
             return None
         times = [max(each.step - self.codec, each.step / 2) for each in reports]
-        if len(times) != len(self.step_times):
-            return times
-        ratios = (now / then for now, then in zip(times, self.step_times, strict=True))
-        return None if all(1 / _CHANGED < ratio < _CHANGED for ratio in ratios) else times
+        return times if times_differ(times, self.step_times) else None
 
     def shown_differs(self, fields: Sequence[Any]) -> bool:
         """Whether these `shown_fields` differ from what the rule was told."""

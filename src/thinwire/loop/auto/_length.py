@@ -26,7 +26,7 @@ def scheduled_steps(loop: Loop, epoch: float = 0.0, *, probe: bool = False) -> i
     """
     steps = 0.0
     for scheduler, _ in schedulers_of([loop]):
-        end, size = _end_of(scheduler, probe), loop.comm.size
+        end, size = schedule_length(scheduler, probe=probe), loop.comm.size
         if loop.steps > 2 and scheduler.last_epoch in (size * (loop.steps - 1), size * loop.steps):
             steps = max(steps, end / size)  # Accelerate steps it once for each rank
         elif scheduler.last_epoch >= loop.steps - 2:
@@ -36,13 +36,20 @@ def scheduled_steps(loop: Loop, epoch: float = 0.0, *, probe: bool = False) -> i
     return int(steps) if steps > loop.steps else 0
 
 
-def _end_of(scheduler: Any, probe: bool) -> int:
-    """After how many of its steps a scheduler has brought the rate down; 0 if it doesn't say."""
+def schedule_length(scheduler: Any, *, probe: bool, final: bool = False) -> int:
+    """After how many of its steps a scheduler has brought the rate down; 0 if it doesn't say.
+
+    Args:
+        scheduler: A scheduler of torch or transformers.
+        probe: See `scheduled_steps`.
+        final: Whether the caller ends the training there. A script may train on at a low rate, or
+            begin another cycle. So unless the scheduler names its length, the rate must stay at 0.
+    """
     own = vars(scheduler)
     if inner := inner_schedulers(scheduler):
         if "_milestones" not in own:  # chained ones act together
-            return max(_end_of(each, probe) for each in inner)
-        last = _end_of(inner[-1], probe)
+            return max(schedule_length(each, probe=probe, final=final) for each in inner)
+        last = schedule_length(inner[-1], probe=probe, final=final)
         return last and last + own["_milestones"][-1]
     factors = own.get("lr_lambdas", ())
     for part in (scheduler, *factors):
@@ -51,11 +58,17 @@ def _end_of(scheduler: Any, probe: bool) -> int:
             if values.get(key):
                 return int(values[key])
     if "power" in own or own.get("end_factor", 1) < own.get("start_factor", 0):
-        return int(own.get("total_iters", 0))
-    return _lowest_at(factors[0]) if probe and isinstance(scheduler, LambdaLR) else 0
+        reaches_zero = own.get("power") or own.get("end_factor") == 0
+        return int(own.get("total_iters", 0)) if reaches_zero or not final else 0
+    if not (probe and isinstance(scheduler, LambdaLR)):
+        return 0
+    if not final:
+        return _lowest_at(factors[0])
+    ends = [_lowest_at(factor, stays_zero=True) for factor in factors]
+    return max(ends) if all(ends) else 0
 
 
-def _lowest_at(factor: Callable[[int], float]) -> int:
+def _lowest_at(factor: Callable[[int], float], stays_zero: bool = False) -> int:
     """The first step at which a schedule that has fallen to a fifth of its peak stops falling.
 
     >>> _lowest_at(lambda step: min(step / 20, 1 - step / 300)), _lowest_at(lambda step: 1.0)
@@ -77,7 +90,9 @@ def _lowest_at(factor: Callable[[int], float]) -> int:
             peak = max(peak, at(step))
             if at(step + 1) >= at(step) <= peak / 5 and peak:
                 end = _first(lambda x: at(x + 1) >= at(x), before, step)
-                later = (at(round(end * times)) for times in (1.1, 1.5, 2.1, 4.1))
+                later = [at(round(end * times)) for times in (1.1, 1.5, 2.1, 4.1)]
+                if stays_zero and any(later):
+                    return 0
                 return end if min(later) >= at(end) - 1e-6 * peak and at(end) <= peak / 5 else 0
     except Exception:  # the script's own function, which was never meant for these steps
         return 0
