@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from thinwire._base.interrupts import handling
-from thinwire._base.system.files import lock
+from thinwire._base.system.files import lock, state_folder
 from thinwire._base.system.signals import ENDINGS, unignored_endings
 from thinwire.energy.control import Control, ControlError, controls_of_uuid
 from thinwire.errors import InputError
@@ -29,8 +29,7 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 def state_file() -> Path:
     """Where it is written down for this user what must be put back."""
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
-    return Path(home) / "thinwire/clocks.json"
+    return state_folder() / "clocks.json"
 
 
 def restore_leftovers(file: Path) -> int:

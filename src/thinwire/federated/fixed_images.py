@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 
 from thinwire._base.files import write_whole
+from thinwire._base.system.files import state_folder
 from thinwire.errors import InputError
 from thinwire.federated.privacy.image_list import listed_part, places_of
 from thinwire.federated.privacy.inventory import entry_of, short_hash
-from thinwire.federated.privacy.ledger_files import state_folder
 from thinwire.vision.images import ImageSet
 
 Data = ImageSet | tuple[ImageSet, ImageSet]

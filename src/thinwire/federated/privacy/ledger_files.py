@@ -10,17 +10,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias
 from urllib.parse import quote
 
-from thinwire._base.system.files import lock, open_descriptor, replace
+from thinwire._base.system.files import lock, open_descriptor, replace, state_folder
 from thinwire.errors import InputError, ThinwireError
 
 Line: TypeAlias = dict[str, Any]
 
 _SUFFIX = ".jsonl"
-
-
-def state_folder() -> Path:
-    """The user's folder for what outlasts a run, and must not be shared with its output."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "thinwire")
 
 
 def ledger_file(name: str) -> Path:
