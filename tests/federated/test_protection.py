@@ -22,6 +22,7 @@ from thinwire.federated import Settings
 from thinwire.federated.flower.rounds import Coordinator, Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.images import ImageWorkload
+from thinwire.federated.predicting import predict
 from thinwire.federated.privacy import gate, head
 from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.privacy.inventory import entry_of
@@ -667,6 +668,11 @@ def test_withheld_scores_come_by_the_way_that_the_summary_names(run):
     run("first", secure=True)
     assert "--accept-disclosure" in run("second", THREE, secure=True, seed=1).page
     assert "--epsilon" not in run.text("north")
+    assert "can't take --answer probable" in Path("second/results.json").read_text()
+    photos = [Path("north/test")]
+    with pytest.raises(InputError, match="each site's copy has both rules"):
+        next(predict(Path("second"), photos, answer="probable"))
+    assert next(predict(Path("site-north"), photos, answer="probable"))["label"] in ("red", "green")
     accepting = {name: {"accept_disclosure": True} for name in TWO}
     results = run("third", THREE, sites=accepting, secure=True, seed=1).results
     assert tuple(results["scored_by"]) == THREE

@@ -82,6 +82,7 @@ def test_secure_sums_give_the_plain_model_and_scores_despite_restarts(deploy, bl
     hooks += [once("c", "key", "restart"), once("c", "variances", "restart")]
     secure = deploy("secure", lambda *x: max(hook(*x) or "" for hook in hooks), secure=True)
     assert "On this clinic's" in "".join(deploy.told)
+    assert "--answer probable: top-1 accuracy" in "".join(deploy.told)
     plain = deploy("plain")
     assert (
         np.abs(probabilities(secure.folder, blurred) - probabilities(plain.folder, blurred)).max()

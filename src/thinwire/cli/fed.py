@@ -711,6 +711,8 @@ def predict(
         results.append(result)
         if not json_:
             print(printable(f"{result['image']}: {_answer(result)}"))
+    if caution := next((result["caution"] for result in results if "caution" in result), None):
+        _say(f"Warning: {caution}")
     if json_:
         print(json.dumps(results, indent=2))
     return int(any("error" in result for result in results))

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from thinwire.federated.predicting import shifts_of
+from thinwire.federated._saved_rules import answering_of
 from thinwire.report.record import Scores
 from thinwire.vision._answers import shifted
 from thinwire.vision._scoring import groups_by, images_to_score, score_classifier, score_groups
@@ -29,7 +29,7 @@ def score(
 ) -> dict[str, Any]:
     """The content of scores.json. Each image passes through the model once."""
     kind = task.settings.task
-    rule, shifts = shifts_of(task, answer)
+    answering = answering_of(task, answer)
     test = images_to_score(images, kind, task.settings.classes, task.levels, only)
     groups = groups_by(test, by)
     if kind == "classification":
@@ -37,7 +37,11 @@ def score(
         for start in range(0, len(test), _BATCH):
             batches.append(task.probabilities(test.records[start : start + _BATCH]).numpy())
             progress(min(start + _BATCH, len(test)), len(test))
-        return score_classifier(test, groups, shifted(np.concatenate(batches), shifts), rule)
+        by_rule = shifted(np.concatenate(batches), answering.shifts)
+        scores = score_classifier(test, groups, by_rule, answering.rule)
+        if answering.caution:
+            scores["notes"].append(answering.caution)
+        return scores
     classes = test.classes_of(kind)
     tallies: dict[str, Tally] = {}
     for record in test:

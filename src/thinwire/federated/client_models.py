@@ -19,7 +19,8 @@ from thinwire.report.record import Scores
 from thinwire.report.scores import share
 from thinwire.units import format_size
 from thinwire.vision import ImageSet
-from thinwire.vision.assessment import assess, parts_of
+from thinwire.vision._answers import Shifts, shifted
+from thinwire.vision.assessment import assess, assess_classifier, parts_of
 from thinwire.vision.metrics import tally_labels
 from thinwire.vision.task import VisionTask
 
@@ -95,10 +96,20 @@ class PooledScores:
         self._tallies = [task.evaluate([])] * len(parts)
         self._by_client: dict[str, float] = {}
         self._tested: dict[str, int] = {}
+        self._by_rule: dict[str, np.ndarray] = {}
 
-    def add(self, rows: Iterable[int], client: str | None = None) -> None:
-        """Answer these test images with the task's model as it is now."""
-        records, task = [self._test[int(i)] for i in rows], self._task
+    def add(
+        self, rows: Iterable[int], client: str | None = None, shifts: Shifts | None = None
+    ) -> None:
+        """Answer these test images with the task's model as it is now, and with its `shifts`."""
+        task = self._task
+        places = [int(i) for i in rows]
+        records = [self._test[i] for i in places]
+        if shifts and records:
+            shape = len(self._test), len(task.settings.classes)
+            self._by_rule = self._by_rule or {rule: np.zeros(shape) for rule in shifts}
+            for rule, probabilities in shifted(task.probabilities(records).numpy(), shifts).items():
+                self._by_rule[rule][places] = probabilities
         total = task.evaluate([])
         for i in sorted({self._part_of[id(record)] for record in records}):
             tally = task.evaluate(r for r in records if self._part_of[id(r)] == i)
@@ -112,7 +123,10 @@ class PooledScores:
         """Of all images together, with intervals, and of each client's."""
         first, *rest = parts = self._tallies
         classes = self._task.settings.classes
-        scores = assess(first.merge(*rest), classes, run, test=self._test, parts=parts)
+        if self._by_rule:
+            scores = assess_classifier(self._test, self._by_rule, next(iter(self._by_rule)), run)
+        else:
+            scores = assess(first.merge(*rest), classes, run, test=self._test, parts=parts)
         return replace(scores, by_client=self._by_client, tested=self._tested)
 
 

@@ -15,10 +15,7 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.federated.settings import Settings
 from thinwire.report.scores import uneven
-from thinwire.vision._answers import (
-    ANSWERS,
-    least_count,
-)
+from thinwire.vision._answers import Shifts, least_count, needs_limit, shifts_for
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
@@ -58,32 +55,38 @@ class ImageWorkload:
         self._log_shares = None
         if index is None:
             return
-        counts = self._counts([self._train[i] for i in index.tolist()])
+        counts = self._divisors(self.class_counts(index.tolist()), favour_lacking=not self._alone)
         if uneven(counts):
             self._log_shares = (torch.tensor(counts) / sum(counts)).log()
 
-    def _counts(self, records: Sequence[Record]) -> list[float]:
-        """What the balanced rule divides by. A client takes its part of the least count."""
-        classes = self._task.settings.classes
+    def class_counts(self, index: Iterable[int] | None = None) -> list[int]:
+        """The images of each class among these training images, or among all."""
+        records = self._train if index is None else (self._train[i] for i in index)
         labels = Counter(record.label for record in records)
-        lacking = max(labels.values()) if self._alone else 0.5
-        least = least_count(len(classes)) * len(records) / (self.num_pooled or math.inf)
-        return [max(labels[name] or lacking, least) for name in classes]
+        return [labels[name] for name in self._task.settings.classes]
 
-    def answer_shifts(self, settings: Settings) -> dict[str, list[float]]:
-        """What each rule for answering adds to a classifier's logits. The trained rule is first.
+    def _divisors(self, counts: Sequence[int], *, favour_lacking: bool) -> list[float]:
+        """What the balanced rule divides by. A client takes its part of the least count."""
+        lacking = 0.5 if favour_lacking else max(*counts, 1)
+        least = least_count(len(counts)) * sum(counts) / (self.num_pooled or math.inf)
+        return [max(count or lacking, least) for count in counts]
 
-        The other rule needs the classes' shares, which a server lacks and no budget covers.
+    def answer_shifts(self, settings: Settings, counts: Sequence[int] | None = None) -> Shifts:
+        """The shifts of a classifier that was trained on these `class_counts`, or on all images.
+
+        They show the exact counts, so no budget covers them.
         """
         if self._task.settings.task != "classification":
             return {}
-        own, other = ANSWERS if settings.balance else ANSWERS[::-1]
-        counts = self._counts(self._train)
-        shifts = {own: [0.0] * len(counts)}
-        if self._train and settings.epsilon is None:
-            sign = (1 if settings.balance else -1) * uneven(counts)
-            shifts[other] = [round(sign * math.log(count / max(counts)), 4) for count in counts]
-        return shifts
+        # A class that a site lacks may be another's commonest, so no shift may ever raise it.
+        favoured = settings.balance and not self._alone
+        divisors = self._divisors(counts or self.class_counts(), favour_lacking=favoured)
+        return shifts_for(divisors, balanced=settings.balance)
+
+    def overfavours_rare(self, settings: Settings, counts: Sequence[int] | None = None) -> bool:
+        """Whether this is a resumed run of 0.5.0 whose classes need the limit that it lacks."""
+        unlimited = settings.balance and settings.epsilon is None and not self.num_pooled
+        return unlimited and needs_limit(counts or self.class_counts())
 
     def model(self) -> nn.Module:
         """The task's model, reset to its initial weights."""

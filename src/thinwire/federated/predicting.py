@@ -11,11 +11,9 @@ import torch
 from PIL import Image
 
 from thinwire.errors import InputError
+from thinwire.federated._saved_rules import answering_of
 from thinwire.vision import image_files
-from thinwire.vision._answers import (
-    check_answer,
-    shifted,
-)
+from thinwire.vision._answers import shifted
 from thinwire.vision.decode import ImageError
 from thinwire.vision.predictions import Prediction
 from thinwire.vision.task import VisionTask
@@ -47,7 +45,7 @@ def predict(
     if not (files := image_files(images)):
         raise InputError(f"no images in {', '.join(map(str, images))}")
     task = load_task(folder, device)
-    rule, shifts = shifts_of(task, answer)
+    answering = answering_of(task, answer)
     kind, classes = task.settings.task, task.settings.classes
     for option, value, needed in (
         ("--masks", masks, ["segmentation"]),
@@ -65,9 +63,11 @@ def predict(
             yield {"image": str(file), "error": error.problem}
             continue
         if answer and found.probabilities is not None:
-            by_rule = shifted(found.probabilities.numpy(), shifts)
-            found = replace(found, probabilities=torch.from_numpy(by_rule[rule]))
+            by_rule = shifted(found.probabilities.numpy(), answering.shifts)
+            found = replace(found, probabilities=torch.from_numpy(by_rule[answer]))
         result = {"image": str(file), **_plain(found, classes, least)}
+        if answering.caution:
+            result["caution"] = answering.caution
         if kind == "findings":
             del result["label"]
             result["findings"] = [name for name, p in result["probabilities"].items() if p >= least]
@@ -83,22 +83,6 @@ def load_task(folder: Path, device: str, frozen: bool | None = None) -> VisionTa
     return VisionTask.load(
         folder / "model" if (folder / "model").is_dir() else folder, device, frozen
     )
-
-
-def shifts_of(task: VisionTask, answer: str | None) -> tuple[str, dict[str, list[float]]]:
-    """The chosen rule for answering, and what each rule of a saved model adds to its logits."""
-    check_answer(answer)
-    if answer and (kind := task.settings.task) != "classification":
-        raise InputError(f"--answer is for classification, and this is a model for {kind}")
-    unshifted = {"as trained": [0.0] * len(task.settings.classes)}
-    shifts = task.network.spec.get("answer_shifts") or unshifted
-    if answer and answer not in shifts:
-        raise InputError(
-            f"--answer {answer}: this model doesn't know how common its classes are, so it answers "
-            "only as it was trained. Leave the option out. Both rules are in the global model that "
-            "`fed train` or `fed client` saves without --epsilon"
-        )
-    return answer or next(iter(shifts)), shifts
 
 
 def _plain(found: Prediction, classes: Sequence[str], least: float) -> dict[str, Any]:

@@ -59,6 +59,7 @@ class Result:
         notes: warnings for the user.
         resumed: whether it began from a checkpoint.
         world: the virtual cluster, with its counters since the last resume.
+        divisors: with a budget, the noised class counts that the balanced rule divides by.
     """
 
     model: nn.Module
@@ -70,6 +71,7 @@ class Result:
     notes: list[str]
     resumed: bool
     world: World
+    divisors: Sequence[float] = ()
 
     @property
     def scores(self) -> dict[str, Any]:
@@ -452,6 +454,7 @@ class _Simulation:
                 by_client[name] = self._evaluate(model, torch.as_tensor(tests[name]))
         model.zero_grad()
         shared = note_on_shared(each.patients for each in self.examples.values())
+        server = self.server
         return Result(
             model=self._global_model(),
             rounds=self.server.rounds,
@@ -462,6 +465,7 @@ class _Simulation:
             notes=[*_warnings(self.server), *_protection(self.terms), *shared],
             resumed=self.resumed,
             world=self.world,
+            divisors=server.divisors.tolist() if isinstance(server, summed.PrivateRounds) else (),
         )
 
 

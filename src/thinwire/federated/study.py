@@ -52,9 +52,7 @@ from thinwire.report.scores import uneven
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.tasks.digits import load_digits
 from thinwire.vision import ImageSet, read_images, usage
-from thinwire.vision._answers import (
-    shifted,
-)
+from thinwire.vision._answers import Shifts, shifted, shifts_for
 from thinwire.vision.assessment import (
     assess,
     assess_classifier,
@@ -97,8 +95,6 @@ _DIGITS_MODEL = {"model": "small", "size": 8}
 
 _COVERED = ("model", "checkpoints/federated")
 """The weights in a run's folder that its budget covers."""
-
-_Shifts: TypeAlias = Mapping[str, Sequence[float]]
 
 Progress: TypeAlias = Callable[[str, int, int, str], None]
 """Takes a stage's name, how much of it is done, its total, and a remark."""
@@ -263,6 +259,7 @@ def train_images(
         workload = ImageWorkload(vision, train, test)
         workload.num_pooled = len(train) if rules > 3 else 0
         log.shifts = workload.answer_shifts(settings)
+        vision.overfavours_rare = workload.overfavours_rare(settings)
         tests = _test_parts(test, task, split, counts, seed)
         options = {
             "tests": tests,
@@ -305,13 +302,19 @@ def train_images(
         if not any(each.clients for each in federated.rounds):
             raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
         if folder:
-            _export(vision, federated, test, folder, log.shifts, with_pictures=not private)
+            shifts = log.shifts_of(federated)
+            _export(vision, federated, test, folder, shifts, with_pictures=not private)
             if client_models.remove_earlier(folder) and not how:
                 warn("The personalized models of the earlier run in this folder are removed.")
         pooled, singles, own = None, {}, None
         if how:
-            models = personalized(workload.for_one_client(), parts, settings, federated, how)
-            own = log.personalize(models, list(parts), tests, folder)
+            single = workload.for_one_client()
+            models = personalized(single, parts, settings, federated, how)
+            by_client = {
+                name: single.answer_shifts(settings, single.class_counts(part))
+                for name, part in parts.items()
+            }
+            own = log.personalize(models, by_client, tests, folder)
         if "central" in baselines:
             log.begin("central", "central", ["central"])
             pooled = log.end(central(workload, parts, settings, **stage("central")))
@@ -494,7 +497,7 @@ def _export(
     result: Result,
     test: ImageSet,
     folder: Path,
-    shifts: _Shifts,
+    shifts: Shifts,
     *,
     with_pictures: bool,
 ) -> None:
@@ -515,7 +518,7 @@ def _by_client(results: Iterable[Result], metric: str) -> dict[str, float]:
     return _known({name: scores["overall"].get(metric) for name, scores in pairs})
 
 
-def _assessed(vision: VisionTask, test: ImageSet, run: str, shifts: _Shifts) -> Scores:
+def _assessed(vision: VisionTask, test: ImageSet, run: str, shifts: Shifts) -> Scores:
     """The scores of the task's model as it is now, with their intervals."""
     task, classes = vision.settings.task, vision.settings.classes
     if task != "classification":
@@ -541,8 +544,14 @@ class _Log:
         self._task, self._settings, self._progress, self._warn = task, settings, progress, warn
         self.recorder: Recorder | None = None
         self.header: Header | None = None
-        self.shifts: _Shifts = {}
+        self.shifts: Shifts = {}
         self.names, self._private_notes = Names(()), list[str]()
+
+    def shifts_of(self, result: Result) -> Shifts:
+        """A model within a budget must not show the exact class counts."""
+        if result.divisors:
+            return shifts_for(result.divisors, balanced=self._settings.balance)
+        return self.shifts
 
     def without_names(self, table: Clients) -> Clients:
         """The table for the record. Its notes are kept whole for the page."""
@@ -607,25 +616,27 @@ class _Log:
     def personalize(
         self,
         models: Iterable[tuple[str, Any, str]],
-        clients: list[str],
+        shifts_by_client: Mapping[str, Shifts],
         tests: Mapping[str, np.ndarray],
         folder: Path | None,
     ) -> Scores:
         """Score and save the models of `personalized`, as one run. The task has the global one."""
+        clients = list(shifts_by_client)
         label, task, test = "personalized", self._task, self._test
         writer, pooled = self.writer_of(label), client_models.PooledScores(task, test, self._metric)
         writer.write(self._start(label, label, clients))
         owned = {i for rows in tests.values() for i in rows.tolist()}
-        pooled.add(i for i in range(len(test)) if i not in owned)
+        pooled.add((i for i in range(len(test)) if i not in owned), shifts=self.shifts)
         folders = client_models.new_folders(folder, clients) if folder else {}
         self._progress(label, 0, len(clients), "")
         for done, (name, _, problem) in enumerate(models, start=1):
             if problem:
                 self._warn(text := f"{name} keeps the global model: it {problem}")
                 writer.note(0.0, self.names.cut(text))
-            pooled.add(tests.get(name, ()), name)
+            shifts = self.shifts if problem else shifts_by_client[name]
+            pooled.add(tests.get(name, ()), name, shifts)
             if folders:
-                task.save(folders[name], test.category_ids)
+                task.save(folders[name], test.category_ids, shifts)
             self._progress(label, done, len(clients), "")
         writer.write(scores := pooled.scores(label))
         writer.end(0.0, [Totals()] * len(clients))
@@ -644,7 +655,7 @@ class _Log:
                 metric=self._metric,
             )
         task.model.load_state_dict(result.model.state_dict())
-        scores = _assessed(task, self._test, run, self.shifts)
+        scores = _assessed(task, self._test, run, self.shifts_of(result))
         if self._networked:
             scores = with_constant_from(scores, self._train, self._test, task.settings.task)
         return scores

@@ -31,9 +31,7 @@ from thinwire.federated.weights import Weights, checksum
 from thinwire.methods.averaging import choose
 from thinwire.report.scores import uneven
 from thinwire.seeds import seed_for
-from thinwire.vision._answers import (
-    least_count,
-)
+from thinwire.vision._answers import least_count
 
 _UPDATE = {
     "change": Field("each round's change of the model", summed=FixedPoint(32, 2.0**-23)),
@@ -203,11 +201,16 @@ class PrivateRounds:
         self.rounds: list[Round] = []
 
     @property
+    def divisors(self) -> torch.Tensor:
+        """What the balanced rule divides by. The counts are noised already, and cost no budget."""
+        counts_C = self._head.counts
+        return counts_C.clamp(min=least_count(len(counts_C)))
+
+    @property
     def model(self) -> nn.Module:
         """See `Server`."""
         weights_DC, bias_C = self._head.linear()
-        counts_C = self._head.counts  # they are noised already, so they cost no budget
-        counts_C = counts_C.clamp(min=least_count(len(counts_C)))
+        counts_C = self.divisors
         if self.settings.balance and uneven(counts_C.tolist()):
             bias_C = bias_C - (counts_C / counts_C.mean()).log()
         self._layer.weight.data.copy_(weights_DC.T)

@@ -149,11 +149,12 @@ class FederatedReport:
             table.add_row(f"always {first.constant_answer}", *constant, *[""] * 3)
         return table
 
-    def _answers(self) -> Table | None:
-        if not (self._scores and self._scores.answers):
+    def _answers(self, kind: str) -> Table | None:
+        scores = next((run.scores for run in self._finished(kind)), None)
+        if not (scores and scores.answers):
             return None
-        table = answers_table(self._scores.answers)
-        table.caption = ON_ANSWERS if len(self._scores.answers) > 1 else None
+        table = answers_table(scores.answers)
+        table.caption = ON_ANSWERS if kind == "federated" and len(scores.answers) > 1 else None
         return table
 
     def _clients_table(self, most: int) -> Table:
@@ -223,8 +224,10 @@ class FederatedReport:
         console.print(Text(plain(f"\n{self.verdict()}\n", console), style="bold"))
         if self._scores:
             console.print(Text("Scores on all test images:"), self._runs_table(page=False), Text())
-        if answers := self._answers():
+        if answers := self._answers("federated"):
             console.print(answers, Text())
+        if answers := self._answers("personalized"):
+            console.print(Text("The personalized models' answers:"), answers, Text())
         title = f"Each model's {self.clients.metric} on each client's test images:"
         console.print(Text(title), self._clients_table(_PRINTED_ROWS), Text())
         for note in self._notes():
@@ -270,7 +273,8 @@ class FederatedReport:
             tables={
                 "runs": self._scores and self._runs_table(page=True),
                 "clients": self._clients_table(_PAGE_ROWS),
-                "answers": self._answers(),
+                "answers": self._answers("federated"),
+                "personalized": self._answers("personalized"),
                 "classes": self._classes_table(),
                 "confusion": self._confusion(),
             },

@@ -59,6 +59,15 @@ def answers_table(answers: Mapping[str, Mapping[str, Sequence[float]]]) -> Table
     return table
 
 
+def answers_lines(answers: Mapping[str, Mapping[str, Sequence[float]]]) -> list[str]:
+    """The scores of `answers_table` for a log, with a line for each rule."""
+    lines = []
+    for rule, figures in answers.items():
+        scores = (f"{_TITLES[key]} {figure_words(_TITLES[key], x)}" for key, x in figures.items())
+        lines.append(f"  --answer {rule}: {', '.join(scores)}")
+    return lines
+
+
 def result(scores: Scores) -> str:
     """The leading score, with its interval and its number of test images."""
     interval = ends(scores.intervals.get(scores.metric))

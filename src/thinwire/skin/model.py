@@ -21,9 +21,7 @@ from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.fitting import Blend, Fit, divisors
 from thinwire.skin.object_detector import detections, load_detector, save_detector
 from thinwire.skin.settings import NOTICE, Member
-from thinwire.vision._answers import (
-    check_answer,
-)
+from thinwire.vision._answers import check_answer, needs_limit
 from thinwire.vision.ahead import InOrder
 from thinwire.vision.backbones import load_backbone, read_config, save_backbone
 from thinwire.vision.decode import ImageError, image_size
@@ -61,10 +59,7 @@ class SkinModel:
         """A warning if the model was stored with a rule that suits its classes badly."""
         if "divisors" in self.tensors or self.answer != "balanced":
             return None
-        counts = self.tensors["counts"]
-        weights = (counts / divisors(counts))[counts > 0]
-        # The stored rule weighs all classes alike. Today's would give the commonest a quarter more.
-        return _CAUTION if weights.max() >= 1.25 * weights.mean() else None
+        return _CAUTION if needs_limit(self.tensors["counts"].tolist()) else None
 
     def predict(self, images: Sequence[str | Path | bytes]) -> Iterator[dict[str, Any]]:
         """One result per path or file content, in order. An unreadable one has an "error"."""

@@ -15,9 +15,7 @@ from torch import Tensor
 
 from thinwire._base.intervals import share_with_ends
 from thinwire.skin.fitting import Fit, divisors
-from thinwire.vision._answers import (
-    figures_by_rule,
-)
+from thinwire.vision._answers import Figures, figures_by_rule
 
 _RESAMPLES = 500
 
@@ -61,6 +59,11 @@ class Scores:
                 own = self.labels == c
                 self.auc[c] = _auc(self.probabilities[:, c], own, weights)
                 self.sensitivity[c] = weights[own & (self.calls == c)].sum(0) / weights[own].sum(0)
+
+    def answers(self, groups: Sequence[int]) -> dict[str, Figures]:
+        """The scores of each rule for answering. `groups` has each image's patient."""
+        by_rule = {"balanced": self.balanced, "probable": self.probabilities}
+        return figures_by_rule(by_rule, self.labels, groups)
 
 
 def _auc(scores: np.ndarray, positive: np.ndarray, weights: np.ndarray) -> np.ndarray:
@@ -117,9 +120,8 @@ def evaluate(fit: Fit, replies: Sequence[dict[str, Any]]) -> dict[str, Any]:
                 row["auc_gain"] = interval(ensemble.auc[c] - whole.auc[c])
                 row["sensitivity_gain"] = interval(ensemble.sensitivity[c] - whole.sensitivity[c])
     overlaps = {s: [x for r in replies for x in r["overlaps"][s]] for s in ("val", "test")}
-    by_rule = {"balanced": ensemble.balanced, "probable": ensemble.probabilities}
     return {
-        "answers": figures_by_rule(by_rule, ensemble.labels, groups.tolist()),
+        "answers": ensemble.answers(groups.tolist()),
         "auc": interval(mean_of(ensemble.auc)),
         "balanced_accuracy": interval(mean_of(ensemble.sensitivity)),
         "accuracy": float((ensemble.calls == ensemble.labels).mean()),

@@ -21,6 +21,7 @@ from thinwire.federated.privacy.image_list import ImageList
 from thinwire.federated.privacy.patients import whom_the_budget_protects
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.terms import Terms
+from thinwire.report.scores import answers_lines
 from thinwire.report.words import score_words
 from thinwire.skin import private
 from thinwire.skin.clinic import Clinic, census
@@ -30,7 +31,7 @@ from thinwire.skin.fitting import Blend, Fit
 from thinwire.skin.folds import TEST, Case, split_cases
 from thinwire.skin.progress import Progress, shown
 from thinwire.skin.questions import check_question
-from thinwire.skin.scores import brief
+from thinwire.skin.scores import Scores, brief
 from thinwire.skin.settings import Member
 from thinwire.skin.summed import Summands
 from thinwire.skin.training import FEW_PATIENTS, alone
@@ -178,9 +179,9 @@ class ClinicSite:
         logits, labels = private.logits_on_test(clinic, model["final"])
         if len(labels):
             blends, none = {"ensemble": Blend(*model["blends"][-1])}, torch.zeros(0)
-            scores = brief(Fit([], blends, model["counts"], none, 0.0, none, none), logits, labels)
-            self._say(
-                f"On this clinic's {len(labels):,} test images: mean AUC "
-                f"{score_words(scores['auc'])}, balanced accuracy "
-                f"{score_words(scores['balanced_accuracy'], '.1%')}"
-            )
+            fit = Fit([], blends, model["counts"], none, 0.0, none, none)
+            auc = score_words(brief(fit, logits, labels)["auc"])
+            self._say(f"On this clinic's {len(labels):,} test images: mean AUC {auc}")
+            groups = [case.group for case in clinic.cases if case.fold == TEST]
+            for line in answers_lines(Scores(fit, "ensemble", logits, labels).answers(groups)):
+                self._say(line)

@@ -8,6 +8,7 @@ Shapes: N images, C classes, R rules.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 
@@ -15,11 +16,15 @@ import numpy as np
 
 from thinwire._base import intervals
 from thinwire.errors import InputError, nearest
+from thinwire.report.scores import uneven
 
 ANSWERS = ("balanced", "probable")
 
 Figures = dict[str, list[float]]
 """Scores by name, each with the ends of its 95 % interval."""
+
+Shifts = Mapping[str, Sequence[float]]
+"""What each rule adds to a model's logits. The rule that it was trained for is first."""
 
 
 def least_count(num_classes: int) -> int:
@@ -30,6 +35,25 @@ def least_count(num_classes: int) -> int:
     and finding them is usually what the model is for.
     """
     return min(64, 8 * (num_classes - 1))
+
+
+def needs_limit(counts: Iterable[float]) -> bool:
+    """Whether classes of these sizes get unsound answers without `least_count`, as in 0.5.0."""
+    present = [count for count in counts if count]
+    weights = [count / max(count, least_count(len(present))) for count in present]
+    # Without the limit all classes weigh alike. With it, the commonest would get a quarter more.
+    return bool(weights) and max(weights) >= 1.25 * sum(weights) / len(weights)
+
+
+def shifts_for(divisors: Sequence[float], *, balanced: bool) -> dict[str, list[float]]:
+    """The `Shifts` of a model that was trained for the balanced rule, or for the other."""
+    trained, other = ANSWERS if balanced else ANSWERS[::-1]
+    sign = (1 if balanced else -1) * uneven(divisors)
+    largest = max(divisors)
+    return {
+        trained: [0.0] * len(divisors),
+        other: [round(sign * math.log(divisor / largest), 4) for divisor in divisors],
+    }
 
 
 def check_answer(answer: str | None) -> None:
@@ -84,9 +108,7 @@ def figures_by_rule(
     }
 
 
-def shifted(
-    probabilities_NC: np.ndarray, shifts: Mapping[str, Sequence[float]]
-) -> dict[str, np.ndarray]:
+def shifted(probabilities_NC: np.ndarray, shifts: Shifts) -> dict[str, np.ndarray]:
     """A model's probabilities under each rule, which adds its shifts to the logits."""
     weighted = {rule: probabilities_NC * np.exp(own) + 1e-300 for rule, own in shifts.items()}
     return {rule: x / x.sum(-1, keepdims=True) for rule, x in weighted.items()}

@@ -174,6 +174,7 @@ class VisionTask:
         features: the cache, if the backbone is frozen.
         skipped: the files that `prepare` couldn't read, with the reasons.
         levels: black and white of images of more than 8 bits, as in the images that it trained on.
+        overfavours_rare: whether it was balanced without the limit that its rare classes need.
     """
 
     def __init__(
@@ -211,6 +212,7 @@ class VisionTask:
         self.model.to(device)
         self.skipped: dict[str, str] = {}
         self.levels: Levels | None = stored_levels(self.network.spec)
+        self.overfavours_rare = False
         self._indices = {name: index for index, name in enumerate(s.classes)}
         self._decoded = MemoryCache(_DECODED_BYTES)
         self._ahead = DecodeAhead(self.network.spec)
@@ -355,8 +357,8 @@ class VisionTask:
         `shifts` are what each rule for answering adds to a classifier's logits, its own rule first.
         """
         extra: dict[str, Any] = {"levels": self.levels}
-        if shifts or "answer_shifts" in self.network.spec:  # not those of a model that it began as
-            extra["answer_shifts"] = shifts
+        if self.settings.task == "classification":  # never those of a model that it began as
+            extra |= {"answer_shifts": shifts, "overfavours_rare": self.overfavours_rare}
         if category_ids and self._indices.keys() <= category_ids.keys():
             extra["category_ids"] = [category_ids[name] for name in self._indices]
         save_network(self.network, Path(folder), extra)

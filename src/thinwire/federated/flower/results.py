@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from thinwire._base.files import write_whole
 from thinwire.errors import InputError
@@ -27,11 +26,7 @@ from thinwire.report.curves import Curve
 from thinwire.report.scores import ON_ANSWERS, answers_table, ends, headline, share
 from thinwire.report.table import Table
 from thinwire.units import format_size, format_time
-from thinwire.vision._answers import (
-    ANSWERS,
-    Figures,
-    figures_of_hits,
-)
+from thinwire.vision._answers import Figures
 from thinwire.vision.assessment import assess
 from thinwire.vision.metrics import Scores, Tally
 
@@ -60,7 +55,7 @@ class Results:
         scored_by: the sites whose test images are in `ALL`.
         withheld: the sites that have kept their test counts to themselves.
         ended: why the run has fewer rounds than planned, if it has.
-        hits: the parts that add up to a classifier's `count_hits` at the sites in `ALL`.
+        answers: a classifier's scores under each rule, at the sites in `ALL`.
     """
 
     plan: dict[str, Any]
@@ -72,7 +67,7 @@ class Results:
     scored_by: Sequence[str]
     withheld: Sequence[str] = ()
     ended: Sequence[str] = ()
-    hits: Sequence[np.ndarray] = ()
+    answers: Mapping[str, Figures] = field(default_factory=dict)
 
     @property
     def scores(self) -> dict[str, Scores]:
@@ -91,7 +86,7 @@ class Results:
             "plan": self.plan,
             "rounds": self.rounds,
             "scores": self.scores,
-            "answers": self._answers(),
+            "answers": self.answers,
         }
         try:
             write_whole(out / "results.json", msgspec.json.format(msgspec.json.encode(results)))
@@ -112,15 +107,22 @@ class Results:
     def _assessed(self) -> record.Scores:
         return assess(self.tallies[ALL], self.plan["model"]["classes"], ALL)
 
-    def _answers(self) -> dict[str, Figures]:
-        tally = self.tallies.get(ALL)
-        if not (tally and tally.images and self.hits and tally.task == "classification"):
-            return {}
-        true = tally.counts[0]
-        return {
-            rule: figures_of_hits(hits, true, true, tally.images)
-            for rule, hits in zip(ANSWERS, np.sum(self.hits, 0), strict=True)
-        }
+    def _on_rules(self) -> list[str]:
+        """Where a classifier's second rule for answering has its class shares from."""
+        if self.plan["model"]["task"] != "classification":
+            return []
+        option = f"--answer {'probable' if self.plan['settings'].get('balance') else 'balanced'}"
+        if self.terms.budget:
+            return [f"{option} goes by the noised class counts, and costs no further budget."]
+        if not self.tallies:
+            return [
+                f"The server has no class counts, so its model can't take {option}. Each site's "
+                "copy of the model can."
+            ]
+        return [
+            f"For {option}, each site has scored its copy of the model, which goes by that site's "
+            "class shares. The server's model goes by the shares of the scored sites together."
+        ]
 
     def _unscored(self) -> list[str]:
         if self.terms.budget:
@@ -135,7 +137,7 @@ class Results:
         return [_PERSONALIZED] if self.plan.get("personalize") else []
 
     def _summary(self) -> list[str]:
-        who = [*sentences(self.sites, len(self.rounds)), *self._personalized()]
+        who = [*sentences(self.sites, len(self.rounds)), *self._personalized(), *self._on_rules()]
         return [self._verdict(), *self.ended, *who, *self._unscored(), *self.terms.sentences()]
 
     def _sections(self) -> list[Section]:
@@ -143,9 +145,9 @@ class Results:
         if scores := self.scores:
             table = scores_table(scores, self.scored_by if self._unscored() else ())
             found.append(("Scores", "Each site scored the model on its own test images.", table))
-            if answers := self._answers():
-                text = f"{ON_ANSWERS} Each site went by its own class shares."
-                found.append(("Answers", text, answers_table(answers)))
+            if self.answers:
+                text = " ".join([ON_ANSWERS, *self._on_rules()])
+                found.append(("Answers", text, answers_table(self.answers)))
             names = {"accuracy": "recall", "mIoU": "IoU", "mAP": "AP", "mean AUC": "AUC"}
             metric = names[scores[ALL].metric]
             assessed, table = self._assessed, Table("class", "in the test sets", metric, "95 %")
@@ -177,6 +179,7 @@ class Results:
         sent = [
             f"Sent by a site: {text}." for text in descriptions(self.terms, declared(self.terms))
         ]
+        notices = [*self.ended, *warnings(self.sites), *self._unscored(), *self._personalized()]
         return sites_page(
             "thinwire · federated training between sites",
             self._verdict(),
@@ -185,7 +188,7 @@ class Results:
                 "model": model["model"],
                 "classes": len(model["classes"]),
             },
-            notices=[*self.ended, *warnings(self.sites), *self._unscored(), *self._personalized()],
+            notices=notices if self.answers else notices + self._on_rules(),
             sections=self._sections(),
             protection=[*self.terms.sentences(), *sent],
             settings=model | applying(self.plan["settings"]),

@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from thinwire.errors import InputError, ThinwireError
-from thinwire.federated import summed, tallies
+from thinwire.federated import _answer_counts, summed, tallies
 from thinwire.federated.attendance import attendance
 from thinwire.federated.flower.results import ALL, Results
 from thinwire.federated.flower.site import Site, declared
@@ -34,9 +33,7 @@ from thinwire.federated.store import Store
 from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
-from thinwire.vision._answers import (
-    ANSWERS,
-)
+from thinwire.vision._answers import Shifts, shifts_for
 from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
@@ -130,7 +127,7 @@ class Coordinator:
         self.terms = summed.terms_of(given, clients, self._run, classes)
         self._ended: list[str] = []
         self._withheld: list[str] = []
-        self._hits: list[np.ndarray] = []
+        self._counts: _answer_counts.Counts = {}
 
     def run(self, sites: Sites) -> dict[str, Scores]:
         """Train, and write model, results and report. Returns the scores that the server has."""
@@ -171,10 +168,18 @@ class Coordinator:
                 sites.say(self._ended[0])
         weights = Weights(server.model, settings.share)
         task.levels = OWN_EXTREMES  # as the sites have scaled images of more than 8 bits
-        with self._own_model.writing() if self._own_model else nullcontext():
-            task.save(self._out / "model", plan["category_ids"], workload.answer_shifts(settings))
         request = {"step": "evaluate", "weights": weights.read(), "model": weights.digest}
+        shifts = {"balanced" if settings.balance else "probable": [0.0] * len(chosen.classes)}
+        if isinstance(server, summed.PrivateRounds):
+            request["divisors"] = server.divisors
+            shifts = shifts_for(server.divisors.tolist(), balanced=settings.balance)
+        self._save_model(task, plan, shifts)  # now, since scoring may fail
         found, scored = self._tallies(sites, sums, request | {"plan": plan}, task)
+        if self._counts:
+            trained = self._counts["trained"].tolist()
+            workload.num_pooled = plan.get("images", 0)
+            task.overfavours_rare = workload.overfavours_rare(settings, trained)
+            self._save_model(task, plan, workload.answer_shifts(settings, trained))
         classes = {name: own["classes"] for name, own in self._sites.items()}
         results = Results(
             plan=plan,
@@ -186,10 +191,14 @@ class Coordinator:
             scored_by=scored,
             withheld=self._withheld,
             ended=self._ended,
-            hits=self._hits,
+            answers=_answer_counts.figures_of_counts(self._counts) if self._counts else {},
         )
         results.write(self._out)
         return results.scores
+
+    def _save_model(self, task: VisionTask, plan: dict[str, Any], shifts: Shifts) -> None:
+        with self._own_model.writing() if self._own_model else nullcontext():
+            task.save(self._out / "model", plan["category_ids"], shifts)
 
     def _agree(self, sites: Sites) -> dict[str, Any]:
         request = {"step": "labels", "terms": self.terms, "run": self._run}
@@ -348,6 +357,7 @@ class Coordinator:
         if self.terms.budget:
             sites.ask(request | {"terms": self.terms})
             return {}, []
+        classifier = task.settings.task == "classification"
         if self.terms.secure:
             try:
                 total = sums.total("the scores", lambda *_: request, sites.names, sites.patience)
@@ -356,7 +366,8 @@ class Coordinator:
                     raise
                 return {}, []
             self._excuse(sites, total.left_out)
-            self._hits = [total.values["hits"].numpy()]
+            if classifier:
+                self._counts = {k: total.values[k].long().numpy() for k in _answer_counts.FIELDS}
             return {ALL: tallies.tally_of(task.settings.task, total.values)}, total.sites
         empty = task.evaluate([])
 
@@ -364,10 +375,9 @@ class Coordinator:
             if reply.keys() == WITHHELD.keys():
                 return None
             tally = empty + Tally.from_arrays(reply)
-            hits, true = np.asarray(reply.get("hits"), float), tally.counts[0]
-            if hits.shape != (len(ANSWERS), 2, len(true)) or not (hits == hits.clip(0, true)).all():
-                raise ValueError("its counts of right answers don't fit its test images")
-            self._hits.append(hits)
+            if classifier:
+                counts = _answer_counts.checked_counts(reply, tally.counts[0])
+                self._counts = {key: x + self._counts.get(key, 0) for key, x in counts.items()}
             return tally
 
         found = _parsed(sites, request, parse)

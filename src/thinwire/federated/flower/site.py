@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from thinwire.errors import InputError
-from thinwire.federated import client_models, summed, tallies
+from thinwire.federated import _answer_counts, client_models, summed, tallies
 from thinwire.federated.client import Client, State, without_optimizer
 from thinwire.federated.flower.sites import Say
 from thinwire.federated.images import ImageWorkload
@@ -40,13 +40,10 @@ from thinwire.federated.settings import Settings, name_of_average
 from thinwire.federated.store import Store
 from thinwire.federated.weights import checksum
 from thinwire.federated.workload import build_model
+from thinwire.report.scores import answers_lines
 from thinwire.units import format_size
 from thinwire.vision import usage
-from thinwire.vision._answers import (
-    ANSWERS,
-    count_hits,
-    shifted,
-)
+from thinwire.vision._answers import Shifts, shifts_for
 from thinwire.vision.holdout import hold_out
 from thinwire.vision.images import OWN_EXTREMES, TASKS, ImageSet
 from thinwire.vision.metrics import Tally
@@ -69,7 +66,7 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
     samples = Field("the number of its training images")
     steps["prepare"] = {"classes": names, "samples": samples}
     if terms.secure:
-        scores = tallies.FIELDS | {"hits": tallies.FIELDS["counts"]}
+        scores = tallies.FIELDS | _answer_counts.FIELDS
         return steps | {**summed.steps_of(terms), "evaluate": scores}
     update = Field("each round's number, model update, loss and number of samples")
     steps["train"] = dict.fromkeys(
@@ -81,7 +78,8 @@ def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str]
     }
     counts = Field(tallies.FIELDS["counts"].text)
     detections = Field("with boxes or findings, each answer's class, confidence and outcome")
-    scores = dict.fromkeys(("header", "counts", "hits"), counts) | {"detections": detections}
+    scores = dict.fromkeys(("header", "counts"), counts) | {"detections": detections}
+    scores |= {name: Field(field.text) for name, field in _answer_counts.FIELDS.items()}
     return steps | {"evaluate": scores}
 
 
@@ -264,9 +262,8 @@ class Site:
         model.claim()
         self._own_model = model
 
-    def _save(self, folder: Path) -> None:
-        personalized = folder.name == client_models.FOLDER
-        shifts = None if personalized else self._workload.answer_shifts(self._settings)
+    def _save(self, folder: Path, shifts: Shifts) -> None:
+        self._task.overfavours_rare = self._workload.overfavours_rare(self._settings)
         with self._own_model.writing() if self._own_model else nullcontext():
             self._task.save(folder, self._images.category_ids, shifts)
 
@@ -335,41 +332,56 @@ class Site:
 
     def _evaluate(self, request: Mapping[str, Any], terms: Terms) -> Mapping[str, Any]:
         self._check_weights(*request["weights"])
+        shifts = self._shifts(request, terms)
         self._client.weights.write(*request["weights"])
         self._client.personalize(self._kept["after"])
         self._forget_optimizer()
         if self._list.is_incomplete():
-            self._save(self._folder / "model")
+            self._save(self._folder / "model", shifts)
             self._say(f"Model: {self._folder / 'model'}. It is not scored, as the images changed")
             if terms.budget:
                 return {}
             raise RefusalError(Kind.UNSCORED)
-        tally = self._save_and_score("Model", self._folder / "model")
-        hits = self._hits()
+        tally, counts = self._save_and_score("Model", self._folder / "model", shifts)
         self._personalize(request["plan"])
         values = tallies.summable(tally) if terms.secure else tally.arrays()
-        return {**values, "hits": hits, "subject": TEST_COUNTS}
+        return {**values, **counts, "subject": TEST_COUNTS}
 
-    def _hits(self) -> np.ndarray:
-        """See `count_hits`. The most probable class is that by this site's own class shares."""
+    def _shifts(self, request: Mapping[str, Any], terms: Terms) -> Shifts:
+        """By this site's class shares. A model within a budget gets the server's noised ones."""
+        if not terms.budget:
+            return self._workload.answer_shifts(self._settings)
+        shape = (len(self._task.settings.classes),)
+        check_shapes({"divisors": request.get("divisors")}, {"divisors": shape})
+        divisors = request["divisors"].nan_to_num(1).clamp(min=1)
+        return shifts_for(divisors.tolist(), balanced=self._settings.balance)
+
+    def _count_answers(self, shifts: Shifts) -> _answer_counts.Counts:
         classes = self._task.settings.classes
-        if not (self._test and (shifts := self._workload.answer_shifts(self._settings))):
-            return np.zeros((len(ANSWERS), 2, len(classes)), np.int64)
-        probabilities = self._task.probabilities(self._test).numpy()
-        by_rule = shifted(probabilities, shifts)
-        truth = np.array([classes.index(record.label) for record in self._test])
-        return count_hits([by_rule.get(rule, probabilities) for rule in ANSWERS], truth)
+        probabilities = np.zeros((0, len(classes)))
+        if self._test:
+            probabilities = self._task.probabilities(self._test).numpy()
+        truth = np.array([classes.index(record.label) for record in self._test], int)
+        trained = self._workload.class_counts()
+        return _answer_counts.count_answers(probabilities, truth, shifts, trained)
 
-    def _save_and_score(self, title: str, folder: Path) -> Tally:
-        self._save(folder)
+    def _save_and_score(
+        self, title: str, folder: Path, shifts: Shifts
+    ) -> tuple[Tally, _answer_counts.Counts]:
+        self._save(folder, shifts)
         tally = self._task.evaluate(self._test)
         scores = tally.scores(self._task.settings.classes).overall
         listed = ", ".join(f"{name} {value:.1%}" for name, value in scores.items()) or "no score"
         self._say(f"On this site's {tally.images:,} test images: {listed}")
+        counts = _answer_counts.NO_COUNTS
+        if shifts:
+            counts = self._count_answers(shifts)
+            for line in answers_lines(_answer_counts.figures_of_counts(counts)):
+                self._say(line)
         if not self._account.startswith(usage.ALL_USED):
             self._say(self._account)
         self._say(f"{title}: {folder}")
-        return tally
+        return tally, counts
 
     def _personalize(self, plan: Mapping[str, Any]) -> None:
         """Neither the model, nor its scores, nor a failure of it change what the site replies."""
@@ -379,11 +391,13 @@ class Site:
             return
         how, settings = Personalization(**plan["personalize"]), Settings(**plan["settings"])
         self._say("Fine-tuning a personalized model. It stays here, and so do its scores")
-        tuner = FineTuner(self._workload.for_one_client(), self._task.model, settings, how)
+        workload = self._workload.for_one_client()
+        shifts = workload.answer_shifts(settings)
+        tuner = FineTuner(workload, self._task.model, settings, how)
         if problem := tuner.tune(self._gate.name, range(len(self._records))):
             self._say(f"There is no personalized model: this site {problem}")
             return
         try:
-            self._save_and_score("Personalized model", self._folder / client_models.FOLDER)
+            self._save_and_score("Personalized model", self._folder / client_models.FOLDER, shifts)
         except InputError as error:
             self._say(f"There is no personalized model: {error}")
