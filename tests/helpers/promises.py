@@ -1,4 +1,4 @@
-"""Ties tests to the promises of docs/guides/privacy.md."""
+"""Ties tests to the promises of docs/guides/privacy.md and docs/reference/privacy.md."""
 
 
 def promise(*words):
