@@ -3,12 +3,15 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 import torch
 
+from thinwire.loop.interface import UnequalDataWarning
+from thinwire.run._unedited import _folder_order
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -21,6 +24,8 @@ from thinwire.run._unedited import _rescue
 _rescue._TURN = 0.05
 rank = int(os.environ["RANK"])
 def report(**values): Path("report.json").write_text(json.dumps(values))
+def await_file(path):
+    while not os.path.exists(path): time.sleep(0.01)
 """
 
 DDP = """
@@ -72,6 +77,8 @@ def test_ranks_prepare_their_data_alike_and_draw_their_own_batches(tmp_path):
     script = f"""
 if rank == 0:  # another file system
     os.listdir = lambda path, plain=os.listdir: plain(path)[::-1]
+    Path("../reversed").touch()
+await_file("../reversed")  # rank 0 answers from before its script's first line
 listings = [os.listdir("data"), glob.glob("*", root_dir="data"), next(os.walk("data"))[1]]
 def draws(): return [torch.rand(1).item(), numpy.random.rand(), random.random()]
 before = draws()
@@ -97,6 +104,35 @@ report(listings=listings, before=before, during=during, waits=waits)
     assert first["waits"] == [830, 86400]
     assert "grows from 4 to 8 samples. An epoch has 4 batches instead of 8" in output
     assert "Warning" not in output
+
+
+def test_a_joiner_that_lists_before_the_first_host_has_unpacked_asks_again_and_warns(tmp_path):
+    script = f"""
+if rank == 0:
+    await_file("../listed")
+    backwards = json.loads(Path("../b/report.json").read_text())["early"][::-1]
+    os.listdir = lambda path, plain=os.listdir: (
+        backwards if str(path).endswith("data") else plain(path))
+else:
+    for name in ("data/owl", "data/cat", "data/yak", "private/x", "private/y"):
+        os.makedirs(name)
+    report(early=(early := os.listdir("data")), private=os.listdir("private"))
+    Path("../listed").touch()
+{DDP}
+if rank: report(early=early, late=os.listdir("data"))
+train(1)
+"""
+    code, output, (joiner,) = hosts(tmp_path, script)
+    assert code == 0, output
+    assert joiner["late"] == joiner["early"][::-1]
+    assert re.findall(r"(\w+) before the first host", (tmp_path / "b/log").read_text()) == ["data"]
+
+
+def test_a_joiner_without_an_answer_says_that_it_keeps_its_own_order(tmp_path, monkeypatch):
+    monkeypatch.setattr(_folder_order, "_PATIENCE", 0)
+    order = _folder_order.FirstHostsOrder(torch.distributed.HashStore(), [tmp_path])
+    with pytest.warns(UnequalDataWarning, match="doesn't answer"):
+        assert order._listdir(lambda _: ["owl", "cat"], tmp_path) == ["owl", "cat"]
 
 
 def test_an_unedited_loop_is_stopped_before_it_trains_on_other_labels(tmp_path):

@@ -4,6 +4,10 @@ Each file system has its own order, and scripts number their classes and samples
 all hosts would not do: a later script on the first host would then number the classes in another
 way than the training did. So a joiner sends its names through the launcher's store, and rank 0
 sends them back in its order. The joiner learns no name that it doesn't have.
+
+A joiner may be ahead, and list files that the first host's script has yet to write. It can't wait
+for them, since they may be its own. It asks again when the training begins, and warns if the order
+that it gave has turned out wrong.
 """
 
 from __future__ import annotations
@@ -16,11 +20,13 @@ import sys
 import threading
 import time
 import unicodedata
+import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from thinwire._base.patching import patch
+from thinwire.loop.interface import UnequalDataWarning
 
 _PREFIX = "thinwire/listings"
 _ENDED = f"{_PREFIX}/ended"
@@ -69,8 +75,10 @@ def answer_listings(store: Any, roots: Sequence[Path], is_last: bool) -> None:
                 pause = min(1.2 * pause + 0.001, 0.5)
                 if store.check([key := f"{_PREFIX}/question/{number}"]):
                     root, path, names = json.loads(store.get(key))
+                    places = {}
                     with contextlib.suppress(OSError, IndexError):
-                        names = _in_order(names, _places(os.listdir(roots[root] / path)))
+                        places = _places(os.listdir(roots[root] / path))
+                    names = _in_order(_known(names, places), places)
                     store.set(f"{_PREFIX}/answer/{number}", json.dumps(names))
                     number += 1
                     pause = 0.0
@@ -91,8 +99,17 @@ def _in_order(names: Iterable[str], places: dict[str, int]) -> list[str]:
     return sorted(names, key=lambda name: _place_of(name, places))
 
 
+def _known(names: Iterable[str], places: dict[str, int]) -> list[str]:
+    return [name for name in names if unicodedata.normalize("NFC", name) in places]
+
+
+def _warn(problem: str) -> None:
+    text = f"thinwire: {problem}. If the script numbers classes or samples by a listing, sort it"
+    warnings.warn(text, UnequalDataWarning, stacklevel=2)
+
+
 class FirstHostsOrder:
-    """A joiner's side. It asks once for each folder.
+    """A joiner's side. It asks once for each folder, and before the training for new names too.
 
     Args:
         store: The launcher's store.
@@ -105,6 +122,8 @@ class FirstHostsOrder:
         self._pid = os.getpid()
         self._answered = True
         self._orders: dict[Path, dict[str, int]] = {}
+        self._guesses: dict[Path, list[str]] = {}
+        self._trains = False
 
     def install(self) -> None:
         """Patch the two functions on which `glob`, `os.walk` and `pathlib` are built."""
@@ -114,6 +133,19 @@ class FirstHostsOrder:
             getattr(os, name).__module__ = "os"  # so that a pool can pickle it
             if takes_descriptors:
                 os.supports_fd.add(getattr(os, name))
+
+    def on_training(self) -> None:
+        """All ranks have prepared their data: check the listings that came too early. Blocks."""
+        self._trains = True
+        while self._guesses and self._answered:
+            folder, names = self._guesses.popitem()
+            places = self._ask_about(folder, names)
+            common = _known(names, places)
+            if common != _in_order(common, places):
+                _warn(
+                    f"this host listed {folder} before the first host had those files, and in "
+                    "another order"
+                )
 
     def _listdir(self, plain: Any, path: Any = None) -> list[Any]:
         names = plain(path)
@@ -139,19 +171,31 @@ class FirstHostsOrder:
     def _order(self, folder: Path, names: list[str]) -> dict[str, int]:
         # A forked worker must not use its parent's connection.
         can_ask = self._answered and os.getpid() == self._pid and not sys.is_finalizing()
-        if folder not in self._orders and len(names) > 1 and can_ask:
-            root = max(filter(folder.is_relative_to, self._roots), key=lambda x: len(x.parts))
-            question = self._roots.index(root), folder.relative_to(root).as_posix(), names
-            self._orders[folder] = _places(self._answer_to(question))
-        return self._orders.get(folder, {})
+        places = self._orders.get(folder, {})
+        is_settled = self._trains and folder in self._orders  # a question would delay a step
+        if can_ask and len(names) > 1 and not is_settled and _known(names, places) != names:
+            places = self._ask_about(folder, names)
+            self._orders[folder] = places
+            if not self._trains and _known(names, places) != names:
+                self._guesses[folder] = _in_order(names, places)
+        return places
+
+    def _ask_about(self, folder: Path, names: list[str]) -> dict[str, int]:
+        """The places of those names that the first host has now."""
+        root = max(filter(folder.is_relative_to, self._roots), key=lambda x: len(x.parts))
+        question = self._roots.index(root), folder.relative_to(root).as_posix(), names
+        return _places(self._answer_to(question))
 
     def _answer_to(self, question: Any) -> list[str]:
         until = time.monotonic() + _PATIENCE
         with contextlib.suppress(RuntimeError):  # the launcher has gone
             key = _ask(self._store, question)
-            while time.monotonic() < until and not self._store.check([_ENDED]):
+            while not self._store.check([_ENDED]):
                 if self._store.check([key]):
                     return json.loads(self._store.get(key))
+                if time.monotonic() >= until:
+                    _warn("the first host doesn't answer, so folders are listed in another order")
+                    break
                 time.sleep(0.005)
         self._answered = False
         return []

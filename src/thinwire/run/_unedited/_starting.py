@@ -54,6 +54,7 @@ class Start:
         self._arguments = arguments
         self._quiet = quiet
         self._store: Any = None
+        self._order: FirstHostsOrder | None = None
         self._seeding: Seeding | None = None
         self._sources: weakref.WeakKeyDictionary[Any, Source] = weakref.WeakKeyDictionary()
         self._hooks = contextlib.ExitStack()
@@ -76,7 +77,8 @@ class Start:
         if store is not None and rank() == 0:
             answer_listings(store, roots_of(self._arguments), is_last=not is_child)
         elif store is not None and os.environ.get("GROUP_RANK") != "0":
-            FirstHostsOrder(store, roots_of(self._arguments)).install()
+            self._order = FirstHostsOrder(store, roots_of(self._arguments))
+            self._order.install()
         # A split's ranks must go on drawing alike, and they compare every batch themselves.
         if is_split or (seeding is None and store is None):
             return
@@ -131,6 +133,8 @@ class Start:
             return
         speaks = local_rank(rank()) == 0
         ranks = compare_ranks(self._share, self._source(schedule), self._config, schedule, speaks)
+        if self._order is not None:
+            self._order.on_training()
         self.same_samples = same_samples(ranks, schedule)
         text = describe_change(ranks, schedule) if ranks else ""
         if text and speaks and not self._quiet and text not in self._said:
