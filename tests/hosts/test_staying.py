@@ -1,5 +1,7 @@
 """`join --stay`: one agreement, many runs, and who is refused."""
 
+import contextlib
+import os
 import socket
 
 import psutil
@@ -7,7 +9,6 @@ import pytest
 
 from thinwire.hosts._reads import Reads
 from thinwire.hosts.pairs import pairings
-from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose, call
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
@@ -24,16 +25,25 @@ def state(machine):
     return {"XDG_STATE_HOME": str(machine.home)}
 
 
+def lasting_address():
+    """A port below those that the system hands out, so no other test gets it between two runs."""
+    for port in range(20000 + os.getpid() % 8000, 29000):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return f"127.0.0.1:{port}"
+    raise AssertionError("no port is free")
+
+
 @pytest.fixture
 def paired(pc):
     """Two PCs after their first run, where the first one listens, and that run's invitation."""
     a, b = pc("a"), pc("b")
     a.write({"t.py": DIVIDES})
-    invitation = a.share("--pair", "--hosts", 2, "t.py", 1, env=state(a))
+    listen = lasting_address()
+    invitation = a.share("--pair", "--hosts", 2, "t.py", 1, listen=listen, env=state(a))
     b.start("join", invitation, "--stay", "--name", "b", answer="y\n", env=state(b))
     a.ends_with(0, "b brings 1")
     b.wait_for("waiting for the next run")
-    return a, b, f"127.0.0.1:{Invitation.parse(invitation).port}", invitation
+    return a, b, listen, invitation
 
 
 def test_nothing_is_typed_on_a_staying_joiner_until_its_user_revokes(paired, pc):

@@ -50,6 +50,9 @@ class Pause(hf.TrainerCallback):
         if state.global_step == 6 and "pause" in sys.argv:
             time.sleep(600)
 
+# The first host would give a script that stands at one line five minutes to go on.
+sys.modules["thinwire.run._unedited._rescue"]._STILL_TURNS = 2
+
 hf.set_seed(0)
 model = hf.AutoModelForCausalLM.from_pretrained(sys.argv[1])
 lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear")
@@ -165,6 +168,7 @@ def test_a_trainer_is_interrupted_and_the_same_run_resumes_it(pc, frameworks):
     a, b = pc("a", torch=True), pc("b", torch=True)
     write_project(a)
     b.join(old := a.host("tune.py", "llama", "pause")).wait_for("step 6")
+    a.wait_for("step 6")
     processes = [*a.descendants(), *b.descendants()]
     b.process.send_signal(signal.SIGINT)
     a.ends_with(1, "b was stopped by Ctrl-C")

@@ -10,6 +10,7 @@ import random
 import re
 import socket
 import threading
+import time
 from functools import partial
 from pathlib import Path
 
@@ -75,6 +76,13 @@ class Hosts:
     def kill(self, names):
         for name in names:
             self.sockets[name].shutdown(socket.SHUT_RDWR)
+
+    def await_line(self, words):
+        """No step waits for a joiner's thread, so the training could end before it has its turn."""
+        until = time.monotonic() + 60
+        while words not in self.text:
+            assert time.monotonic() < until, self.text
+            time.sleep(0.005)
 
     def run(self, script, joiners="abc"):
         with self.first:
@@ -156,7 +164,8 @@ def assert_joiners_update(script):
 @pytest.mark.parametrize(("optimizer", "lent"), [(SGD, 8), (ADAMW, 0)])
 def test_a_joiners_death_changes_nothing(optimizer, lent):
     hosts = Hosts()
-    coded = hosts.run(lambda: train(usual, optimizer, {8: lambda *_: hosts.kill("a")}))
+    events = {8: lambda *_: hosts.kill("a"), 12: lambda *_: hosts.await_line("a has left")}
+    coded = hosts.run(lambda: train(usual, optimizer, events))
     assert_same(coded, train(usual, optimizer))
     assert hosts.counts == (STEPS - 4, lent)
     assert hosts.left == {"b": None, "c": None}
@@ -197,6 +206,8 @@ def test_no_step_waits_for_a_joiner_that_is_silent_or_talks_nonsense(words, monk
     links = []
     hosts.admit(lambda: links.append(Link(hosts.connect("odd"))))
     events = {6: lambda *_: links[0].post(words)}
+    if words:
+        events[13] = lambda *_: hosts.await_line("odd has left")
     assert_same(hosts.run(partial(train, events=events), "ab"), train())
     assert hosts.counts == (STEPS - 4, 8)
     assert ("odd has left: it sent something" in hosts.text) == bool(words)
@@ -396,7 +407,9 @@ def test_a_joiner_without_memory_says_so_on_both_machines(monkeypatch):
         raise torch.OutOfMemoryError("the card\x1b is full")
 
     monkeypatch.setattr("thinwire.coded.worker._share", no_memory)
-    hosts = same_as_alone(train)
+    hosts = Hosts()
+    events = {12: lambda *_: hosts.await_line("a has left")}
+    assert_same(hosts.run(partial(train, events=events)), train())
     assert "a has left: it can't compute its blocks" in hosts.text
     assert "\x1b" not in hosts.text
     assert "is full" in hosts.left["a"]
