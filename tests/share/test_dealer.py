@@ -7,7 +7,7 @@ import pytest
 
 from thinwire.errors import InputError
 from thinwire.share._clock import Clock
-from thinwire.share._dealer import Speed, deal_batches, deal_rows, duration, work_of
+from thinwire.share._dealer import CutCost, Speed, deal_batches, deal_rows, duration, work_of
 from thinwire.share._precision import Load, Precision
 from thinwire.share._report import Journal, Outcome
 from thinwire.share._settings import Sharing, parse_parts
@@ -52,6 +52,22 @@ def test_each_row_of_a_step_is_dealt_once_and_fits_its_hosts_memory():
 def test_micro_batches_go_by_tokens_speed_and_link(costs, joiner, sizes):
     hands = deal_batches([6] * 4, costs, [Speed(1.0), joiner])
     assert [[len(piece.rows) for piece in hand] for hand in hands] == sizes
+
+
+@pytest.mark.parametrize("floor", [0.0, 0.3, 0.8])
+def test_equal_hosts_get_equal_parts_again_although_a_cut_piece_is_slow(floor):
+    rows, costs, cut, speeds = [4, 4], [4.0, 4.0], CutCost(), [Speed(1.0), Speed(1.9)]
+    for step in range(8):
+        hands = deal_batches(rows, costs, speeds, floor=cut.floor)
+        for piece in hands[0]:
+            cut.note(4.0, len(piece.rows) / 4, work_of([piece], rows, costs, floor))
+        if step >= 3:  # the joiner's busy moment is over
+            paces = [
+                work_of(x, rows, costs, floor) / work_of(x, rows, costs, cut.floor) for x in hands
+            ]
+            speeds = list(map(Speed, paces))
+    assert cut.floor == pytest.approx(floor)
+    assert [work_of(hand, rows, costs) for hand in hands] == [4, 4]
 
 
 def test_a_slower_link_gets_fewer_bits_and_only_adapters_get_two_and_the_delay():

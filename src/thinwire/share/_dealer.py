@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import statistics
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -36,6 +38,35 @@ class Piece:
     rows: range
 
 
+class CutCost:
+    """Learns the *floor*: the part of a micro-batch's time that even its smallest piece takes.
+
+    Without it, a host with a cut piece would look slow, and would keep its small part for good.
+    """
+
+    def __init__(self) -> None:
+        self._paces: deque[float] = deque(maxlen=9)
+        self._floors: deque[float] = deque(maxlen=9)
+
+    @property
+    def floor(self) -> float:
+        """A guess, until three pieces have been timed."""
+        return statistics.median(self._floors) if len(self._floors) >= 3 else 0.2
+
+    def note(self, cost: float, fraction: float, seconds: float) -> None:
+        """Note the first host's time for this fraction of the rows of a micro-batch."""
+        pace = max(seconds, 1e-9) / cost
+        if fraction == 1:
+            self._paces.append(pace)
+        elif self._paces:
+            floor = (pace / statistics.median(self._paces) - fraction) / (1 - fraction)
+            self._floors.append(min(max(floor, 0.0), 0.9))
+
+    def forget(self) -> None:
+        """Give cuts another try."""
+        self._floors.clear()
+
+
 def duration(speeds: Sequence[Speed], works: Sequence[float]) -> float:
     """When the last host is done."""
     return max(speed.seconds(work) for speed, work in zip(speeds, works, strict=True))
@@ -63,7 +94,11 @@ def deal_rows(rows: int, cost: float, speeds: Sequence[Speed], least: int = 1) -
 
 
 def deal_batches(
-    rows: Sequence[int], costs: Sequence[float], speeds: Sequence[Speed], least: int = 1
+    rows: Sequence[int],
+    costs: Sequence[float],
+    speeds: Sequence[Speed],
+    least: int = 1,
+    floor: float = 0.0,
 ) -> list[list[Piece]]:
     """Each host's pieces of a step. Micro-batches stay whole, unless a cut ends the step sooner.
 
@@ -72,10 +107,11 @@ def deal_batches(
         costs: Each micro-batch's work.
         speeds: Each host's.
         least: The fewest rows of a piece.
+        floor: That of `CutCost`.
     """
 
     def seconds(plan: list[list[Piece]]) -> float:
-        return duration(speeds, [work_of(pieces, rows, costs) for pieces in plan])
+        return duration(speeds, [work_of(pieces, rows, costs, floor) for pieces in plan])
 
     whole: list[list[Piece]] = [[] for _ in speeds]
     works = [0.0] * len(speeds)
@@ -87,24 +123,31 @@ def deal_batches(
     low = 0.0
     high = seconds(whole) * (1 - MIN_GAIN)
     plan = whole
-    if _fill(rows, costs, speeds, least, high):
+    if _fill(rows, costs, speeds, least, floor, high):
         for _ in range(12):
             middle = (low + high) / 2
-            if _fill(rows, costs, speeds, least, middle):
+            if _fill(rows, costs, speeds, least, floor, middle):
                 high = middle
             else:
                 low = middle
-        plan = _fill(rows, costs, speeds, least, high)
+        plan = _fill(rows, costs, speeds, least, floor, high)
     return [_fitted(pieces, speed.max_rows) for pieces, speed in zip(plan, speeds, strict=True)]
 
 
-def work_of(pieces: Sequence[Piece], rows: Sequence[int], costs: Sequence[float]) -> float:
+def work_of(
+    pieces: Sequence[Piece], rows: Sequence[int], costs: Sequence[float], floor: float = 0.0
+) -> float:
     """The work of some pieces."""
-    return sum(costs[piece.batch] * len(piece.rows) / rows[piece.batch] for piece in pieces)
+    return sum(costs[x.batch] * (floor + (1 - floor) * len(x.rows) / rows[x.batch]) for x in pieces)
 
 
 def _fill(
-    rows: Sequence[int], costs: Sequence[float], speeds: Sequence[Speed], least: int, limit: float
+    rows: Sequence[int],
+    costs: Sequence[float],
+    speeds: Sequence[Speed],
+    least: int,
+    floor: float,
+    limit: float,
 ) -> list[list[Piece]]:
     """Give each host in turn what it does within the limit. Empty if rows are left over."""
     plan: list[list[Piece]] = [[] for _ in speeds]
@@ -112,7 +155,8 @@ def _fill(
     for pieces, speed in zip(plan, speeds, strict=True):
         room = (limit - speed.delay) / speed.pace
         while batch < len(rows):
-            per_row = costs[batch] / rows[batch]
+            room -= floor * costs[batch]
+            per_row = (1 - floor) * costs[batch] / rows[batch]
             left = rows[batch] - start
             if room < left * per_row:
                 if (count := min(int(room / per_row), left - least)) >= least:

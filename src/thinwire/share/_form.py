@@ -168,12 +168,12 @@ class Form:
             speeds.append(Speed(pace_there, delay, replica.max_rows))
         return speeds
 
-    def pays(self, speeds: Sequence[Speed], works: Sequence[float]) -> bool:
-        """Whether to divide a pass like this. If not, say why, and rest for a while."""
-        alone = speeds[0].seconds(sum(works))
+    def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
+        """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
+        alone = speeds[0].seconds(whole)
         if self.team.fixed or duration(speeds, works) < (1 - MIN_GAIN) * alone:
             return any(works[1:])
-        best = min(speeds[1:], key=lambda speed: speed.seconds(sum(works) / 2))
+        best = min(speeds[1:], key=lambda speed: speed.seconds(whole / 2))
         limit = f"the others take {best.pace / speeds[0].pace:.2g} times as long for the same rows"
         if best.delay > alone / 4:
             limit = f"an exchange adds {format_time(best.delay)}. {LOCAL_STEPS}"

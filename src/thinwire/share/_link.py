@@ -161,6 +161,7 @@ class Link:
                 continue
             if now - self.heard > SILENCE:
                 raise LinkClosedError(f"nothing came for {SILENCE:g} s")
+            self._let_packets_gather()
             events = 0 if self._is_full() else selectors.EVENT_READ
             events |= selectors.EVENT_WRITE if self._outbox else 0
             if events:
@@ -170,6 +171,12 @@ class Link:
                 selector.unregister(self._socket)
             with contextlib.suppress(BlockingIOError):
                 self._wake_reader.recv(4096)
+
+    def _let_packets_gather(self) -> None:
+        """Waking for each packet of a slow link would take the processor from the training."""
+        missing = min(_TURN, len(self._buffer) - self._filled)
+        if missing > 4096 and (seconds := missing / self.rate / 2) > 0.0005:
+            time.sleep(min(seconds, 0.01))
 
     def _write(self) -> int:
         moved = 0

@@ -61,7 +61,7 @@ class Route:
         work = cost_of(inputs)
         speeds = form.speeds(replicas, work, work)
         counts = self._deal(plan.cut.count(inputs), work, speeds)
-        if not form.pays(speeds, [work * count / sum(counts) for count in counts]):
+        if not form.pays(speeds, [work * count / sum(counts) for count in counts], work):
             return None
         edges = [0, *itertools.accumulate(filter(None, counts))]
         division = Division(plan.cut, inputs, list(map(range, edges, edges[1:])))

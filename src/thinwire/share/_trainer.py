@@ -19,7 +19,7 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import next_node_number
 from thinwire.seeds import seed_for
 from thinwire.share._check import Trial, UndividableError
-from thinwire.share._dealer import Piece, deal_batches, work_of
+from thinwire.share._dealer import CutCost, Piece, deal_batches, work_of
 from thinwire.share._devices import finished
 from thinwire.share._effects import Record, apply_record, merged, verify_records
 from thinwire.share._following import flat_statistics, merge_statistics, save_statistics
@@ -40,11 +40,17 @@ _ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batche
 
 @dataclass
 class _Part:
-    """One host's pieces. The first host's has no replica."""
+    """One host's pieces. The first host's has no replica.
+
+    Attributes:
+        work: Its share of the step's work.
+        effort: That work with what the cuts add, by which its time is judged.
+    """
 
     replica: Replica | None
     pieces: dict[Piece, PieceTask]
     work: float
+    effort: float
     request: Request | None = None
 
 
@@ -56,6 +62,7 @@ class SharedTrainer:
         self._trainer = trainer
         self._form: Form | None = None
         self._plan = StepPlan()
+        self._cut_cost = CutCost()
         self._was_ambiguous = False
         self._num_steps = 0
         self._batches: list[Any] = []
@@ -165,6 +172,7 @@ class SharedTrainer:
         seconds = self._now() - self._began if self._works else 0.0
         if self._form and self._works and not self._was_sent:
             self._form.note_whole(sum(self._works.values()), seconds)
+            self._cut_cost.note(sum(self._works.values()), 1, seconds)
         self._team.end_pass(id(self), self._works, self._was_sent, seconds, self._loss)
         self._batches = []
 
@@ -189,6 +197,7 @@ class SharedTrainer:
         def check(still: State, max_rows: float) -> Trial:
             trial = StepCheck(step, task, sample, plan)(still, max_rows)
             self._refuse_single(form, is_checked=False)  # before a joiner is asked in vain
+            self._cut_cost.forget()
             return trial
 
         replicas = form.ready(state, check)
@@ -198,17 +207,19 @@ class SharedTrainer:
         costs = list(map(cost_of, batches))
         speeds = form.speeds(replicas, sum(costs), max(costs))
         self._was_ambiguous = False
+        floor = 0.0 if self._team.fixed else self._cut_cost.floor
         # Where the weights of a cut's pieces are in doubt, whole micro-batches still go.
         for rows in (list(map(plan.count, batches)), [1] * len(batches)):
-            hands = deal_batches(rows, costs, speeds, form.least_rows)
-            works = [work_of(pieces, rows, costs) for pieces in hands]
-            if (self._was_ambiguous and not any(works[1:])) or not form.pays(speeds, works):
+            hands = deal_batches(rows, costs, speeds, form.least_rows, floor)
+            efforts = [work_of(pieces, rows, costs, floor) for pieces in hands]
+            is_futile = self._was_ambiguous and not any(efforts[1:])
+            if is_futile or not form.pays(speeds, efforts, sum(costs)):
                 break
             if tasks := self._cut([piece for pieces in hands for piece in pieces]):
                 return [
-                    _Part(replica, {piece: tasks[piece] for piece in pieces}, work)
-                    for replica, pieces, work in zip([None, *replicas], hands, works, strict=True)
-                    if pieces or replica is None
+                    _Part(replica, {x: tasks[x] for x in hand}, work_of(hand, rows, costs), effort)
+                    for replica, hand, effort in zip([None, *replicas], hands, efforts, strict=True)
+                    if hand or replica is None
                 ]
             self._was_ambiguous = True
             if any(speed.max_rows < max(rows) for speed in speeds):
@@ -267,14 +278,8 @@ class SharedTrainer:
         self, form: Form, step: Step, state: State, task: StepTask, parts: Sequence[_Part]
     ) -> list[Record]:
         began = finished(state.device)
-        has_cut = sum(len(part.pieces) for part in parts) > len(self._batches)
-        results = {}
-        for key, piece in parts[0].pieces.items():
-            first_node = next_node_number()
-            results[key] = run_piece(step, state, task, piece)
-            if has_cut and len(results) == 1:  # the weight is an operation too
-                form.graphs.note(next_node_number() - first_node - (piece.weight != 1))
-        form.note_own(parts[0].work, finished(state.device) - began)
+        results = self._compute_own(form, step, state, task, parts)
+        form.note_own(parts[0].effort, finished(state.device) - began)
         statistics = []
         for part in parts[1:]:
             if (answer := self._collect(form, state, part, began)) and part.request:
@@ -297,6 +302,24 @@ class SharedTrainer:
             whole.append(merged(records, shares, task.watched))
         return whole
 
+    def _compute_own(
+        self, form: Form, step: Step, state: State, task: StepTask, parts: Sequence[_Part]
+    ) -> dict[Piece, tuple[torch.Tensor, Record]]:
+        rows = _by_batch([key for part in parts for key in part.pieces])
+        if all(len(ranges) == 1 for ranges in rows.values()):
+            return {key: run_piece(step, state, task, x) for key, x in parts[0].pieces.items()}
+        results = {}
+        for key, piece in parts[0].pieces.items():
+            began = finished(state.device)
+            first_node = next_node_number()
+            results[key] = run_piece(step, state, task, piece)
+            if len(results) == 1:  # the weight is an operation too
+                form.graphs.note(next_node_number() - first_node - (piece.weight != 1))
+            seconds = finished(state.device) - began
+            fraction = len(key.rows) / rows[key.batch][-1].stop
+            self._cut_cost.note(cost_of(self._batches[key.batch]), fraction, seconds)
+        return results
+
     def _collect(
         self, form: Form, state: State, part: _Part, began: float
     ) -> list[tuple[torch.Tensor, Record]]:
@@ -312,9 +335,9 @@ class SharedTrainer:
             verify_gradient(spans, request.packets)
 
         rows = max(len(piece.rows) for piece in part.pieces)
-        if (done := form.collect(part.replica, request, part.work, rows, verify)) is None:
+        if (done := form.collect(part.replica, request, part.effort, rows, verify)) is None:
             return []
-        form.note_part(part.replica, part.work, done.seconds, request.ended - began)
+        form.note_part(part.replica, part.effort, done.seconds, request.ended - began)
         self._works[part.replica.peer.name] = part.work
         self._works[self._team.name] -= part.work
         params = state.params
