@@ -1,11 +1,12 @@
 """Every `thinwire run` line of docs/papers.md on one ordinary AdamW script, beside one machine.
 
     sudo python benchmarks/published/papers.py            # losses and bytes, of three seeds
-    sudo python benchmarks/published/papers.py --time     # the seconds, on an idle machine
+    sudo python benchmarks/published/papers.py --time     # and seconds: five idle minutes
 
 Two hosts have links of 100 Mbit/s. They share this machine's cores, so each batch is slept to its
 length, which is three times as long on the second host. Finished runs are kept in
-benchmarks/results/papers.jsonl. Settings were chosen with `--seeds 0`.
+benchmarks/results/papers.jsonl. A command that was stopped goes on from there. Settings were chosen
+with `--seeds 0`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import sys
 import tempfile
 from importlib import resources
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -34,7 +35,8 @@ from _stored_rows import Row, StoredRows
 from netns import Lab, why_not
 
 HERE = Path(__file__).resolve().parent
-ALONE = {"the fast host alone, on its half": 2, "the fast host alone, on all data": 1}
+HALF = "the fast host alone, on its half"
+ALONE = {HALF: 2, "the fast host alone, on all data": 1}
 FOR_SGD = [
     "gtopk:density=0.03",
     "lags:density=0.03",
@@ -43,7 +45,12 @@ FOR_SGD = [
 ]
 LONG_ROUNDS = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
 UNSUITED = [*FOR_SGD, LONG_ROUNDS]
-BATCHES = 1600
+SEEDS = [1, 2, 3]
+FRESH_SEEDS = [4, 5, 6]
+CHOSEN_TWICE = ("diloco", "ashl")
+"""Earlier settings of these lines had failed on `SEEDS`, so they are judged on `FRESH_SEEDS`."""
+STEPS = 400
+BATCHES_A_STEP = 4
 TIMED_PACE = 0.007
 BUSY_PACE = 0.1
 """Seconds of the fast host's batch where speeds decide the loss: long, so load matters less."""
@@ -112,16 +119,75 @@ class Hosts(contextlib.ExitStack):
         return result | {"bytes": sum(lab.counters(host).sent for host in range(2)) - before}
 
 
-def cells(runs: list[Row], ddp: list[Row], timed: Row | None) -> list[str]:
-    """A method's part of its row."""
-    above = [100 * (run["loss"] / base["loss"] - 1) for run, base in zip(runs, ddp, strict=True)]
+class Runs:
+    """The runs behind the table, each of which is made once."""
+
+    def __init__(self, hosts: Hosts, rows: StoredRows, lr: float, steps: int):
+        self._hosts = hosts
+        self._rows = rows
+        self._common = {"lr": lr} | ({"steps": steps} if steps != STEPS else {})
+        self._num_batches = BATCHES_A_STEP * steps
+
+    def _settings(self, method: str, seed: int, pace: float) -> Row:
+        return {"method": method, "seed": seed, "pace": pace, **self._common}
+
+    def get(self, method: str, seed: int, pace: float) -> Row:
+        """A run's result."""
+        settings = self._settings(method, seed, pace)
+        return self._rows.get(settings, functools.partial(self._hosts.run, **settings))
+
+    def timed(self, method: str) -> list[Row]:
+        """The timed runs that have finished, each with the fast host's % of the batches."""
+        runs = (self._rows.find(self._settings(method, seed, TIMED_PACE)) for seed in FRESH_SEEDS)
+        return [run | {"share": 100 * run["batches"] / self._num_batches} for run in runs if run]
+
+
+def spread(values: list[float], form: str) -> str:
+    """The median, and the range if the values differ."""
+    if not values:
+        return ""
+    low, middle, high = (format(pick(values), form) for pick in (min, median, max))
+    return middle if low == high else f"{middle} ({low} to {high})"
+
+
+def cells(runs: Runs, method: str, seeds: list[int]) -> list[str]:
+    """A method's row."""
+    pace = BUSY_PACE if method.startswith(("ashl", "adsp")) else 0
+    results = [runs.get(method, seed, pace) for seed in seeds]
+    ddp = [runs.get("ddp", seed, 0)["loss"] for seed in seeds]
+    above = [100 * (run["loss"] / loss - 1) for run, loss in zip(results, ddp, strict=True)]
+    timed = runs.timed(method)
     return [
-        f"{fmean(run['loss'] for run in runs):.3f}",
+        method if method in ALONE else f"`{method}`",
+        ", ".join(map(str, seeds)),
+        f"{fmean(run['loss'] for run in results):.3f}",
         f"{fmean(above):z.1f} ({min(above):z.1f} to {max(above):z.1f})",
-        f"{fmean(run['bytes'] for run in runs) / 1e6:.1f}",
-        f"{100 * timed['batches'] / BATCHES:.0f}" if timed else "",
-        f"{timed['seconds']:.1f}" if timed else "",
+        f"{fmean(run['bytes'] for run in results) / 1e6:.1f}",
+        spread([run["share"] for run in timed], ".0f"),
+        spread([run["seconds"] for run in timed], ".1f"),
     ]
+
+
+def time_methods(runs: Runs, methods: list[str]) -> None:
+    """Time DDP and ASHL three times by turns, and then each other method once."""
+    repeated = [method for method in methods if method.startswith(("ddp", "ashl"))]
+    order = [(method, seed) for seed in FRESH_SEEDS for method in repeated]
+    order += [(method, FRESH_SEEDS[0]) for method in methods if method not in UNSUITED]
+    for method, seed in dict.fromkeys(order):
+        seconds = runs.get(method, seed, TIMED_PACE)["seconds"]
+        print(f"{method}, seed {seed}: {seconds:.1f} s", file=sys.stderr)
+
+
+def print_gain(runs: Runs, method: str) -> None:
+    """Compare a method's timed runs with DDP's, seed by seed."""
+    if pairs := list(zip(runs.timed(method), runs.timed("ddp"), strict=False)):
+        share = spread([run["share"] for run, _ in pairs], ".1f")
+        gain = spread([ddp["seconds"] / run["seconds"] for run, ddp in pairs], ".2f")
+        above = spread([100 * (run["loss"] / ddp["loss"] - 1) for run, ddp in pairs], "z.1f")
+        print(
+            f"\nIn {len(pairs)} timed runs of `{method}`, the fast host takes {share} % of the "
+            f"batches. They end {gain} times sooner than DDP, and {above} % above its loss."
+        )
 
 
 def main() -> None:
@@ -131,32 +197,39 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--methods", nargs="+", default=["ddp", *ALONE, *lines, *UNSUITED])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--methods", nargs="+", help="in place of the page's rows")
+    parser.add_argument("--seeds", nargs="+", type=int, help="in place of the page's seeds")
+    parser.add_argument("--steps", type=int, default=STEPS, help="fewer make a quick trial")
     parser.add_argument("--lr", type=float, default=0.02)
-    parser.add_argument("--time", action="store_true", help="time one run of each line")
+    parser.add_argument("--time", action="store_true", help="time each line, DDP and ASHL thrice")
     parser.add_argument("--results", type=Path, default=HERE.parent / "results/papers.jsonl")
     parser.add_argument("--host", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.host:
         return serve_runs()
-    rows = StoredRows(options.results)
+    fresh = [line for line in lines if line.startswith(CHOSEN_TWICE)]
+    table = [(method, SEEDS) for method in ("ddp", *ALONE, *lines) if method not in fresh]
+    table += [(method, FRESH_SEEDS) for method in ("ddp", HALF, *fresh)]
+    table += [(method, SEEDS) for method in UNSUITED]
+    if options.methods:
+        table = [(method, FRESH_SEEDS if method in fresh else SEEDS) for method in options.methods]
+    methods = list(dict(table))
+    if options.seeds:
+        table = [(method, options.seeds) for method in methods]
 
-    def losses(method: str) -> list[Row]:
-        pace = BUSY_PACE if method.startswith(("ashl", "adsp")) else 0
-        runs = [dict(method=method, seed=seed, lr=options.lr, pace=pace) for seed in options.seeds]
-        return [rows.get(run, functools.partial(hosts.run, **run)) for run in runs]
-
-    print("| method | loss | % above DDP | MB | fast host's % of the batches | seconds |")
-    print("|---" * 6 + "|")
     with Hosts() as hosts:
-        for method in options.methods:
-            timed = dict(method=method, seed=options.seeds[0], lr=options.lr, pace=TIMED_PACE)
-            if options.time and method not in UNSUITED:
-                rows.get(timed, functools.partial(hosts.run, **timed))
-            name = method if method in ALONE else f"`{method}`"
-            row = [name, *cells(losses(method), losses("ddp"), rows.find(timed))]
-            print(f"| {' | '.join(row)} |", flush=True)
+        runs = Runs(hosts, StoredRows(options.results), options.lr, options.steps)
+        if options.time:
+            time_methods(runs, methods)
+        print(
+            "| method | seeds | loss | % above DDP | MB | fast host's % of the batches | seconds |"
+        )
+        print("|---" * 7 + "|")
+        for method, seeds in table:
+            print(f"| {' | '.join(cells(runs, method, seeds))} |", flush=True)
+    for method in methods:
+        if method.startswith("ashl"):
+            print_gain(runs, method)
 
 
 if __name__ == "__main__":
