@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import random
+import sys
 import warnings
 from types import SimpleNamespace
 
@@ -19,7 +20,9 @@ ROWS = [(x, number % 4) for number, x in enumerate(X[:200])]
 OTHERS = [(x, number % 3) for number, x in enumerate(X[200:350])]
 
 
-def compared(*datasets, seeds=(0, 0), divided=True, configs=(None, None)):
+def compared(
+    *datasets, seeds=(0, 0), divided=True, configs=(None, None), collates=(None, None), on_rank=id
+):
     """Rank 0's warnings. Each rank is run again until it finds all that the other one says."""
     board = {}
     for _, rank in itertools.product(range(3), (1, 0)):
@@ -28,9 +31,10 @@ def compared(*datasets, seeds=(0, 0), divided=True, configs=(None, None)):
             board[name, rank] = value
             return [board[name, 0], board[name, 1]]
 
+        on_rank(rank)
         data = datasets[rank]
         sampler = DistributedSampler(data, 2, rank, seed=seeds[rank]) if divided else None
-        source = source_of(DataLoader(data, 4, sampler=sampler), 2)
+        source = source_of(DataLoader(data, 4, sampler=sampler, collate_fn=collates[rank]), 2)
         with (
             warnings.catch_warnings(record=True, action="always") as said,
             contextlib.suppress(KeyError),
@@ -106,3 +110,28 @@ def test_a_loader_that_keeps_the_scripts_batch_is_known(splits, monkeypatch):
     monkeypatch.setattr("thinwire.loop.sharding.size", lambda: 2)
     division = source_of(tw.shard(DataLoader(ROWS, 4), split_batches=splits), 2).division
     assert (division.batch, division.splits_batches) == (4, splits)
+
+
+@pytest.mark.parametrize("divided", [True, False])
+def test_labels_that_a_collate_fn_numbers_are_compared(divided):
+    texts = [("abc"[number % 3], f"text {number}") for number in range(60)]
+
+    def run(*numberings):
+        def collate(number):  # labels, texts and offsets
+            return lambda rows: (torch.tensor([number(y) for y, _ in rows]), rows, torch.zeros(1))
+
+        return compared(texts, texts, divided=divided, collates=list(map(collate, numberings)))
+
+    with pytest.raises(InputError, match="the same samples have the label"):
+        run("abc".index, "bac".index)
+    noise = random.Random(0)
+    assert run("abc".index, "abc".index) == run("abc".index, lambda _: noise.randrange(3)) == []
+
+
+def test_a_scripts_own_numbering_is_compared_without_reading_its_stream(monkeypatch):
+    def number(rank):
+        monkeypatch.setitem(vars(sys.modules["__main__"]), "stoi", {"a": rank, "b": 1 - rank})
+
+    stream = torch.utils.data.ChainDataset([])
+    with pytest.raises(InputError, match="'a' in the script's stoi has the number 0 on rank 0"):
+        compared(stream, stream, divided=False, on_rank=number)

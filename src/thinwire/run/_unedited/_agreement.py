@@ -60,10 +60,11 @@ class Division(msgspec.Struct, kw_only=True, frozen=True):
 
 @dataclass(frozen=True)
 class Source:
-    """A loader's data set and division. Unlike the loader, it keeps no worker alive."""
+    """A loader's data set, division and own `collate_fn`. It keeps no worker alive."""
 
     dataset: Any = None
     division: Division = Division()  # noqa: RUF009 - it is frozen
+    collate: Any = None
 
 
 def source_of(loader: Any, size: int) -> Source:
@@ -75,7 +76,9 @@ def source_of(loader: Any, size: int) -> Source:
         splits = loader._division.step == batch and not loader._division.whole
         seed = loader.report()["seed of tw.shard()"]
         return Source(
-            dataset, Division(divided=True, splits_batches=splits, seed=seed, batch=batch)
+            dataset,
+            Division(divided=True, splits_batches=splits, seed=seed, batch=batch),
+            _own_collate(loader.whole),
         )
     by_batches = type(batches).__name__ == "BatchSamplerShard"
     splits = bool(getattr(batches if by_batches else loader, "split_batches", False))
@@ -94,7 +97,15 @@ def source_of(loader: Any, size: int) -> Source:
         seed=str(seed),
         batch=batch if isinstance(batch, int) else 0,
     )
-    return Source(dataset, division)
+    return Source(dataset, division, _own_collate(loader))
+
+
+def _own_collate(loader: Any) -> Any:
+    """None for those of torch and Transformers, which number no labels."""
+    collate = getattr(loader, "collate_fn", None)
+    inner = getattr(collate, "data_collator", collate)  # a Trainer may have wrapped it
+    library = str(getattr(inner, "__module__", "")).partition(".")[0]
+    return None if library in ("torch", "transformers", "trl") else collate
 
 
 class Facts(msgspec.Struct, kw_only=True):
@@ -141,7 +152,7 @@ def compare_ranks(
         return ranks
     length = min(facts.length for facts in ranks)
     if any(_in_doubt(ranks[0], facts) for facts in ranks):
-        own = msgspec.json.encode(read_rows(source.dataset, length, _SEARCH))
+        own = msgspec.json.encode(read_rows(source.dataset, length, _SEARCH, source.collate))
         for facts, value in zip(ranks, share("rows", own), strict=False):
             facts.rows = msgspec.json.decode(value, type=list[Row])
     for rank, facts in enumerate(ranks):
@@ -168,13 +179,14 @@ def _facts_of(source: Source, config: Any, schedule: Schedule | None) -> Facts:
         facts.fingerprint = data_fingerprint(source.dataset)
         if not isinstance(source.dataset, IterableDataset):
             facts.length = len(source.dataset)
-            facts.rows = read_rows(source.dataset, facts.length, _GLANCE)
+            facts.rows = read_rows(source.dataset, facts.length, _GLANCE, source.collate)
     return facts
 
 
 def _in_doubt(first: Facts, other: Facts) -> bool:
     differ = first.fingerprint != other.fingerprint or first.rows != other.rows
-    return (differ and first.division.divided) or _labels_differ(first, other)
+    collate_differs = any(a.collated != b.collated for a, b in common_rows(first.rows, other.rows))
+    return (differ and first.division.divided) or collate_differs or _labels_differ(first, other)
 
 
 def _labels_differ(first: Facts, other: Facts) -> bool:

@@ -11,6 +11,7 @@ import copy
 import hashlib
 import random
 import re
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,6 +26,11 @@ from thinwire.loop.interface import Generators
 _LABEL = re.compile(r"(.*_)?(labels?|targets?|tags?|class|category|y)(_ids?|_idx)?")
 _NUMBERINGS = ("classes", "class_names", "class_to_idx", "label2id", "stoi", "vocab")
 
+_VARIABLE = re.compile(
+    r"stoi|(label|class|tag|char|word|token)s?(2|_to_)(id|idx|ix|index|int)", re.I
+)
+"""A script's names for such tables. A stream, or a loop without a loader, shows nothing else."""
+
 _MAX_LABELS = 16
 """Labels that are kept of a sample that has one for each token."""
 
@@ -38,14 +44,19 @@ _SHARED = 0.25
 
 
 class Row(NamedTuple):
-    """A sample's place in its data set, the digest of its input, and its class numbers."""
+    """A sample's place in its data set, the digest of its input, and its class numbers.
+
+    Attributes:
+        collated: The whole numbers that a script's `collate_fn` gives for this sample alone.
+    """
 
     place: int
     digest: str
     labels: list[int]
+    collated: tuple[int, ...] = ()
 
 
-def read_rows(dataset: Any, length: int, count: int) -> list[Row]:
+def read_rows(dataset: Any, length: int, count: int, collate: Any = None) -> list[Row]:
     """Up to `count` of the first `length` samples, at the same places on every rank."""
     rows: list[Row] = []
     until = time.monotonic() + _SECONDS
@@ -53,10 +64,15 @@ def read_rows(dataset: Any, length: int, count: int) -> list[Row]:
     # What fails here either fails in the training too, or needs a loader's worker.
     with generators.at(generators.states()), contextlib.suppress(Exception):
         twin = _twin(dataset)
+        collate = _twin(collate)
         for place in random.Random(0).sample(range(length), min(count, length)):
             for seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
                 seed(0)  # so a sample gets one augmentation, wherever it lies
-            rows.append(_row(place, twin[place]))
+            sample = twin[place]
+            row = _row(place, sample)
+            collated = _collated(collate, sample) if callable(collate) else ()
+            collate = collate if collated else None
+            rows.append(row._replace(collated=collated))
             if time.monotonic() > until:
                 break
     return rows
@@ -76,6 +92,16 @@ def _twin(dataset: Any) -> Any:
     return twin
 
 
+def _collated(collate: Any, sample: Any) -> tuple[int, ...]:
+    with contextlib.suppress(Exception):  # it may need several samples
+        batch = collate([copy.deepcopy(sample)])  # it may take the label out
+        if isinstance(batch, Mapping):
+            batch = {key: batch[key] for key in batch if _LABEL.fullmatch(str(key))}
+        numbers = [x.item() for x in _arrays(batch) if x.size == 1 and x.dtype.kind == "f"]
+        return tuple(int(number) for number in numbers if number.is_integer())
+    return ()
+
+
 def _row(place: int, sample: Any) -> Row:
     inputs, label = sample, None
     if isinstance(sample, Mapping):
@@ -87,7 +113,8 @@ def _row(place: int, sample: Any) -> Row:
         integers = [
             index for index, part in enumerate(inputs) if isinstance(part, int | np.integer)
         ]
-        label = inputs.pop(integers[-1] if integers else -1)
+        if integers or not isinstance(inputs[-1], str):  # a last text may be the input
+            label = inputs.pop(integers[-1] if integers else -1)
     digest = hashlib.blake2b(digest_size=8)
     for array in _arrays(inputs):
         digest.update(array.tobytes())
@@ -133,11 +160,15 @@ def common_rows(first: Sequence[Row], second: Sequence[Row]) -> list[tuple[Row, 
 
 def renumbered_label(first: Sequence[Row], second: Sequence[Row]) -> tuple[int, int] | None:
     """A class's numbers on two ranks, if they differ by a rule. Random labels follow none."""
-    pairs = Counter(
-        pair
-        for row, other in common_rows(first, second)
-        for pair in zip(row.labels, other.labels, strict=False)
-    )
+    common = common_rows(first, second)
+    tables = [Counter(pair for a, b in common for pair in zip(a.labels, b.labels, strict=False))]
+    # Each position by itself, since a batch may hold lengths and offsets beside its labels.
+    collated = (zip(a.collated, b.collated, strict=False) for a, b in common)
+    tables += [pairs for pairs in map(Counter, zip(*collated, strict=False)) if len(pairs) > 1]
+    return next(filter(None, map(_renumbering, tables)), None)
+
+
+def _renumbering(pairs: Counter[tuple[int, int]]) -> tuple[int, int] | None:
     is_rule = len({label for label, _ in pairs}) == len(pairs)
     changed = [pair for pair, count in pairs.most_common() if pair[0] != pair[1] and count > 1]
     return changed[0] if is_rule and changed else None
@@ -158,11 +189,13 @@ def share_samples(first: Sequence[Row], second: Sequence[Row]) -> bool:
 
 
 def numberings(dataset: Any, config: Any) -> dict[str, int]:
-    """The number of each class or token that a data set or a model's configuration names."""
+    """The number of each class or token in a data set, a model's configuration or the script."""
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
     tables = {name: getattr(dataset, name, None) for name in _NUMBERINGS}
     tables["config.label2id"] = getattr(config, "label2id", None)
+    variables = vars(sys.modules["__main__"])
+    tables |= {f"the script's {k}": v for k, v in variables.items() if _VARIABLE.fullmatch(k)}
     if isinstance(features := getattr(dataset, "features", None), Mapping):
         tables |= {name: getattr(feature, "names", None) for name, feature in features.items()}
     numbers: dict[str, int] = {}
