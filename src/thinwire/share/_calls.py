@@ -17,6 +17,7 @@ from thinwire.share._devices import finished
 from thinwire.share._divided import Tally
 from thinwire.share._form import Form
 from thinwire.share._forward import Inputs, autocast_type
+from thinwire.share._replay import Replays
 from thinwire.share._replicas import Replicas
 from thinwire.share._route import Pause, Route
 from thinwire.share._rows import cost_of
@@ -57,6 +58,7 @@ class Calls:
     def __init__(self, team: Team, pause: Pause):
         self._team = team
         self._pause = pause
+        self._replays = Replays(team.clock)
         self._models: dict[int, tuple[Replicas, dict[Hashable, Route]] | None] = {}
         self._recent: deque[tuple[range, weakref.ref[Route], bool]] = deque(maxlen=64)
         self._scaled: tuple[Any, torch.Tensor] | None = None
@@ -65,12 +67,28 @@ class Calls:
         self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
     ) -> Any:
         """See `OnCall`."""
-        team = self._team
         inputs = (args, kwargs)
         route = self._route(module, inputs)
         if route is None or route.form.is_refused:
             return model(*args, **kwargs)
         device = next(nn.Module.parameters(module)).device
+        with self._replays.watching(route.form, device):
+            return self._call(route, module, model, inputs, device)
+
+    def on_other_call(
+        self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
+    ) -> Any:
+        """See `OnCall`. A training call may repeat this one's random numbers."""
+        weight = next(nn.Module.parameters(module), None)
+        if weight is None:  # such as a loss, or a transform of each sample
+            return model(*args, **kwargs)
+        with self._replays.watching(None, weight.device):
+            return model(*args, **kwargs)
+
+    def _call(
+        self, route: Route, module: nn.Module, model: Any, inputs: Inputs, device: torch.device
+    ) -> Any:
+        team = self._team
         tally = Tally({team.name: cost_of(inputs)})
         sources = _edges(inputs)
         began = finished(device) - team.clock.overhead

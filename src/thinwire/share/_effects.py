@@ -18,7 +18,7 @@ from thinwire.share._check import UndividableError
 from thinwire.share._messages import MalformedError
 from thinwire.share._state import Absent, Items, Kept, Path, State, alike, is_plain, name_of
 
-Kind = Literal["sum", "count", "append", "set", "cache"]
+Kind = Literal["sum", "count", "append", "set", "max", "min", "cache"]
 """A "sum" grows with the rows and a "count" with the calls. A "cache" stays on its host."""
 
 Record = list[Any]
@@ -39,16 +39,23 @@ def classify(state: State, once: Mapping[Path, Any], twice: Mapping[Path, Any]) 
             kinds[path] = "append" if second.length > first.length else replaced
         elif isinstance(path[-1], int) and path[:-1] in kinds:
             continue  # a tensor in such a list
+        elif isinstance(first, Items) and first.kind is set:
+            raise carried_over(path)  # adding the same items again changes nothing
         elif alike(first, second) and not _is_saved(state, path):
             kinds[path] = "set" if is_plain(first) else "cache"
         elif _grows_evenly(before, first, second):
             kinds[path] = "sum"
         else:
-            raise UndividableError(
-                f"each micro-batch changes {name_of(path)}, which the next one may need",
-                "Changing it in a callback, once in each step, would help",
-            )
+            raise carried_over(path)
     return kinds
+
+
+def carried_over(path: Path) -> UndividableError:
+    """The refusal of a value that goes from one micro-batch to the next."""
+    return UndividableError(
+        f"each micro-batch changes {name_of(path)}, which the next one may need",
+        "Changing it in a callback, once in each step, would help",
+    )
 
 
 def _is_saved(state: State, path: Path) -> bool:
@@ -89,7 +96,7 @@ def recording(state: State, watched: Mapping[Path, Kind]) -> Iterator[Record]:
         if kind == "append":
             record.append(_portable(value[lengths.get(path, 0) :]))
             del value[lengths.get(path, 0) :]
-        elif kind == "set":
+        elif kind in ("set", "max", "min"):
             record.append(_portable(value))
         else:
             record.append(value - (0 if before[path] is Absent else before[path]))
@@ -111,7 +118,8 @@ def _portable(value: Any) -> Any:
 
 def verify_records(records: Any, watched: Mapping[Path, Kind], count: int) -> None:
     """Raise a MalformedError unless a joiner's records have the expected form."""
-    types = {"sum": int | float | None, "count": int | float | None, "append": list | None}
+    types: dict[str, Any] = dict.fromkeys(["sum", "count", "max", "min"], int | float | None)
+    types["append"] = list | None
     expected = [*(types.get(kind, object) for kind in watched.values()), list]
     if not isinstance(records, list) or len(records) != count:
         raise MalformedError("records of other pieces")
@@ -176,6 +184,8 @@ def apply_record(state: State, watched: Mapping[Path, Kind], record: Record) -> 
             continue
         if kind == "append" and isinstance(present, list):
             present.extend(value)
+        elif kind in ("max", "min") and present is not Absent and present is not None:
+            state.put(path, max(present, value) if kind == "max" else min(present, value))
         else:
             adds = kind in ("sum", "count") and present is not Absent
             state.put(path, present + value if adds else value)

@@ -93,7 +93,7 @@ class FirstHost:
         team.journal.began = self._began
         self.team = team
         calls = Calls(team, lambda: watcher.paused())
-        watcher = Watcher(calls.on_call, calls.on_backward)
+        watcher = Watcher(calls.on_call, calls.on_backward, calls.on_other_call)
         self._hooks.callback(watcher.close)
         self._hooks.enter_context(patch("torch.GradScaler.scale", calls.on_scale))
 

@@ -114,12 +114,28 @@ def alike(a: Any, b: Any) -> bool:
 
 def differences(before: Mapping[Path, Any], after: Mapping[Path, Any]) -> list[Path]:
     """The paths that have changed, come or gone."""
-    changed = [
-        path
-        for path, mark in after.items()
-        if (earlier := before.get(path, Absent)) is not mark and not same(earlier, mark)
-    ]
-    return changed + [path for path in before if path not in after]
+    changed: dict[Path, bool] = {}
+    on_cards: dict[torch.device, list[Path]] = {}
+    for path, mark in after.items():
+        if (earlier := before.get(path, Absent)) is mark:
+            continue
+        are_tensors = isinstance(mark, Kept) and isinstance(earlier, Kept)
+        if are_tensors and earlier.layout == mark.layout and not mark.values.is_cpu:
+            on_cards.setdefault(mark.values.device, []).append(path)
+            changed[path] = False
+        elif not same(earlier, mark):
+            changed[path] = True
+    for paths in on_cards.values():
+        old, new = ([as_bytes(marks[path].values) for path in paths] for marks in (before, after))
+        changed.update(zip(paths, _unequal(old, new), strict=True))
+    return [*filter(changed.get, changed), *(path for path in before if path not in after)]
+
+
+def _unequal(old: list[torch.Tensor], new: list[torch.Tensor]) -> list[bool]:
+    """Which pairs of vectors differ. Asking for each pair would wait for the card each time."""
+    if torch.equal(torch.cat(old), torch.cat(new)):
+        return [False] * len(old)
+    return torch.stack([(a != b).any() for a, b in zip(old, new, strict=True)]).tolist()
 
 
 class State:

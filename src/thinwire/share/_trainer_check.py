@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +14,8 @@ from thinwire.share._check import InconclusiveError, Trial, UndividableError, to
 from thinwire.share._effects import Kind, classify, merged, mismatch
 from thinwire.share._pieces import PieceTask, Step, StepProbe, StepTask, probe_pieces
 from thinwire.share._rows import Cut, Weighting, agree, cost_of, cuts_of, trial_parts, weightings_of
-from thinwire.share._state import Path, State
+from thinwire.share._running import Verdict, examine, is_measure, noting_stores, stored_name
+from thinwire.share._state import Path, State, name_of
 from thinwire.share._trees import outline, tensors_of
 
 
@@ -25,6 +27,8 @@ class StepPlan:
         cut: None while micro-batches stay whole.
         why_whole: Why no cut gives the same gradient, once a check has shown that.
         batch_outline: That of the batches for which the cut holds.
+        verdicts: How the step treats the earlier values of what it may assign.
+        stored: What `noting_stores` has found in the step. None before a check.
     """
 
     watched: dict[Path, Kind] = field(default_factory=dict)
@@ -33,6 +37,13 @@ class StepPlan:
     batch_outline: Any = None
     weightings: list[Weighting] = field(default_factory=list)
     epsilon: float = 0.0
+    verdicts: dict[Path, Verdict] = field(default_factory=dict)
+    stored: dict[Any, bool] | None = None
+
+    def keep_whole(self, reason: str) -> None:
+        """Cut no micro-batch from now on."""
+        self.cut = None
+        self.why_whole = self.why_whole or reason
 
     def count(self, batch: Any) -> int:
         """A micro-batch's number of rows; 1 if it can't be cut."""
@@ -64,6 +75,7 @@ class StepCheck:
         cuts = [] if plan.why_whole else cuts_of(self._batch, in_trainer=True)
         cuts.sort(key=lambda cut: cut != plan.cut)
         self._check_order(state, cuts)
+        cuts = [] if plan.why_whole else cuts
         inputs = self._batch
         rows = 1
         probe = whole = self._probe(state, inputs)
@@ -80,8 +92,7 @@ class StepCheck:
                 rows = cut.count(inputs)
                 break
         if cuts and len(problems) == len(cuts):
-            plan.cut = None
-            plan.why_whole = f"the check shows that, cut by rows, {problems[0]}"
+            plan.keep_whole(f"the check shows that, cut by rows, {problems[0]}")
         return Trial(
             task=self._task_for(inputs),
             expected=[probe.gradients, probe.loss],
@@ -107,13 +118,16 @@ class StepCheck:
 
     def _check_order(self, state: State, cuts: Sequence[Cut]) -> None:
         """A piece must add the same gradient when it comes again, as the step's last."""
+        plan = self._plan
+        stored = plan.stored or {}
         # Two rows show that as well as all do, where the model takes them.
         for inputs in [*(cut.take(self._batch, range(2)) for cut in cuts[:1]), self._batch]:
             task = self._task_for(inputs)
             pieces = [*task.pieces, PieceTask(inputs=inputs, is_last=True)]
             task = dataclasses.replace(task, pieces=pieces, watched={})
             try:
-                once, twice = probe_pieces(self._step, state, task)
+                with noting_stores(stored) if plan.stored is None else contextlib.nullcontext():
+                    once, twice = probe_pieces(self._step, state, task)
             except Exception:
                 if inputs is self._batch:
                     raise
@@ -128,7 +142,35 @@ class StepCheck:
                 f"the check shows that a micro-batch depends on those before it ({problem})",
                 "Changing gradients and state in a callback, once in each step, would help",
             )
-        self._plan.watched = classify(state, once.effects, twice.effects) | self._plan.watched
+        plan.stored = stored
+        plan.watched = classify(state, once.effects, twice.effects) | plan.watched
+        self._check_past(state, dataclasses.replace(task, pieces=pieces[:1]), once)
+
+    def _check_past(self, state: State, task: StepTask, usual: StepProbe) -> None:
+        """What the step assigns may depend on its earlier value only as a maximum or minimum."""
+        plan = self._plan
+        paths = dict.fromkeys(usual.effects)
+        for path, mark in state.marks.items():
+            has_run = (plan.stored or {}).get(stored_name(path))
+            if has_run and not isinstance(mark, bool):  # a flag may guard what must happen once
+                paths[path] = None
+            elif has_run is False and is_measure(mark):
+                # A joiner's piece that sets it doesn't count, but half a batch here would.
+                plan.keep_whole(f"some micro-batches may set {name_of(path)}")
+        for path in paths:
+            known = plan.verdicts.get(path)
+            is_open = known is None or (known == "unwritten" and path in usual.effects)
+            if isinstance(path[-1], int) and path[:-1] in plan.watched:
+                continue  # a tensor in a list
+            if not is_open or plan.watched.get(path, "set") not in ("set", "cache"):
+                continue
+            verdict = examine(state, path, usual, lambda: probe_pieces(self._step, state, task)[0])
+            if verdict is not None:
+                plan.verdicts[path] = verdict
+            if verdict == "max" or verdict == "min":
+                plan.watched[path] = verdict
+                # The larger of two halves' means is not the whole's mean.
+                plan.keep_whole(f"{name_of(path)} is a running {verdict}imum over micro-batches")
 
     def _try(
         self, cut: Cut, state: State, whole: StepProbe, max_rows: float

@@ -27,9 +27,13 @@ class Watcher:
 
     A training call is an outermost call, with gradients on, of a module that has trained
     parameters. Only the first thread that trains is watched, and nothing inside the two functions.
+    `on_other_call` gets the outermost calls that don't train.
     """
 
-    def __init__(self, on_call: OnCall, on_backward: OnBackward):
+    def __init__(
+        self, on_call: OnCall, on_backward: OnBackward, on_other_call: OnCall | None = None
+    ):
+        self._on_other_call = on_other_call
         self._on_call = on_call
         self._on_backward = on_backward
         self._process = this_thread()[0]
@@ -80,9 +84,11 @@ class Watcher:
 
     def _call(self, plain: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         module = args[0]
-        if not torch.is_grad_enabled() or not _has_trained_parameters(module):
+        trains = torch.is_grad_enabled() and _has_trained_parameters(module)
+        on_call = self._on_call if trains else self._on_other_call
+        if on_call is None:
             return plain(*args, **kwargs)
-        return self._on_call(module, functools.partial(plain, module), args[1:], kwargs)
+        return on_call(module, functools.partial(plain, module), args[1:], kwargs)
 
     def _backward(self, plain: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         self._thread = this_thread()
