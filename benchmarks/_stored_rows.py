@@ -20,11 +20,14 @@ class StoredRows:
     def __init__(self, file: Path):
         self._file = file
 
+    def rows(self) -> list[Row]:
+        """The "settings" and the "result" of every finished run."""
+        lines = self._file.read_text().splitlines() if self._file.exists() else []
+        return [json.loads(line) for line in lines if line.strip()]
+
     def find(self, settings: Row) -> Row | None:
         """The result of a run with these settings, or None if none has finished."""
-        lines = self._file.read_text().splitlines() if self._file.exists() else []
-        rows = (json.loads(line) for line in lines if line.strip())
-        return next((row["result"] for row in rows if row["settings"] == settings), None)
+        return next((row["result"] for row in self.rows() if row["settings"] == settings), None)
 
     def get(self, settings: Row, run: Callable[[], Row]) -> Row:
         """The stored result, or else that of `run`, which is stored."""

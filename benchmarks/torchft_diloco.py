@@ -11,77 +11,24 @@ code 3 where thinwire's DiLoCo sends more, or its loss is higher by more than th
 from __future__ import annotations
 
 import argparse
-import contextlib
 import importlib.util
 import json
-import os
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
 
 import thinwire as tw
+from _torchft import EVERY, OUTER_LR, OUTER_MOMENTUM, with_torchft
 from netns import Lab, on_the_wire, why_not
 from thinwire.seeds import generator_for
 from thinwire.tasks import Text
 
-EVERY, OUTER_LR, OUTER_MOMENTUM = 30, 1.0, 0.5
 ARMS = ("torchft", "diloco", "streaming")
-
-
-@contextlib.contextmanager
-def with_torchft(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    seed: int,
-    fragments: Sequence[nn.Module] = (),
-    momentum: float = OUTER_MOMENTUM,
-    **settings: Any,
-) -> Iterator[None]:
-    """Each host is a replica group of one; the lighthouse runs on the first. With `fragments` it
-    is streaming DiLoCo. `settings` are further arguments of torchft's `DiLoCo`."""
-    torchft, local, coordination = (
-        importlib.import_module(f"torchft{part}") for part in ("", ".local_sgd", ".coordination")
-    )
-    rank, size, first = dist.get_rank(), dist.get_world_size(), os.environ["MASTER_ADDR"]
-    own, port = f"{first.rpartition('.')[0]}.{rank + 1}", 29600 + seed
-    with contextlib.ExitStack() as stack:
-        if rank == 0:
-            lighthouse = coordination.LighthouseServer(bind=f"{first}:{port}", min_replicas=size)
-            stack.callback(lighthouse.shutdown)
-        dist.barrier()
-        store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
-        manager = torchft.Manager(
-            pg=torchft.ProcessGroupGloo(),
-            load_state_dict=model.load_state_dict,
-            state_dict=model.state_dict,
-            min_replica_size=size,
-            use_async_quorum=False,
-            rank=0,
-            world_size=1,
-            store_addr=own,
-            store_port=store.port,
-            lighthouse_addr=f"http://{first}:{port}",
-            replica_id=str(rank),
-            hostname=own,
-            init_sync=False,
-        )
-        stack.callback(manager.shutdown)
-        parts, settings = list(fragments or [model]), {"sync_every": EVERY, **settings}
-        outer = [
-            torch.optim.SGD(part.parameters(), OUTER_LR, momentum, nesterov=momentum > 0)
-            for part in parts
-        ]
-        with local.DiLoCo(manager, parts, optimizer, outer, pin_memory=False, **settings):
-            yield
-        dist.barrier()
 
 
 def train(task: Text, arm: str, seed: int, steps: int) -> dict[str, float]:

@@ -93,13 +93,14 @@ class TorchftsDiLoCo(TrainerCallback):
         self.trainer, self.every, self.running = trainer, every, contextlib.ExitStack()
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
-        import torchft_diloco
+        from _torchft import with_torchft
 
-        trainer, torchft_diloco.EVERY = self.trainer, self.every
+        trainer = self.trainer
         args.average_tokens_across_devices = False
         self.running.enter_context(trainer.model_wrapped.no_sync())
         inner = trainer.optimizer.optimizer
-        self.running.enter_context(torchft_diloco.with_torchft(trainer.model, inner, args.seed))
+        diloco = with_torchft(trainer.model, inner, args.seed, sync_every=self.every)
+        self.running.enter_context(diloco)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         self.running.close()

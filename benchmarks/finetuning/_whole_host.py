@@ -158,23 +158,15 @@ def _start_powersgd(trainer: Any, matrix_rank: int) -> None:
 
 def _start_torchft(trainer: Any, run: dict[str, Any], running: contextlib.ExitStack) -> None:
     """Fragments of about equal bytes, each in one bucket, merged as in the method's paper."""
-    from torch import nn
+    from _torchft import fragments_of, with_torchft
 
-    from torchft_diloco import with_torchft
-
-    trained = [param for param in trainer.model.parameters() if param.requires_grad]
-    fragments, done = [nn.ParameterList() for _ in range(FRAGMENTS)], 0
-    total = sum(param.numel() for param in trained)
-    for param in trained:
-        fragments[FRAGMENTS * (done + param.numel() // 2) // total].append(param)
-        done += param.numel()
     running.enter_context(trainer.model_wrapped.no_sync())
     running.enter_context(
         with_torchft(
             trainer.model,
             trainer.optimizer.optimizer,
             run["seed"],
-            fragments=fragments,
+            fragments=fragments_of(trainer.model, FRAGMENTS),
             momentum=run["momentum"],
             sync_every=run["period"],
             fragment_sync_delay=run["delay"],

@@ -37,6 +37,7 @@ _ENVIRONMENT = {
     "RES_OPTIONS": "attempts:0",  # a lab has no name server to wait for
 }
 _POLL_SECONDS = 0.05
+_GRACE_SECONDS = 10
 
 
 @dataclass
@@ -100,7 +101,7 @@ def run_shared(
             stack.enter_context(_started(lab, host, [], join, env))
             for host in range(1, lab.num_hosts)
         ]
-        _wait(first, [first, *joiners], needed=1)
+        _wait(first, [first, *joiners])
     return first.run
 
 
@@ -144,7 +145,7 @@ def _started(
             stderr=subprocess.STDOUT,
             text=True,
             errors="replace",
-            preexec_fn=os.setpgrp,
+            start_new_session=True,
         )
         host = _Host(process)
         try:
@@ -158,11 +159,12 @@ def _started(
             host.run.report = json.loads(report.read_text("utf-8"))
 
 
-def _wait(awaited: _Host, hosts: Sequence[_Host], needed: int | None = None) -> None:
-    """Wait for one host's end, and raise as soon as one of the first `needed` hosts fails."""
-    ended = False
-    while not ended:
-        ended = awaited.ended.wait(1)
-        if any(host.process.returncode for host in hosts[:needed]):
-            outputs = (f"host {number}:\n{host.run.output}" for number, host in enumerate(hosts))
-            raise RunFailed("\n".join(outputs))
+def _wait(awaited: _Host, hosts: Sequence[_Host]) -> None:
+    """Wait for one host's end. Raise if it fails, or if another does well before that end."""
+    while not awaited.ended.wait(1):
+        if any(host.process.returncode for host in hosts):
+            awaited.ended.wait(_GRACE_SECONDS)
+            break
+    if not awaited.ended.is_set() or awaited.process.returncode:
+        outputs = (f"host {number}:\n{host.run.output}" for number, host in enumerate(hosts))
+        raise RunFailed("\n".join(outputs))

@@ -1,0 +1,115 @@
+"""What training.py compares: its workloads, its links, and the settings of one run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+
+LINKS = {"cable": 940e6, "Wi-Fi": 145e6}
+"""The real links in bit/s. Their latency is under 1 % of a step, and is left out."""
+
+PEERS = {"ddp": "DDP", "torchft": "torchft"}
+TOLERANCE = 0.005
+"""How far a peer's held-out loss may lie above that of `python`."""
+
+TUNING_SEED = 100
+LOGGING_STEPS = 10
+"""Both scripts log the training loss after the first step, and at each multiple of this."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """A script that takes the arguments DATA STEPS SEED, and the GPU training that it stands for.
+
+    Args:
+        model: The pretrained model's name on the hub.
+        steps: The default length, which takes one core about five minutes.
+        values: The number of trained values.
+        batch: The micro-batches or rows of a step, which the peers divide by hand.
+        unequal_parts: Each peer's parts on hosts of 2:1.
+        gpu_values: The number of trained values in the GPU's training.
+        gpu_step: The seconds of a step there.
+    """
+
+    script: Path
+    model: str
+    steps: int
+    values: int
+    batch: int
+    unequal_parts: dict[str, list[int]]
+    gpu_values: float
+    gpu_step: float
+
+    def rate(self, link: str, step: float) -> str:
+        """The rate at which an exchange lasts as many steps of `step` seconds as on the GPU."""
+        scale = (self.values / step) / (self.gpu_values / self.gpu_step)
+        return f"{LINKS[link] * scale / 1e3:.0f}kbit"
+
+
+WORKLOADS = {
+    # Unsloth's notebook for Llama 8B on a T4: an exchange lasts 0.19 steps, or 1.2 on Wi-Fi.
+    "lora": Workload(
+        script=HERE.parents[1] / "examples/finetune_plain.py",
+        model="distilbert/distilgpt2",
+        steps=145,
+        values=589_824,
+        batch=4,
+        unequal_parts={"ddp": [3, 1], "torchft": [2, 1]},
+        gpu_values=42e6,
+        gpu_step=7.7,
+    ),
+    # Ultralytics' YOLOv8s on an RTX 3060: an exchange lasts 0.46 steps, or 3.0 on Wi-Fi.
+    "images": Workload(
+        script=HERE / "_training_images.py",
+        model="timm/resnet18.a1_in1k",
+        steps=215,
+        values=11_181_642,
+        batch=64,
+        unequal_parts={"ddp": [43, 21], "torchft": [43, 21]},
+        gpu_values=11.2e6,
+        gpu_step=0.83,
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    """The settings of one run. Those that don't matter to its way keep their defaults.
+
+    Args:
+        steps: The steps that one PC takes.
+        way: "python", "limit", a peer, or "share" followed by its flags.
+        hosts: "equal" or "2:1".
+        parts: A peer's micro-batches or rows, for each host.
+        tuned: torchft's settings.
+        length: A peer's samples over those of one PC.
+    """
+
+    workload: str
+    steps: int
+    seed: int = 0
+    way: str = "python"
+    link: str = ""
+    hosts: str = ""
+    parts: list[int] = field(default_factory=list)
+    tuned: dict[str, float] = field(default_factory=dict)
+    length: float = 1.0
+
+    @property
+    def alone(self) -> Case:
+        """The run of `python` that this one is compared with."""
+        return Case(self.workload, self.steps, self.seed)
+
+    @property
+    def limit(self) -> Case:
+        """The short run of two pythons side by side on these hosts."""
+        return Case(self.workload, min(self.steps, 2 * LOGGING_STEPS), 0, "limit", hosts=self.hosts)
+
+    @property
+    def name(self) -> str:
+        """The way with its settings."""
+        settings = [f"{key.replace('_', ' ')} {value:g}" for key, value in self.tuned.items()]
+        parts = [f"parts {':'.join(map(str, self.parts))}"] if self.parts else []
+        return ", ".join([PEERS.get(self.way, self.way), *parts, *settings])

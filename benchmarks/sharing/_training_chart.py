@@ -1,0 +1,129 @@
+"""The README's chart of loss over time. Its colours suit a light page and a dark one alike."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import mean, median
+
+from _stored_rows import Row
+from sharing._training_cases import PEERS
+from sharing._training_table import Pair
+from thinwire.report.charts import ticks
+from thinwire.report.svg import tag
+
+_WIDTH = 720
+_HEIGHT = 320
+_LEFT = 44
+_RIGHT = 704
+_TOP = 36
+_BOTTOM = 272
+_GREY = "#737d89"
+_BLUE = "#2f7fe8"
+_ORANGE = "#c8690f"
+
+
+@dataclass(frozen=True)
+class _Line:
+    name: str
+    colour: str
+    results: list[Row]
+    dashes: str | None = None
+
+    @property
+    def seconds(self) -> float:
+        return median(result["seconds"] for result in self.results)
+
+    @property
+    def points(self) -> list[tuple[float, float]]:
+        """The seeds' mean curve. Where a peer's lengths differ, that of the median length."""
+        curves = sorted((result["curve"] for result in self.results), key=len)
+        alike = [curve for curve in curves if len(curve) == len(curves[len(curves) // 2])]
+        return [
+            (median(seconds for seconds, _ in logs), mean(loss for _, loss in logs))
+            for logs in zip(*alike, strict=True)
+        ]
+
+    def stroke(self, path: str) -> str:
+        style = {"stroke_width": 2.5, "stroke_linejoin": "round", "stroke_dasharray": self.dashes}
+        return tag("path", d=path, fill="none", stroke=self.colour, **style)
+
+
+def chart(shared: Sequence[Pair], rivals: Sequence[Sequence[Pair]]) -> str:
+    """An SVG of one PC, `share`, and the fastest of the peers that have reached the loss.
+
+    All lines have the same seeds, since a seed moves the loss more than a way does.
+    """
+    by_seed = {pair.case.seed: pair for pair in shared}
+    matched = [[pair for pair in pairs if pair.case.seed in by_seed] for pairs in rivals]
+    reached = [pairs for pairs in matched if pairs and all(pair.reaches_loss for pair in pairs)]
+    best = max(reached, key=lambda pairs: median(pair.gain for pair in pairs), default=[])
+    shared = [by_seed[pair.case.seed] for pair in best or shared]
+    lines = [
+        _Line("one PC, python", _GREY, [pair.alone for pair in shared]),
+        _Line("two PCs, thinwire share", _BLUE, [pair.result for pair in shared]),
+    ]
+    if best:
+        name = f"two PCs, {PEERS[best[0].case.way]}"
+        lines.append(_Line(name, _ORANGE, [pair.result for pair in best], "6 4"))
+    summary = "; ".join(f"{line.name} ends after {line.seconds:.0f} s" for line in lines)
+    return tag(
+        "svg",
+        tag("title", f"Training loss over time: {summary}"),
+        *_plot(lines),
+        *_legend(lines),
+        xmlns="http://www.w3.org/2000/svg",
+        viewBox=f"0 0 {_WIDTH} {_HEIGHT}",
+        width=_WIDTH,
+        role="img",
+        font_family="Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif",
+        font_size=14,
+    )
+
+
+def _plot(lines: Sequence[_Line]) -> list[str]:
+    losses = [loss for line in lines for _, loss in line.points]
+    high = max(losses)
+    low = min(losses) - 0.12 * (high - min(losses))
+    end = 1.02 * max(line.seconds for line in lines)
+
+    def x(seconds: float) -> float:
+        return round(_LEFT + (_RIGHT - _LEFT) * seconds / end, 1)
+
+    def y(loss: float) -> float:
+        return round(_TOP + (_BOTTOM - _TOP) * (high - loss) / (high - low), 1)
+
+    parts = [
+        tag("path", d=f"M{_LEFT} {_TOP - 6}V{_BOTTOM}H{_RIGHT}", fill="none", stroke=_GREY),
+        _text(8, 18, "training loss", "start"),
+        _text(x(end / 2), _HEIGHT - 8, "seconds since the command", "middle"),
+    ]
+    for loss in ticks(low, high, 7):
+        parts.append(tag("path", d=f"M{_LEFT} {y(loss)}h-4", stroke=_GREY))
+        parts.append(_text(_LEFT - 8, y(loss) + 5, f"{loss:.2f}", "end"))
+    for seconds in range(0, int(end), 60):
+        parts.append(tag("path", d=f"M{x(seconds)} {_BOTTOM}v4", stroke=_GREY))
+        parts.append(_text(x(seconds), _BOTTOM + 20, str(seconds), "middle"))
+    for line in lines:
+        parts.append(line.stroke("M" + "L".join(f"{x(at)} {y(loss)}" for at, loss in line.points)))
+        parts.append(tag("circle", cx=x(line.seconds), cy=_BOTTOM, r=5, fill=line.colour))
+    return parts
+
+
+def _legend(lines: Sequence[_Line]) -> list[str]:
+    times = _RIGHT - 112
+    parts = [_text(times, 18, "● ends after", "end"), _text(_RIGHT, 18, "held-out loss", "end")]
+    for number, line in enumerate(lines):
+        y = 42 + 22 * number
+        loss = mean(result["loss"] for result in line.results)
+        parts += [
+            line.stroke(f"M{times - 280} {y - 5}h26"),
+            _text(times - 246, y, line.name, "start", line.colour),
+            _text(times, y, f"{line.seconds:.0f} s", "end", line.colour),
+            _text(_RIGHT, y, f"{loss:.3f}", "end", line.colour),
+        ]
+    return parts
+
+
+def _text(x: float, y: float, words: str, anchor: str, colour: str = _GREY) -> str:
+    return tag("text", words, x=x, y=y, text_anchor=anchor, fill=colour)

@@ -1,0 +1,112 @@
+"""The stored runs of training.py, each beside the run of `python` with the same seed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from statistics import mean, median
+
+from _spread import spread
+from _stored_rows import Row, StoredRows
+from sharing._training_cases import PEERS, TOLERANCE, TUNING_SEED, WORKLOADS, Case
+
+
+@dataclass(frozen=True)
+class Pair:
+    """A case with its result, and the result of one PC."""
+
+    case: Case
+    result: Row
+    alone: Row
+
+    @property
+    def gain(self) -> float:
+        """How many times sooner than `python` the command has ended."""
+        return self.alone["seconds"] / self.result["seconds"]
+
+    @property
+    def reaches_loss(self) -> bool:
+        """Whether the held-out loss is close enough to that of one PC."""
+        return self.result["loss"] <= self.alone["loss"] * (1 + TOLERANCE)
+
+
+def compared(store: StoredRows) -> list[list[Pair]]:
+    """For each way in each scenario, a pair for each seed. A peer counts by its longest run."""
+    groups: dict[tuple[object, ...], dict[int, Pair]] = defaultdict(dict)
+    for row in sorted(store.rows(), key=lambda row: row["settings"]["length"]):
+        case = Case(**row["settings"])
+        alone = store.find(asdict(case.alone))
+        if alone and case.link and case.seed != TUNING_SEED:
+            key = (case.workload, case.steps, case.hosts != "equal", case.link.lower(), case.name)
+            groups[key][case.seed] = Pair(case, row["result"], alone)
+    return [list(groups[key].values()) for key in sorted(groups)]
+
+
+def table(store: StoredRows) -> str:
+    """Markdown. Times and gains are the seeds' medians with their range, and losses are means."""
+    rows = [_cells(pairs, store) for pairs in compared(store)]
+    if not rows:
+        return "No run on two hosts is stored yet."
+    lines = [list(rows[0]), ["---"] * len(rows[0]), *(row.values() for row in rows)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _cells(pairs: Sequence[Pair], store: StoredRows) -> dict[str, str]:
+    case = pairs[0].case
+    losses = [pair.result["loss"] for pair in pairs]
+    losses_alone = [pair.alone["loss"] for pair in pairs]
+    shared = [pair for pair in pairs if "report" in pair.result]
+    estimates = [
+        seconds / pair.alone["seconds"]
+        for pair in shared
+        if (seconds := pair.result["report"]["seconds_alone"])
+    ]
+    return {
+        "training": f"{case.workload}, {case.steps} steps",
+        "link": case.link,
+        "hosts": case.hosts,
+        "way": case.name + (_lengths(pairs) if case.way in PEERS else ""),
+        "seeds": str(len(pairs)),
+        "python, s": _spread([pair.alone["seconds"] for pair in pairs]),
+        "two PCs, s": _spread([pair.result["seconds"] for pair in pairs]),
+        "gain": _spread([pair.gain for pair in pairs]),
+        "limit": _limit(pairs, store.find(asdict(case.limit))),
+        "python's loss": _losses(losses_alone),
+        "loss": f"{_losses(losses)}, {100 * (mean(losses) / mean(losses_alone) - 1):+.2f} %",
+        "bits": _bits(shared) if shared else {"ddp": "16", "torchft": "32"}.get(case.way, ""),
+        "closing line's time alone over python's": _spread(estimates),
+    }
+
+
+def _spread(values: Sequence[float]) -> str:
+    return spread(values) if len(values) > 1 else "".join(f"{value:.3g}" for value in values)
+
+
+def _losses(losses: Sequence[float]) -> str:
+    extremes = f" ({min(losses):.3f} to {max(losses):.3f})" if len(losses) > 1 else ""
+    return f"{mean(losses):.3f}{extremes}"
+
+
+def _lengths(pairs: Sequence[Pair]) -> str:
+    lengths = [pair.case.length for pair in pairs]
+    longer = f", {_spread(lengths)} × the samples" if max(lengths) > 1 else ""
+    misses = sum(not pair.reaches_loss for pair in pairs)
+    return longer + (f", **{misses} of {len(pairs)} runs miss the loss**" if misses else "")
+
+
+def _limit(pairs: Sequence[Pair], side_by_side: Row | None) -> str:
+    """The sum of the hosts' speeds side by side, over the speed of one host alone."""
+    if side_by_side is None:
+        return ""
+    step_alone = median(pair.alone["step"] for pair in pairs)
+    return f"{sum(step_alone / step for step in side_by_side['step_by_host']):.2f}"
+
+
+def _bits(pairs: Sequence[Pair]) -> str:
+    """The bits that the runs have named, and all traffic for each value, step and direction."""
+    case = pairs[0].case
+    named = dict.fromkeys(bits for pair in pairs for bits in pair.result["bits"])
+    traffic = mean(pair.result["report"]["bytes"] for pair in pairs)
+    sent = 8 * traffic / (2 * case.steps * WORKLOADS[case.workload].values)
+    return f"{', '.join(named)} ({sent:.1f} sent)".strip()
