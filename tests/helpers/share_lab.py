@@ -29,9 +29,11 @@ DEADLINE = 900
 
 CHAOS = """
 import pathlib, random, signal, time
-from thinwire.share import _link, _peer
+from thinwire.share import _link, _peer, _replicas
 
 _link._TURN, _link._BEAT, _peer.SILENCE = 700, 0.02, 0.06
+# A joiner that has fallen behind rests by the clock, so a fast machine would see fewer faults.
+_replicas.Replica.rests_until = property(lambda _: 0.0, lambda *_: None)
 (faults := pathlib.Path("../faults")).touch()
 chance = random.Random(f"{HOST} {faults.read_text().count(HOST)}")
 links = []
@@ -39,7 +41,8 @@ links = []
 def tempt(place):
     if HOST in ("python", "first") or not links or chance.random() > RATES[place]:
         return
-    kind = chance.choice(["kill", "freeze", "freeze", "cut", "cut"])
+    # In turn, because chance would now and then leave a rare place without one of the kinds.
+    kind = ["kill", "freeze", "cut", "freeze", "cut"][faults.read_text().count(place) % 5]
     with faults.open("a") as file:
         print(HOST, kind, place, os.getpid(), file=file)
     if kind == "cut":
@@ -113,14 +116,13 @@ class Result:
 
 
 class Lab:
-    def __init__(self, setup=""):
-        paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]
+    def __init__(self, setup="", is_warm=True):
+        """Unless it is warm, each host imports torch's compiler itself, which takes seconds."""
         self._server = subprocess.Popen(
-            [sys.executable, __file__, setup],
+            [sys.executable, *([] if is_warm else ["-s"]), __file__, setup],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
         )
 
     def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False, delay=False):
@@ -240,6 +242,12 @@ if __name__ == "__main__":
         exec(sys.argv[1])
     for module in ("_calls", "_trainer", "_session", "_watching"):
         __import__(f"thinwire.share.{module}")
+    # On a busy machine, the clock would add takeovers and checks that a scenario doesn't ask for.
+    from thinwire.share import _form, _peer
+
+    _peer.SILENCE = 60.0
+    _form.STALL = 60.0
+    _form._CHECK_EVERY = 1e9
     gc.freeze()
     for line in sys.stdin:
         path, *job = json.loads(line)

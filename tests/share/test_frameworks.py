@@ -326,7 +326,7 @@ def test_checkpoints_resume_under_python_and_the_other_way_round(lab, tmp_path):
 
 def test_joiners_of_a_trainer_are_killed_frozen_and_cut_off(share):
     script = """
-        RATES = dict(forward=0.05, backward=0.05, receiving=0.01, sending=0.03)
+        RATES = dict(forward=0.08, backward=0.08, receiving=0.02, sending=0.04)
         from thinwire.share import _check, _stream
         _check.WIDTH, _stream._BUCKET = 61, 64
         class Model(Net):
@@ -334,7 +334,7 @@ def test_joiners_of_a_trainer_are_killed_frozen_and_cut_off(share):
                 return {"loss": Tempt.apply(super().forward(x, labels)["loss"])}
         class Revive(hf.TrainerCallback):
             on_step_begin = lambda *_, **__: revive()
-        train(hf.Trainer(Model(8, 4), arguments(max_steps=60, batches=4), callbacks=[Revive],
+        train(hf.Trainer(Model(8, 4), arguments(max_steps=80, batches=4), callbacks=[Revive],
             **POINTS))
     """
     result = share(CHAOS, script, parts=(1, 1, 1), restart=True)

@@ -1,5 +1,7 @@
 """Plain loops under share end with the weights of `python`, divided or with the reason why not."""
 
+import contextlib
+
 import pytest
 from share_lab import CHAOS, Lab
 
@@ -260,6 +262,13 @@ def test_the_weights_are_those_of_python(share, name):
     assert "alone:" not in result.output
 
 
+def test_the_compiler_may_be_imported_after_the_engine_has_begun(tmp_path):
+    with contextlib.closing(Lab(is_warm=False)) as lab:
+        result = lab.run(tmp_path, BASE, DIVIDED["torch.compile"])
+    result.is_pythons()
+    assert "alone:" not in result.output
+
+
 def test_three_hosts_take_the_parts_that_were_asked_for(share):
     result = share("train(Net(), steps=40)", parts=(2, 1, 1))
     result.is_pythons(says="first alone would have needed")
@@ -490,6 +499,23 @@ def test_the_second_check_sees_a_layer_whose_gradient_was_zero(share):
         train(Model(), before=lambda net, step: step < 7 and net.head.weight.data.zero_())
     """)
     result.is_pythons(part=0.1, says="the gradient of body")
+
+
+def test_later_checks_leave_no_trace_and_find_a_joiner_that_has_gone_wrong(share):
+    result = share("""
+        from thinwire.share import _form
+        _form._CHECK_EVERY = 0
+        class Model(Net):
+            def forward(self, x):
+                z = super().forward(x)
+                z.register_hook(lambda slope: slope * (1 + (HOST == "bob" and x[0, 0].item() == 7)))
+                return z
+        def loss_of(net, x, y):
+            x[:, 0] = 7 * (train.step > 14)
+            return F.cross_entropy(net(x), y)
+        train(Model(), loss_of)
+    """)
+    result.is_pythons(says="fails the check")
 
 
 def test_noise_on_the_cpu_leaves_the_batches_as_under_python(share):
