@@ -1,6 +1,7 @@
 """What thinwire does with models on an accelerator: parity with the CPU, selection, whole steps.
 
-    python benchmarks/accelerator.py [--json FILE] [--bench-only|--checks-only|--frameworks-only]
+    python benchmarks/accelerator.py [--json FILE]
+        [--share-only|--bench-only|--checks-only|--frameworks-only]
 
 Runs on any machine in about ten minutes or less. Without an accelerator it goes through the same
 parts on the CPU, with small models, and says what that leaves unchecked.
@@ -19,6 +20,8 @@ parts on the CPU, with small models, and says what that leaves unchecked.
 5. Frameworks: Transformers' Trainer and Lightning, each with plain DDP and with two methods. It
    compares their models, and the card's peak memory in the steps and while a checkpoint is written.
 6. A split model's gradients beside the whole model's: exact, in float16, and with 4 bits at a cut.
+7. `thinwire share`: its codecs on the card, and a plain loop and a Trainer in 32 and 4 bits. They
+   must end with the weights of `python`, and the first host may need 5 % more of the card.
 
 Times are medians with the least and the most.
 """
@@ -44,6 +47,7 @@ from torch.utils.benchmark import Timer
 
 import thinwire as tw
 from devices._accelerator_frameworks import print_frameworks
+from devices._accelerator_share import print_share
 from devices._accelerator_split import print_split
 from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
@@ -419,6 +423,7 @@ def main() -> None:
     only.add_argument("--checks-only", action="store_true", help="the checks against plain torch")
     only.add_argument("--bench-only", action="store_true", help="part 4 alone")
     only.add_argument("--frameworks-only", action="store_true", help="part 5 alone")
+    only.add_argument("--share-only", action="store_true", help="part 7 alone")
     args = parser.parse_args()
     began, device = time.perf_counter(), device_of(0)
     real = device.type != "cpu"
@@ -430,7 +435,9 @@ def main() -> None:
         print("NOT checked without one: everything about its speed, its rounding and its streams")
     found: dict[str, Any] = {"device": name, "cards": cards, "group": group}
 
-    everything = not (args.bench_only or args.checks_only or args.frameworks_only)
+    everything = not (
+        args.bench_only or args.checks_only or args.frameworks_only or args.share_only
+    )
     if everything:
         found |= training(device, cards, group)
     if args.checks_only:
@@ -441,6 +448,8 @@ def main() -> None:
         found |= print_frameworks(cards * (device.type == "cuda"), group)
     if everything or args.checks_only:
         found |= print_split()
+    if everything or args.share_only:
+        found |= print_share(device)
     print(f"took {time.perf_counter() - began:.0f} s")
     if args.json:
         args.json.write_text(json.dumps(found, indent=2) + "\n")
