@@ -2,6 +2,7 @@
 
     python benchmarks/sharing/public.py same SCRIPTS [NAME ...]    # files, weights, joiner's part
     python benchmarks/sharing/public.py time SCRIPTS [NAME ...]    # the defaults, by the clock
+    python benchmarks/sharing/public.py loss SCRIPTS [NAME ...]    # the defaults' final loss
 
 SCRIPTS has a folder for each script:
 
@@ -9,8 +10,12 @@ SCRIPTS has a folder for each script:
     NAME/case.json   {"command": "train.py --epochs 1", "longer": "--epochs 9", "env": {}}
     NAME/...         what each host would download itself, such as data/ or home/.cache/
 
-`time` appends "longer" to the command, and gives each host one core. Everything runs in a network
-namespace without a route out. A finished run is kept in --out, and --again repeats it.
+`time` and `loss` append "longer" to the command, and give each host one core. `loss` runs three
+seeds, which also replace {seed} in the command. It needs "loss" in case.json: a regular expression
+whose group is a loss that the script prints. The mean of the last third of the matches counts.
+
+Everything runs in a network namespace without a route out. A finished run is kept in --out, and
+--again repeats it.
 """
 
 from __future__ import annotations
@@ -28,10 +33,16 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 PROBE = Path(__file__).resolve().with_name("public_probe")
-EXACT = ["--hosts", "2", "--parts", "1:1", "--bits", "32"]
+OPTIONS = {
+    "same": ["--hosts", "2", "--parts", "1:1", "--bits", "32"],
+    "time": [],
+    "loss": ["--hosts", "2"],
+}
+SEEDS = (1, 2, 3)
 TOLERANCE = 1e-4
 STAMP = re.compile(r"(?<=tfevents).*|\d{4}-\d\d-\d\d[-\d_]*|\d{10}\.\d+")
 """The dates and process ids in names, which differ between any two runs."""
@@ -54,16 +65,17 @@ for cell in json.load(open(sys.argv[1]))["cells"]:
 class Script:
     """One script's runs. Each has a fresh copy of the script's folder, and a log beside it."""
 
-    def __init__(self, source: Path, out: Path, is_timed: bool, timeout: float):
+    def __init__(self, source: Path, out: Path, mode: str, timeout: float, seed: int = 0):
         case = json.loads((source / "case.json").read_text("utf-8"))
         self.out = out
         self._source = source
-        self._is_timed = is_timed
+        self._mode = mode
+        self._seed = seed
         self._timeout = timeout
         self._variables = case.get("env", {})
-        self._command = shlex.split(case["command"])
-        if is_timed:
-            self._command += shlex.split(case.get("longer", ""))
+        self._loss_pattern = case["loss"] if mode == "loss" else ""
+        longer = "" if mode == "same" else case.get("longer", "")
+        self._command = shlex.split(f"{case['command']} {longer}".replace("{seed}", str(seed)))
 
     def result(self, run: str) -> dict[str, Any]:
         """The exit code, seconds and written files of the run "python", "nudged" or "share"."""
@@ -75,6 +87,18 @@ class Script:
     def log(self, run: str) -> str:
         """All that a run has printed."""
         return (self.out / f"{run}.log").read_text("utf-8", "replace")
+
+    def steps(self, run: str) -> list[float]:
+        """When each step of a timed run ended, in seconds."""
+        file = self.out / f"{run}.steps"
+        return [float(word) for word in file.read_text("utf-8").split()] if file.exists() else []
+
+    def final_loss(self, run: str) -> float:
+        """The mean of the last third of the losses that a run has printed."""
+        losses = [float(text) for text in re.findall(self._loss_pattern, self.log(run))]
+        if not losses:
+            raise SystemExit(f"{self.out / run}.log has no match of {self._loss_pattern}")
+        return mean(losses[2 * len(losses) // 3 :])
 
     def distance(self, run: str) -> float:
         """How far a run's last weights are from those of `python`, over their whole change."""
@@ -91,7 +115,7 @@ class Script:
         words = ["-c", NOTEBOOK] if self._command[0].endswith(".ipynb") else []
         if run == "share":
             words = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0", "--out", "../record"]
-            words += [] if self._is_timed else EXACT
+            words += OPTIONS[self._mode]
         with contextlib.ExitStack() as stack:
             first = stack.enter_context(self._started(run, [*words, *self._command]))
             began = time.monotonic()
@@ -100,7 +124,7 @@ class Script:
                 if joiner is None and (match := re.search(r"join (tw\w+)\s", self.log(run))):
                     words = ["-m", "thinwire", "join", "--yes", "--name", "second", match[1]]
                     joiner = stack.enter_context(self._started("joiner", words))
-                elif joiner is not None and joiner.poll() and not self._is_timed:
+                elif joiner is not None and joiner.poll() and self._mode != "time":
                     with contextlib.suppress(subprocess.TimeoutExpired):
                         first.wait(30)  # or it waits for another joiner
                     break
@@ -109,6 +133,19 @@ class Script:
         written = files_in(self.out / run / "project") - files_in(self._source / "project")
         return result | {"files": sorted(written)}
 
+    def _probe_variables(self, run: str) -> dict[str, str]:
+        is_joiner = run == "joiner"
+        env = {"PYTHONPATH": str(PROBE)}
+        if self._mode == "time":
+            return {} if is_joiner else env | {"PROBE_STEPS": f"{self.out / run}.steps"}
+        seed = str(self._seed + is_joiner)
+        env |= {"PROBE_SEED": seed, "PYTHONHASHSEED": seed}
+        if self._mode == "same":
+            env |= {"PROBE_STILL": "1"}
+            env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{self.out / run}.pt"}
+            env |= {"PROBE_NUDGE": "1"} if run == "nudged" else {}
+        return env
+
     @contextlib.contextmanager
     def _started(self, run: str, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
         import termios
@@ -116,25 +153,21 @@ class Script:
         host = self.out / run
         is_joiner = run == "joiner"
         shutil.rmtree(host, ignore_errors=True)
-        (self.out / f"{run}.pt").unlink(missing_ok=True)
+        for suffix in (".pt", ".steps"):
+            host.with_suffix(suffix).unlink(missing_ok=True)
         shutil.copytree(self._source, host, ignore=lambda *_: ["project"] if is_joiner else [])
         (host / "home").mkdir(exist_ok=True)
         env = {"PATH": os.environ["PATH"], "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}
         command = [sys.executable, "-u", *words]
-        if self._is_timed:
+        if self._mode != "same":
             command = ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[is_joiner]), *command]
-        else:
-            seed = "1" if is_joiner else "0"
-            env |= {"PYTHONPATH": str(PROBE), "PROBE_SEED": seed, "PYTHONHASHSEED": seed}
-            env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{host}.pt"}
-            env |= {"PROBE_NUDGE": "1"} if run == "nudged" else {}
         keyboard, terminal = os.openpty()  # scripts ask their terminal for its width
         termios.tcsetwinsize(terminal, (24, 100))
         with open(f"{host}.log", "wb") as log, open(keyboard, "rb"), open(terminal, "rb"):
             process = subprocess.Popen(
                 command,
                 cwd=host if is_joiner else host / "project",
-                env=env | OFFLINE | self._variables,
+                env=env | OFFLINE | self._probe_variables(run) | self._variables,
                 stdin=terminal,
                 stdout=log,
                 stderr=log,
@@ -154,25 +187,56 @@ def files_in(folder: Path) -> set[str]:
     return {file.relative_to(folder).as_posix() for file in files}
 
 
-def joiners_part(script: Script) -> str:
-    """As the run's record gives it."""
-    record = script.out / "share/record/share.json"
-    parts = json.loads(record.read_text("utf-8"))["parts"] if record.exists() else {}
-    return f"{100 * parts.get('second', 0):.0f} %"
+def joiners_part(*scripts: Script) -> str:
+    """The mean of what the runs' records give."""
+    total = 0.0
+    for script in scripts:
+        if (record := script.out / "share/record/share.json").exists():
+            total += json.loads(record.read_text("utf-8"))["parts"].get("second", 0)
+    return f"{100 * total / len(scripts):.0f} %"
 
 
-def cells_of(script: Script, mode: str) -> list[str]:
-    """A script's row of the table."""
-    for run in ("python",) if mode == "python" else ("python", "share"):
-        if (code := script.result(run)["code"]) != 0:
-            return [f"{'no end' if code is None else f'exit code {code}'}: {script.out / run}.log"]
+def late_step(ends: Sequence[float]) -> float:
+    """The mean seconds from one step to the next, in the last third of the steps."""
+    count = len(ends) // 3
+    return (ends[-1] - ends[-1 - count]) / count
+
+
+def time_cells(script: Script) -> list[str]:
+    """The gain from start to exit, and the gain in pace once the start is over."""
+    plain, shared = (script.result(run)["seconds"] for run in ("python", "share"))
+    plain_ends, shared_ends = (script.steps(run) for run in ("python", "share"))
+    cells = [f"{plain:.0f} s", f"{shared:.0f} s", f"{plain / shared:.2f}×", joiners_part(script)]
+    if len(plain_ends) != len(shared_ends) or len(plain_ends) < 3:
+        return [*cells, f"no pace from {len(plain_ends)} and {len(shared_ends)} steps"]
+    step = late_step(plain_ends)
+    steps = f"{len(plain_ends):,} of {1000 * step:.0f} ms"
+    return [*cells, steps, f"{step / late_step(shared_ends):.2f}×"]
+
+
+def loss_cells(seeded: Sequence[Script]) -> list[str]:
+    """The mean and range of the seeds' final losses."""
+    plain, shared = ([script.final_loss(run) for script in seeded] for run in ("python", "share"))
+    ranges = [f"{mean(x):.4f} ({min(x):.4f} to {max(x):.4f})" for x in (plain, shared)]
+    return [*ranges, f"{100 * (mean(shared) / mean(plain) - 1):+.2f} %", joiners_part(*seeded)]
+
+
+def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
+    """A script's row of the table. Only `loss` has more than one seed."""
+    for script in seeded:
+        for run in ("python",) if mode == "python" else ("python", "share"):
+            if (code := script.result(run)["code"]) != 0:
+                ending = "no end" if code is None else f"exit code {code}"
+                return [f"{ending}: {script.out / run}.log"]
+    if mode == "loss":
+        return loss_cells(seeded)
+    (script,) = seeded
+    if mode == "time":
+        return time_cells(script)
     plain = script.result("python")
     if mode == "python":
         return [f"{plain['seconds']:.0f} s", f"{len(plain['files'])} files"]
     shared = script.result("share")
-    if mode == "time":
-        times = [f"{result['seconds']:.0f} s" for result in (plain, shared)]
-        return [*times, f"{plain['seconds'] / shared['seconds']:.2f}×", joiners_part(script)]
     ours, theirs = (sorted(STAMP.sub("*", name) for name in x["files"]) for x in (shared, plain))
     files = f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
     distance = script.distance("share")
@@ -187,7 +251,8 @@ def main() -> None:
     columns = {
         "python": ["time", "files"],
         "same": ["files", "joiner's part", "weights", "`python`, nudged"],
-        "time": ["`python`", "`share`", "gain", "joiner's part"],
+        "time": ["`python`", "`share`", "gain", "joiner's part", "steps", "gain in the last third"],
+        "loss": ["`python`", "`share`", "difference", "joiner's part"],
     }
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -204,16 +269,20 @@ def main() -> None:
         inside = ['ip link set lo up && PUBLIC_INSIDE=1 "$@"', "sh", sys.executable, *sys.argv]
         os.execvp("unshare", [*unshare.split(), *inside])
     scripts = args.scripts.resolve()
-    is_timed = args.mode == "time"
-    out = (args.out or Path(f"{scripts}-runs")).resolve() / ("time" if is_timed else "same")
+    mode = "same" if args.mode == "python" else args.mode
+    out = (args.out or Path(f"{scripts}-runs")).resolve() / mode
     print("| script |", " | ".join(columns[args.mode]), "|")
     print("|---" * (len(columns[args.mode]) + 1) + "|")
     for name in args.names or sorted(case.parent.name for case in scripts.glob("*/case.json")):
-        script = Script(scripts / name, out / name, is_timed, args.timeout)
-        if args.again:
+        folders = {seed: f"{name}/{seed}" for seed in SEEDS} if mode == "loss" else {0: name}
+        seeded = [
+            Script(scripts / name, out / folder, mode, args.timeout, seed)
+            for seed, folder in folders.items()
+        ]
+        for script in seeded if args.again else ():
             for run in ("python", "nudged", "share") if args.mode == "python" else ("share",):
                 (script.out / f"{run}.json").unlink(missing_ok=True)
-        print(f"| {name} |", " | ".join(cells_of(script, args.mode)), "|", flush=True)
+        print(f"| {name} |", " | ".join(cells_of(seeded, args.mode)), "|", flush=True)
 
 
 if __name__ == "__main__":

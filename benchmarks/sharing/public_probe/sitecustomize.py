@@ -1,9 +1,11 @@
 """What public.py puts into each Python that it starts, so that a script needs no edit.
 
-As soon as the script has imported torch, this seeds it, takes the noise out of its models, and
-notes their weights. It knows nothing of thinwire. The variables:
+It acts as soon as the script has imported torch, and knows nothing of thinwire. Each variable
+turns on one thing:
 
     PROBE_SEED      the seed
+    PROBE_STILL     if set, the models have no noise
+    PROBE_STEPS     the file that gets the time of each step
     PROBE_WEIGHTS   the file that gets each trained tensor's first and last values
     PROBE_NUDGE     if set, each weight begins one rounding error away
 """
@@ -13,7 +15,9 @@ from __future__ import annotations
 import atexit
 import os
 import random
+import time
 from importlib.machinery import SourceFileLoader
+from pathlib import Path
 from typing import Any
 
 
@@ -70,20 +74,53 @@ def note_weights(torch: Any, file: str) -> None:
     atexit.register(write)
 
 
+def note_steps(torch: Any, file: str) -> None:
+    """Keep the times of the first optimizer's steps, and write them at the exit.
+
+    Calls of `loss.backward()` count only in a script without torch's optimizers, since a shared
+    Trainer leaves some of them to the joiner and repeats others in its checks.
+    """
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    steps: dict[int, list[float]] = {}
+    passes: list[float] = []
+    backward = torch.Tensor.backward
+
+    def after_step(optimizer: Any, *_: Any) -> None:
+        steps.setdefault(id(optimizer), []).append(time.monotonic())
+
+    def noted_backward(*args: Any, **options: Any) -> None:
+        backward(*args, **options)
+        passes.append(time.monotonic())
+
+    def write() -> None:
+        if times := next(iter(steps.values()), passes):
+            Path(file).write_text(" ".join(map(str, times)), "utf-8")
+
+    register_optimizer_step_post_hook(after_step)
+    torch.Tensor.backward = noted_backward
+    atexit.register(write)
+
+
 def load_and_change(loader: Any, module: Any, load: Any = SourceFileLoader.exec_module) -> None:
     """Wait for the script's import of torch, which thinwire's launchers never need."""
     load(loader, module)
+    seed = os.environ.get("PROBE_SEED")
     if module.__name__ == "torch":
-        import numpy
+        if seed:
+            import numpy
 
-        for seed in (random.seed, numpy.random.seed, module.manual_seed):
-            seed(int(os.environ["PROBE_SEED"]))
-        hold_still(module)
+            for set_seed in (random.seed, numpy.random.seed, module.manual_seed):
+                set_seed(int(seed))
+        if "PROBE_STILL" in os.environ:
+            hold_still(module)
         if file := os.environ.get("PROBE_WEIGHTS"):
             note_weights(module, file)
-    elif module.__name__ == "keras":  # it imports rich, which draws a number unless it is loaded
-        random.seed(int(os.environ["PROBE_SEED"]))
+        if file := os.environ.get("PROBE_STEPS"):
+            note_steps(module, file)
+    elif module.__name__ == "keras" and seed:  # it imports rich, which draws a number when loaded
+        random.seed(int(seed))
 
 
-if "PROBE_SEED" in os.environ:
+if any(name.startswith("PROBE_") for name in os.environ):
     SourceFileLoader.exec_module = load_and_change  # type: ignore
