@@ -8,7 +8,7 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
 NAME = "distilbert/distilgpt2"
-STEPS = int(sys.argv[2]) if sys.argv[2:] else 145
+STEPS = int(sys.argv[2]) if sys.argv[2:] else 180
 SEED = int(sys.argv[3]) if sys.argv[3:] else 0
 
 text = Path(sys.argv[1]).read_text("utf-8-sig")

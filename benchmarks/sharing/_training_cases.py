@@ -53,7 +53,7 @@ WORKLOADS = {
     "lora": Workload(
         script=HERE.parents[1] / "examples/finetune_plain.py",
         model="distilbert/distilgpt2",
-        steps=145,
+        steps=180,
         values=589_824,
         batch=4,
         unequal_parts={"ddp": [3, 1], "torchft": [2, 1]},

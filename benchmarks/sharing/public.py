@@ -114,7 +114,7 @@ class Script:
     def _run(self, run: str) -> dict[str, Any]:
         words = ["-c", NOTEBOOK] if self._command[0].endswith(".ipynb") else []
         if run == "share":
-            words = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0", "--out", "../record"]
+            words = ["-m", "thinwire", "share", "--listen", "127.0.0.2:0", "--out", "../record"]
             words += OPTIONS[self._mode]
         with contextlib.ExitStack() as stack:
             first = stack.enter_context(self._started(run, [*words, *self._command]))

@@ -185,6 +185,8 @@ def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket
     with socket.create_connection((address, invitation.port), timeout) as plain:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         plain.sendall(GREETING)
+        if invitation.kind is Kind.SHARE:
+            timeout *= 4  # the script's process answers, but not while it loads torch's libraries
         if not _await_greeting(plain, timeout, _MAX_SKIPPED):
             raise WrongHostError("another program listens there")
         sock = tls.wrap_socket(plain)
