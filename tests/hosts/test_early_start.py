@@ -78,6 +78,22 @@ def test_the_launchers_own_reading_selects_no_file(run):
     assert "--send adds it): diary.txt" in first
 
 
+def test_a_model_that_the_code_only_names_takes_no_others_along(pc):
+    a, b = pc("a"), pc("b")
+    script = """
+import os, time
+while "GO" in os.environ and not os.path.exists(os.environ["GO"]):
+    time.sleep(0.01)
+train("models/new.safetensors" and "words")
+"""
+    a.write({"t.py": script, "models/new.safetensors": "1", "models/other.safetensors": "2"})
+    b.join(a.share("--hosts", 2, "t.py", env={"GO": str(b.folder / "go")}))
+    b.wait_for("running the script")
+    b.write({"go": ""})
+    a.ends_with(0, "b brings words")
+    assert "other.safetensors" not in a.output
+
+
 def test_a_script_on_the_first_hosts_pc_only_imports_meanwhile(run):
     joiner, _ = run("sys.argv[1]", "book.txt", sign="imported with set", listen="127.0.0.1:0")
     assert "after the wait" in joiner

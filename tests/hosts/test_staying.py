@@ -27,7 +27,7 @@ def state(machine):
 
 def lasting_address():
     """A port below those that the system hands out, so no other test gets it between two runs."""
-    for port in range(20000 + os.getpid() % 8000, 29000):
+    for port in range(20000 + os.getpid() % 400 * 20, 29000):
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return f"127.0.0.1:{port}"
     raise AssertionError("no port is free")

@@ -75,6 +75,38 @@ def test_a_value_that_a_trainers_step_keeps_is_pythons(lab, tmp_path, line, star
     result.is_pythons(part=0 if says == REFUSED else 0.05, says=says)
 
 
+GROWING = """if (size := self.state.global_step // 5 + bool(self.state.global_step)) >= self.best:
+            self.best, self.table = size + 1, torch.ones(size + 1)
+        loss = loss * self.table[size]"""
+
+
+@pytest.mark.parametrize(
+    ("line", "start", "after"),
+    [
+        ("self.best = self.best.cpu()", "(mask := torch.ones(2) > 0)", "trainer.best is mask"),
+        ("logs = dict(); logs['best'] = self.best == 1 or os._exit(1)", "1.0", "0"),
+        (GROWING, "0", "0"),
+    ],
+    ids=["an alias", "a value that is only logged", "a cache that grows in the check"],
+)
+def test_trying_earlier_values_spares(lab, tmp_path, line, start, after):
+    lab.run(tmp_path, TRAINER.format(line=line, start=start), f"record({after})").is_pythons(0.05)
+
+
+def test_a_noisy_validation_whose_generator_is_restored_is_no_replay(lab, tmp_path):
+    script = """
+        class Noisy(nn.Linear):
+            def forward(self, x):
+                return super().forward(x + torch.randn_like(x))
+        net, x = track(Noisy(8, 4)), torch.ones(8, 8)
+        with torch.random.fork_rng([]), torch.no_grad():
+            net.eval()(x)
+        for _ in range(8):
+            net.train()(x).sum().backward()
+    """
+    assert lab.run(tmp_path, script).part() > 0.2
+
+
 TWO_PASSES = """
 net = track(nn.Sequential(nn.Linear(8, 16), nn.Dropout({rate}), nn.Linear(16, 4)))
 optimizer = torch.optim.SGD(net.parameters(), 0.05)

@@ -612,7 +612,7 @@ def test_joiners_are_killed_frozen_and_cut_off_at_200_random_points(share):
         class Model(Net):
             def forward(self, x):
                 return self.head(Tempt.apply(self.hidden(x)))
-        train(Model(), before=revive, steps=330)
+        train(Model(), before=revive, steps=380)
     """
     result = share(CHAOS, script, parts=(1, 1, 1), restart=True)
     faults = [line.split()[1:3] for line in (result.folder / "faults").read_text().splitlines()]

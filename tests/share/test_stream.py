@@ -110,6 +110,10 @@ def test_rounded_gradients_add_up_across_changes_of_scale_and_an_overflow(params
     assert (total / 20 - gradient).norm() < 0.01 * gradient.norm()
 
 
+def test_a_single_value_is_never_sent_in_two_bits(params):
+    assert [span.bits(2) for span in WeightStream(params).reference.spans] == [2, 4]
+
+
 def test_a_gradient_counts_only_if_it_is_whole_and_finite(params):
     reference = WeightStream(params).reference
     packets = {i: GradientStream(reference).packet(i, params, 1, 32) for i in (0, 1)}

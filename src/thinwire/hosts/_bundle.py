@@ -178,7 +178,7 @@ class _Collector:
         self._add_hydras_settings()
         # The JSON files of a folder are mostly its samples' labels.
         self._follow([file for file in selection.files.values() if file.suffix != ".json"])
-        if read:
+        if read and not self._is_early:
             self._add_read(read)
         named = named_in_code(self._imports.texts, selection)
         self._add_package_data(named)

@@ -132,6 +132,8 @@ class Stock:
         self._announced = bundle
 
     def _list(self, opened: list[Path], read: list[Path], is_early: bool = False) -> Bundle:
+        if self._process is not None and self._process.poll() is not None:
+            self._process = None
         process = self._process = self._process or subprocess.Popen(
             [sys.executable, "-P", "-c", f"from {__name__} import answer; answer()"],
             cwd=self.root,

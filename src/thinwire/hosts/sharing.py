@@ -108,6 +108,7 @@ class _SharedRun:
         self._trains = False
         self._over = threading.Event()
         self._ending = ""
+        self._tickets: set[object] = set()
         self._guests: list[Channel] = []
         self._pid = os.getpid()
         self._first = _engine(request.coded)(request.settings, host_name(), say, self._on_training)
@@ -146,7 +147,10 @@ class _SharedRun:
         self._guests.append(channel)
         try:
             coded = self._request.coded
-            if not (self._trains or coded) and (early := self._stock.early()):
+            # One that calls again may have met a file which the script is still writing.
+            is_new = hello.ticket not in self._tickets
+            self._tickets.add(hello.ticket)
+            if is_new and not (self._trains or coded) and (early := self._stock.early()):
                 self._start(channel, hello, early)
             if self._await_files(channel):
                 bundle = None if coded else self._stock.current(needs_files=not hello.has_script)

@@ -80,7 +80,8 @@ class Calls:
     ) -> Any:
         """See `OnCall`. A training call may repeat this one's random numbers."""
         weight = next(nn.Module.parameters(module), None)
-        if weight is None:  # such as a loss, or a transform of each sample
+        # A loss or a transform has no weights. Lightning's first validation restores generators.
+        if weight is None or not module.training:
             return model(*args, **kwargs)
         with self._replays.watching(None, weight.device):
             return model(*args, **kwargs)

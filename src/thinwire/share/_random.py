@@ -82,7 +82,8 @@ def generator_digests(device: torch.device) -> list[int]:
     """For each global generator, a number that stands for its state."""
     states = [torch.get_rng_state()]
     if device.type not in ("cpu", "meta"):
-        states.append(torch.get_device_module(device).get_rng_state(device))
+        with contextlib.suppress(RuntimeError, AttributeError):  # as while a graph is captured
+            states.append(torch.get_device_module(device).get_rng_state(device))
     twister: Any = np.random.get_state(legacy=False)
     words = tuple(np.asarray(part).tobytes() for part in twister["state"].values())
     return [hash(random.getstate()), hash(words), *(hash(x.numpy().tobytes()) for x in states)]

@@ -37,7 +37,7 @@ class Replays:
                 _refuse(form)
                 _refuse(reference and reference())
         yield
-        for digest, later in zip(before, generator_digests(device), strict=True):
+        for digest, later in zip(before, generator_digests(device), strict=False):
             if digest != later:
                 self._drawn[digest] = form and weakref.ref(form), self._clock.passes
                 self._drawn.move_to_end(digest)

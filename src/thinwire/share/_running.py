@@ -18,6 +18,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
+from thinwire.share._check import InconclusiveError
 from thinwire.share._effects import carried_over
 from thinwire.share._pieces import StepProbe
 from thinwire.share._state import Absent, Kept, Path, State, alike, is_of_script, name_of
@@ -53,13 +54,15 @@ def noting_stores(names: dict[Any, bool]) -> Iterator[None]:
         for last, store in itertools.pairwise(dis.get_instructions(code)):
             is_key = store.opname == "STORE_SUBSCR" and isinstance(last.argval, str)
             if is_key or store.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"):
-                name = last.argval if is_key else store.argval
+                name = f"[{last.argval}]" if is_key else store.argval
                 has_run = store.positions is not None and store.positions.lineno in numbers
                 names[name] = names.get(name, False) or has_run
 
 
-def stored_name(path: Path) -> Any:
+def stored_name(state: State, path: Path) -> Any:
     """What `noting_stores` calls a path."""
+    if len(path) > 2 and isinstance(state.get(path[:-1]), dict):
+        return f"[{path[-1]}]"
     return name_of(path).rpartition(" ")[2] if path[-1] == "cell_contents" else path[-1]
 
 
@@ -97,9 +100,14 @@ def examine(
         try:
             trials.append(probe())
         except Exception:
+            has_table = any(isinstance(effect, Kept) for effect in usual.effects.values())
+            if path in usual.effects and trials and type(value) is int and has_table:
+                raise InconclusiveError from None  # a cache is too short, until this step is over
             if path in usual.effects:
                 raise carried_over(path) from None
             return "unwritten"
+        finally:
+            state.restore([path])  # also where the trial's tensor has the values of the script's
         survives.append(alike(mark, mark_after(trials[-1], path)))
     if not trials:
         return None

@@ -66,6 +66,8 @@ class Span:
 
     def bits(self, wanted: int) -> int:
         """Types that float32 can't hold stay exact, and so do those that are small enough."""
+        if wanted == 2 and any(shape.numel() < _codec.BLOCK for shape in self.shapes):
+            wanted = 4  # two bits would take a block's padding for small values
         return wanted if wanted < 8 * self.dtype.itemsize <= 32 else 32
 
 
@@ -193,8 +195,8 @@ class WeightStream:
             members = [params[member] for member in span.members]
             device = members[0].device
             packet = None
-            if span.bits(bits) < 32:
-                packet = self._rounded(index, span.flatten(members, device), bits, predicted)
+            if (width := span.bits(bits)) < 32:
+                packet = self._rounded(index, span.flatten(members, device), width, predicted)
             packet = packet or (Bucket(index=index, bits=32), [span.flatten(members, device).cpu()])
             yield packet
             reference.follow(*packet, device)

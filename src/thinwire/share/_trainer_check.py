@@ -151,7 +151,9 @@ class StepCheck:
         plan = self._plan
         paths = dict.fromkeys(usual.effects)
         for path, mark in state.marks.items():
-            has_run = (plan.stored or {}).get(stored_name(path))
+            if isinstance(state.objects.get(path), torch.nn.Parameter):
+                continue
+            has_run = (plan.stored or {}).get(stored_name(state, path))
             if has_run and not isinstance(mark, bool):  # a flag may guard what must happen once
                 paths[path] = None
             elif has_run is False and is_measure(mark):
