@@ -89,12 +89,21 @@ def test_neither_a_useless_link_nor_a_wavering_one_changes_the_bits():
 def test_dividing_stops_where_it_is_slower_and_the_time_alone_is_known(divided, most):
     clock, total = Clock(fixed=False), 0.0
     for _ in range(2000):
-        note, seconds = (clock.undivided, 1) if clock.wants_undivided else (clock.divided, divided)
+        is_alone = clock.passes < clock.alone_until
+        note, seconds = (clock.undivided, 1) if is_alone else (clock.divided, divided)
         clock.passes += 1
         note("step", 8, seconds)
         total += seconds
     assert total / 2000 < most
     assert total + clock.saved == pytest.approx(2000)
+
+
+def test_one_slow_undivided_pass_is_no_saving():
+    clock = Clock(fixed=False)
+    for seconds in (1.0, 20.0):
+        clock.undivided("step", 8, seconds)
+    clock.divided("step", 8, 1.0)
+    assert clock.saved == 0
 
 
 def test_the_closing_line_counts_the_wait_against_sharing_and_names_stay_text(tmp_path):

@@ -621,6 +621,20 @@ def test_joiners_are_killed_frozen_and_cut_off_at_200_random_points(share):
     result.is_pythons(part=0.08)
 
 
+def test_calls_are_not_watched_during_a_rest_and_are_again_before_its_end(share):
+    script = """
+        net, watched = track(nn.Linear(8, 4)), []
+        for step in range(30):
+            output = net(torch.ones(8, 8))
+            watched.append(bool(output.grad_fn.metadata))
+            output.sum().backward()
+            if HOST == "first":
+                ENGINE.team.clock.alone_until = 30
+        record(*(step for step in range(30) if watched[step]))
+    """
+    assert share(script, parts=None).shared["records"] == [0, 1, 2, 3, 26, 27, 28, 29]
+
+
 def test_a_joiner_that_stalls_with_signs_of_life_is_taken_over(share):
     result = share("""
         import time

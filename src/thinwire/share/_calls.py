@@ -25,6 +25,10 @@ from thinwire.share._state import State, structure_of
 from thinwire.share._team import Team
 from thinwire.share._trees import outline, tensors_of
 
+_WARM_UP = 4
+"""Passes that are watched before a rest ends, and in every `_LOOK_EVERY` for new forms."""
+
+_LOOK_EVERY = 128
 _MAX_FORMS = 64
 
 
@@ -59,6 +63,8 @@ class Calls:
         self._team = team
         self._pause = pause
         self._replays = Replays(team.clock)
+        self._is_asleep = False
+        self._divided: weakref.WeakSet[_Trace] = weakref.WeakSet()
         self._models: dict[int, tuple[Replicas, dict[Hashable, Route]] | None] = {}
         self._recent: deque[tuple[range, weakref.ref[Route], bool]] = deque(maxlen=64)
         self._scaled: tuple[Any, torch.Tensor] | None = None
@@ -81,7 +87,7 @@ class Calls:
         """See `OnCall`. A training call may repeat this one's random numbers."""
         weight = next(nn.Module.parameters(module), None)
         # A loss or a transform has no weights. Lightning's first validation restores generators.
-        if weight is None or not module.training:
+        if self._is_asleep or weight is None or not module.training:
             return model(*args, **kwargs)
         with self._replays.watching(None, weight.device):
             return model(*args, **kwargs)
@@ -106,6 +112,8 @@ class Calls:
         seconds = finished(device) - team.clock.overhead - began
         outputs = [weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None]
         trace = _Trace(weakref.ref(route), tally, seconds, device, sources, outputs)
+        if divided:
+            self._divided.add(trace)
         nodes = range(first_node, next_node_number())
         self._recent.append((nodes, trace.route, bool(divided)))
         for index, tensor in enumerate(tensors):
@@ -131,9 +139,7 @@ class Calls:
         if roots:
             team.begin(roots[0].device)
         traces = self._reached(roots, bool(arguments.get("create_graph"))) if self._recent else {}
-        if not team.poll():
-            self._recent.clear()
-        elif not self._models and team.clock.passes > 2:
+        if team.poll() and not self._models and team.clock.passes > 2:
             team.say_once(
                 f"the script trains on {team.name} alone: it calls no nn.Module outside compiled "
                 "functions and checkpoints. Calling model(x), or compiling the model, would help"
@@ -163,17 +169,32 @@ class Calls:
         )
         was_sent = any(trace.tally.was_sent for trace in traces)
         team.end_pass(frozenset(map(id, traces.values())), works, was_sent, seconds, loss)
+        self._is_asleep = self._may_sleep()
+        if self._is_asleep:
+            self._recent.clear()
         return result
 
+    def _may_sleep(self) -> bool:
+        """Watching a pass takes about a millisecond, so it pauses while nothing can be divided."""
+        team = self._team
+        if not team.peers:
+            return True
+        # A divided call whose graph is alive may still get a backward pass.
+        if team.fixed or self._divided or team.clock.passes % _LOOK_EVERY < _WARM_UP:
+            return False
+        routes = [x for known in [*self._models.values()] if known for x in known[1].values()]
+        return min((x.form.rest for x in routes if x.plan.used), default=0) > _WARM_UP
+
     def _route(self, module: nn.Module, inputs: Inputs) -> Route | None:
-        """None while there is nobody to share with, and for a model that can't be read."""
+        """None while nothing can be divided, and for a model that can't be read."""
         team = self._team
         try:
             if id(module) not in self._models:
                 weakref.finalize(module, self._models.pop, id(module), None)
                 self._models[id(module)] = Replicas(team, State({"": module})), {}
+                self._is_asleep = False
             known = self._models[id(module)]
-            if known is None or (team.has_begun and not team.poll()):
+            if known is None or self._is_asleep:
                 return None
             replicas, routes = known
             modes = tuple(part.training for part in nn.Module.modules(module))

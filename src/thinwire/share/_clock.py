@@ -32,6 +32,7 @@ class Clock:
         passes: The number of passes so far.
         overhead: The seconds that checks and admissions have taken.
         is_slower: Whether the last pause began because divided passes took longer.
+        alone_until: The pass before which none is divided.
     """
 
     def __init__(self, fixed: bool):
@@ -44,13 +45,8 @@ class Clock:
         self._unjudged: list[tuple[Hashable, float, float]] = []
         self._gains: deque[tuple[float, float]] = deque(maxlen=_WINDOW)
         self._divided_in_a_row = 0
-        self._alone_until = 0
+        self.alone_until = 0
         self._rest = 4
-
-    @property
-    def wants_undivided(self) -> bool:
-        """Whether the next pass is to be timed alone."""
-        return self.passes < self._alone_until
 
     @property
     def saved(self) -> float | None:
@@ -60,7 +56,8 @@ class Clock:
     def alone(self, kind: Hashable, work: float) -> float | None:
         """The seconds of an undivided pass, from the latest ones of a similar size."""
         samples = sorted(reversed(self._alone[kind]), key=lambda sample: abs(sample[0] - work))[:5]
-        return statistics.median(s * work / w for w, s in samples) if samples else None
+        # Of two samples, the longer may have loaded a library.
+        return statistics.median_low(s * work / w for w, s in samples) if samples else None
 
     def undivided(self, kind: Hashable, work: float, seconds: float) -> None:
         """Note a pass that this machine has computed alone."""
@@ -98,11 +95,11 @@ class Clock:
 
     def wake(self) -> None:
         """End a pause, because another joiner has come."""
-        self._alone_until = 0
+        self.alone_until = 0
         self._rest = 4
 
     def _stay_alone(self, passes: int) -> None:
-        self._alone_until = max(self._alone_until, self.passes + passes)
+        self.alone_until = max(self.alone_until, self.passes + passes)
 
     def _settle(self) -> None:
         unjudged = self._unjudged

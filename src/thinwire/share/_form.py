@@ -9,6 +9,7 @@ cuts go through these stages in each pass:
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 import weakref
@@ -100,12 +101,19 @@ class Form:
         self._idle_for = 2
 
     @property
+    def rest(self) -> float:
+        """The passes that stay undivided from now on, unless a joiner comes or goes."""
+        if self.is_refused:
+            return math.inf
+        clock = self.team.clock
+        is_idle = self._idle_with == [*self.team.peers.values()]
+        return max(clock.alone_until, self._idle_until if is_idle else 0) - clock.passes
+
+    @property
     def is_wanted(self) -> bool:
         """Whether this pass may be divided. It costs next to nothing to ask."""
         team = self.team
-        if self.is_refused or team.clock.wants_undivided:
-            return False
-        if team.clock.passes < self._idle_until and self._idle_with == [*team.peers.values()]:
+        if self.rest > 0:
             return False
         return any(x.peer.is_free or team.waits_for(x.peer) for x in self.replicas.offer())
 
