@@ -453,7 +453,12 @@ def simulate(app_name, out, **options):
 def test_one_patient_changes_nothing_in_a_model_but_its_noised_weights(app_name):
     def texts(out):
         own = (x for x in Path(out).rglob("*.json") if x.name in ("config.json", "skin.json"))
-        return {path.relative_to(out): path.read_text() for path in own}
+        contents = {path.relative_to(out): json.loads(path.read_text()) for path in own}
+        for content in contents.values() if app_name == "fed" else ():
+            # A bias from the noised counts, as test_answers.py shows.
+            (rules,) = (x for x in content.values() if isinstance(x, dict) and "probable" in x)
+            del rules["probable"]
+        return contents
 
     simulate(app_name, "without")
     add_rare_patient("north/train")

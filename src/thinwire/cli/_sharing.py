@@ -52,8 +52,7 @@ def share(
         typer.Option(
             "--delay",
             help="In a Trainer, let joiners compute with the weights of the step before, so that "
-            "they don't wait for a slow link. Default: for LoRA where the link needs it, and never "
-            "with --bits.",
+            "they don't wait for a slow link. It may cost loss.",
         ),
     ] = False,
     coded: Annotated[

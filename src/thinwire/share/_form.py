@@ -158,7 +158,8 @@ class Form:
             count=self.replicas.stream.reference.count,
             piece=pace * min(piece, work / (1 + len(replicas))),
             step=pace * work,
-            of_adapters=self.replicas.of_adapters,
+            # No default, until a pretrained model has kept its loss with two bits and the delay.
+            of_adapters=self.replicas.of_adapters and team.settings.delay,
         )
         self._choose_precision(load, [replica.peer.rate for replica in replicas])
         if parts := team.settings.parts:
@@ -214,7 +215,7 @@ class Form:
             f"joiners' weights and gradients travel in {bits} bits, with error feedback "
             "(--bits 32 sends exact values)": bits < 32,
             "joiners compute with the weights of the step before, moved on along their last change "
-            "(--bits turns that off)": self.precision.is_delayed,
+            "(--delay)": self.precision.is_delayed,
         }
         for text in filter(differences.get, differences):
             self.team.say_once(f"unlike on one PC, {text}")
