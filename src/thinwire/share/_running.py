@@ -61,9 +61,10 @@ def noting_stores(names: dict[Any, bool]) -> Iterator[None]:
 
 def stored_name(state: State, path: Path) -> Any:
     """What `noting_stores` calls a path."""
+    key = path[-1]
     if len(path) > 2 and isinstance(state.get(path[:-1]), dict):
-        return f"[{path[-1]}]"
-    return name_of(path).rpartition(" ")[2] if path[-1] == "cell_contents" else path[-1]
+        return f"[{key}]"
+    return name_of(path).rpartition(" ")[2] if key == "cell_contents" else key
 
 
 def is_measure(mark: Any) -> bool:
