@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -16,6 +17,7 @@ from thinwire.errors import InputError
 from thinwire.report import read_record
 from thinwire.run._tasks import _resuming
 from thinwire.run._tasks.real import Running, run_here
+from thinwire.runtime.signals import Stopping
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 
@@ -43,15 +45,25 @@ class Stopped(Moons):
         return super().loss(model, x + 0.01 * torch.rand_like(x), y)
 
 
+def hear_late(stopping: Stopping, hold=Stopping._hold) -> None:
+    """Rank 0 takes longer to hear of the signal than the rest of the run would take."""
+    time.sleep(1)
+    hold(stopping)
+
+
 def train(rank: int, size: int, folder: str, out: str, **more: Any) -> list[Any]:
     _resuming.WITHIN = 600.0  # all runs share this process, and the first signal starts the clock
     found = []
     for place, method in enumerate(METHODS):
+        if method == METHODS[-1]:
+            Stopping._hold = hear_late
+        # With local steps, a rank can be some steps ahead when all agree on the last one.
+        longer = {"train.epochs": 4} if "every=" in method else {}
         request = Running(
             cluster=f"{folder}/uneven.toml",
             task=f"{HERE}:Stopped",
             method=method,
-            given=SHORT,
+            given=SHORT | longer,
             out=Path(folder, f"{out}-{place}"),
             resume=f"{folder}/{out[0]}{place}",
         )

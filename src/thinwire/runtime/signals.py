@@ -101,6 +101,9 @@ class Stopping:
         if self._size == 1:
             self._last = self._calls
         elif self._rank:
+            # Else quick steps would run on, perhaps to the end, until rank 0 has heard of it.
+            with self._lock:
+                self._limit = min(self._limit, self._calls + 1)
             self._tell(0, "asks")
         else:
             self._hold()
@@ -135,7 +138,7 @@ class Stopping:
             elif what == "how far":
                 with self._lock:
                     calls = self._calls
-                    self._limit = calls + _AHEAD
+                    self._limit = min(self._limit, calls + _AHEAD)
                 self._tell(0, "so far", calls)
             elif what == "so far":
                 self._heard[arrival.src] = number[0]
