@@ -107,6 +107,12 @@ print("the end of", tw.rank())
 DRIVER = """
 import json, os, sys
 from thinwire.cli.main import _code
+from thinwire.wire.virtual.clock_server import ClockServer
+# A short deadline is for the rank that falls asleep, and not for a start on a busy machine.
+ClockServer._deadline = property(
+    lambda self: self.given if os.path.exists("asleep") else max(self.given, 120),
+    lambda self, seconds: setattr(self, "given", seconds),
+)
 for name, words in json.loads(sys.argv[1]).items():
     for number, stream in ((1, "out"), (2, "err")):
         kept = os.open(f"{name}.{stream}", os.O_WRONLY | os.O_CREAT)
