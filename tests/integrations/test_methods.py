@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import itertools
 import multiprocessing
-import time
 import warnings
 from pathlib import Path
 
@@ -50,12 +49,11 @@ class Net(nn.Module):
         torch.manual_seed(0)
         self.base = nn.Linear(6, 6).requires_grad_(False)
         self.layers = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
-        self.evaluated, self.seen, self.delay = [], [], 0.0
+        self.evaluated, self.seen = [], []
 
     def forward(self, x, labels):
         if self.training:
             self.seen += x[:, 0].tolist()
-            time.sleep(self.delay)
         else:
             self.evaluated.append(weights(self))
         return {"loss": nn.functional.mse_loss(self.layers(self.base(x))[:, 0].float(), labels)}
@@ -325,7 +323,8 @@ def test_auto_goes_by_speed(tmp_path, monkeypatch):
     monkeypatch.setitem(globals(), "SAVED_AT", 9)
     fix_times(monkeypatch, 0.0, step=1 + 3 * tw.rank())
     trainer = trainer_for("auto", tmp_path, max_steps=2 * STEPS)
-    trainer.model.delay = 0.1 * tw.rank()
+    clock = itertools.count(step=1 + 3 * tw.rank())
+    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
     trainer.train()
     fast, slow = all_gathered(trainer.model.seen)
     assert sorted(fast + slow) == sorted(2 * X[:, 0].tolist())
