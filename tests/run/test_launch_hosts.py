@@ -72,7 +72,10 @@ exec sh -c "$*"
 """
 
 QUICK = Limits(connect=60.0, settle=0.2, patience=60.0, grace=2.0)
-SLEEP = "Path(f'pid-{name}').write_text(str(os.getpid())); time.sleep(600)"
+SLEEP = (  # renamed, so that whoever sees the file finds the number in it
+    "Path(f'new-{name}').write_text(str(os.getpid())); "
+    "os.rename(f'new-{name}', f'pid-{name}'); time.sleep(600)"
+)
 
 
 @dataclass
