@@ -118,6 +118,15 @@ def frameworks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
+def reserved_port() -> Iterator[int]:
+    """A port that the system gives to nobody else. A server with SO_REUSEADDR can listen there."""
+    with socket.socket() as held:
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()[1]
+
+
+@pytest.fixture
 def num_hosts() -> int:
     return 2
 

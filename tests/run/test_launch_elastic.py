@@ -3,7 +3,6 @@
 import json
 import os
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -62,16 +61,16 @@ main()
 
 
 @pytest.mark.parametrize("folder", ["own", "../shared"])
-def test_each_sample_is_trained_on_once_though_a_host_dies_and_returns(tmp_path, folder):
+def test_each_sample_is_trained_on_once_though_a_host_dies_and_returns(
+    tmp_path, folder, reserved_port
+):
     (tmp_path / "train.py").write_text(SCRIPT)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
     # torchrun numbers hosts by address: b is rank 0 when it dies, and again when it returns.
     addresses = {"a": "127.0.0.2", "b": "127.0.0.1", "c": "127.0.0.3"}
     machines = tuple(
         Machine(name=n, address=a, python=sys.executable) for n, a in addresses.items()
     )
-    hosts = Hosts(machines=machines, port=port)
+    hosts = Hosts(machines=machines, port=reserved_port)
     lines = launch_lines(hosts, ["../train.py", folder], Elastic(min_hosts=2, max_restarts=5))
     log, agents = tmp_path / "log", []
 

@@ -533,10 +533,10 @@ def test_a_launcher_that_is_stopped_takes_its_hosts_with_it(fake, tmp_path, numb
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.usefixtures("_ssh")
-def test_two_hosts_of_one_machine_meet_through_torchrun(tmp_path):
+def test_two_hosts_of_one_machine_meet_through_torchrun(tmp_path, reserved_port):
     """Uneven numbers of processes; the doctor sees the three as one group."""
     text = f"""
-    port = {free_port()}
+    port = {reserved_port}
     [defaults]
     python = "{sys.executable}"
     workdir = "{tmp_path}"

@@ -58,11 +58,13 @@ def sshd(tmp_path):
             server.terminate()
 
 
-def test_a_login_gets_the_launchers_python_and_folder_and_this_host_needs_none(sshd, tmp_path):
+def test_a_login_gets_the_launchers_python_and_folder_and_this_host_needs_none(
+    sshd, tmp_path, reserved_port
+):
     (folder := tmp_path / "my training").mkdir()
     (folder / "train.py").write_text(SCRIPT)
     (folder / "hosts.toml").write_text(
-        f"port = {free_port()}\n"
+        f"port = {reserved_port}\n"
         'hosts = [{ name = "alice", address = "127.0.0.1" },'
         ' { name = "bob", address = "127.0.0.2", ssh = "bob" }]'
     )

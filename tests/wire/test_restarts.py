@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -116,11 +115,6 @@ print("MET AGAIN: count", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)
 """
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
 def static(port, host):
     """Options by which torchrun is told of the hosts beforehand."""
     return ["--node-rank", str(host), "--master-addr", "127.0.0.1", "--master-port", str(port)]
@@ -140,9 +134,11 @@ def c10d(port, host):
     "works",
 )
 @pytest.mark.parametrize(("rendezvous", "victim"), [(static, 0), (c10d, 2)])
-def test_torchrun_on_unequal_hosts_goes_on_after_a_worker_was_killed(tmp_path, rendezvous, victim):
+def test_torchrun_on_unequal_hosts_goes_on_after_a_worker_was_killed(
+    tmp_path, rendezvous, victim, reserved_port
+):
     (tmp_path / "script.py").write_text(SCRIPT)
-    env, port, counts = {**os.environ, "OMP_NUM_THREADS": "1"}, free_port(), (1, 2)
+    env, port, counts = {**os.environ, "OMP_NUM_THREADS": "1"}, reserved_port, (1, 2)
     agents = []
     try:
         for host, count in enumerate(counts):

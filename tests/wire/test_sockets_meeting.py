@@ -86,26 +86,21 @@ def test_a_port_in_use_is_named():
     assert "--master-port" in message
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return str(probe.getsockname()[1])
-
-
-def test_a_missing_rank_0_is_named():
-    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": free_port()}
+def test_a_missing_rank_0_is_named(reserved_port):
+    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": str(reserved_port)}
     options = {1: {"meeting_deadline": 1.0}}
     (message,) = errors(run_processes(meet, 2, options, ranks=[1], env=env))
     assert "rank 1 finds no rendezvous store" in message
     assert "is rank 0 running" in message
 
 
-def test_rank_0_hosts_the_meeting_where_no_launcher_does():
-    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": free_port()}
+def test_rank_0_hosts_the_meeting_where_no_launcher_does(reserved_port):
+    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": str(reserved_port)}
     assert run_processes(meet, 3, env=env) == [3, 3, 3]
 
 
-def test_what_differs_is_named_on_every_rank_also_where_rank_0_hosts_the_meeting():
-    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": free_port()}
+def test_what_differs_is_named_on_every_rank_also_where_rank_0_hosts_the_meeting(reserved_port):
+    env = {"TORCHELASTIC_USE_AGENT_STORE": "False", "MASTER_PORT": str(reserved_port)}
     options = {1: {"expected": {"method": "gtopk"}}}
     texts = errors(run_processes(meet, 3, options, env=env))
     assert len(set(texts)) == 1
