@@ -104,8 +104,8 @@ class Case:
 
     @property
     def limit(self) -> Case:
-        """The short run of two pythons side by side on these hosts."""
-        return Case(self.workload, min(self.steps, 2 * LOGGING_STEPS), 0, "limit", hosts=self.hosts)
+        """The short runs of one python alone, and of two side by side on these hosts."""
+        return Case(self.workload, LOGGING_STEPS, self.seed, "limit", hosts=self.hosts)
 
     @property
     def name(self) -> str:

@@ -36,7 +36,9 @@ def measure(case: Case, data: Path, rate: str, log: Path) -> Row:
     with log.open("a", encoding="utf-8") as file:
         print(case, runs[0].output, sep="\n", file=file)
     if case.way == "limit":
-        return {"step_by_host": [_step_seconds(run, case.steps) for run in runs]}
+        # A shared machine's speed drifts, so the long run of python is no measure for these.
+        step = measure(case.alone, data, rate, log)["step"]
+        return {"step": step, "step_by_host": [_step_seconds(run, case.steps) for run in runs]}
     if case.way == "python":
         return _figures(runs[0]) | {"step": _step_seconds(runs[0], case.steps)}
     return _figures(runs[0]) | {"rate": rate}

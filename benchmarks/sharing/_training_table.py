@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from statistics import mean, median
+from statistics import mean
 
 from _spread import spread
 from _stored_rows import Row, StoredRows
@@ -71,7 +71,7 @@ def _cells(pairs: Sequence[Pair], store: StoredRows) -> dict[str, str]:
         "python, s": _spread([pair.alone["seconds"] for pair in pairs]),
         "two PCs, s": _spread([pair.result["seconds"] for pair in pairs]),
         "gain": _spread([pair.gain for pair in pairs]),
-        "limit": _limit(pairs, store.find(asdict(case.limit))),
+        "limit": _limit(pairs, store),
         "python's loss": _losses(losses_alone),
         "loss": f"{_losses(losses)}, {100 * (mean(losses) / mean(losses_alone) - 1):+.2f} %",
         "bits": _bits(shared) if shared else {"ddp": "16", "torchft": "32"}.get(case.way, ""),
@@ -95,12 +95,10 @@ def _lengths(pairs: Sequence[Pair]) -> str:
     return longer + (f", **{misses} of {len(pairs)} runs miss the loss**" if misses else "")
 
 
-def _limit(pairs: Sequence[Pair], side_by_side: Row | None) -> str:
+def _limit(pairs: Sequence[Pair], store: StoredRows) -> str:
     """The sum of the hosts' speeds side by side, over the speed of one host alone."""
-    if side_by_side is None:
-        return ""
-    step_alone = median(pair.alone["step"] for pair in pairs)
-    return f"{sum(step_alone / step for step in side_by_side['step_by_host']):.2f}"
+    rows = filter(None, (store.find(asdict(pair.case.limit)) for pair in pairs))
+    return _spread([sum(row["step"] / step for step in row["step_by_host"]) for row in rows])
 
 
 def _bits(pairs: Sequence[Pair]) -> str:

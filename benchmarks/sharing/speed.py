@@ -18,13 +18,14 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from _codec_times import codec_times
 from _runs import run_python, run_shared
 
 from _spread import spread
 from _stored_rows import Row, StoredRows
 from netns import Lab, awake, why_not
 
-SCRIPT = Path(__file__).with_name("_real_size_script.py")
+SCRIPT = Path(__file__).resolve().with_name("_real_size_script.py")
 WEIGHTS = 4 * 42_000_000
 TIMED_STEPS = 4
 
@@ -102,7 +103,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--only", default="", help="a pattern for the scenarios' names")
-    parser.add_argument("--out", type=Path, default=Path("build/share_speed.jsonl"))
+    parser.add_argument("--out", type=Path, default=SCRIPT.parents[1] / "results/share_speed.jsonl")
     args = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
@@ -120,6 +121,10 @@ def main() -> None:
         alone = Scenario(hosts=1, arguments=shared.arguments, shrink=shared.shrink, steps=5)
         pairs = [(figures(alone, i, False), figures(shared, i, True)) for i in range(args.repeats)]
         print(f"| {' | '.join([name, *cells_of(shared, pairs)])} |", flush=True)
+    if re.search(args.only, "codecs"):
+        times = stored.get({"codecs": 4}, lambda: codec_times(WEIGHTS // 4, bits=4))
+        for stage, seconds in times.items():
+            print(f"In 4 bits, {stage} in {spread(seconds)} s.")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@
 host has one core. A link is scaled by the measured step of `python`, so that an exchange lasts as
 many steps as on a GPU. `calibrate` prints the `--steps` that take one of your cores 315 seconds.
 
-`run` first runs `python` for each seed. The way `limit` is two short runs of it side by side.
+`run` first runs `python` for each seed. The way `limit` sets two short runs against one.
 `ddp` has the bfloat16 hook, and `torchft` is streaming DiLoCo with the best settings that `tune`
 has found on another seed. A peer begins with the samples of one PC, and starts again with more
 until its held-out loss is at most 0.5 % above that of `python`. Only its last run counts.
