@@ -281,6 +281,24 @@ def test_three_hosts_take_the_parts_that_were_asked_for(share):
     assert losses == pytest.approx(result.python["records"][::2], 1e-4)
 
 
+def test_fixed_parts_wait_for_a_joiner_whose_task_the_first_host_has_withdrawn(share):
+    result = share("""
+        import time
+        class Model(Net):
+            def forward(self, x):
+                if (x == 2).all():  # a new operation, so the first host repeats the call whole
+                    time.sleep(0.5 * (HOST == "bob"))
+                    return super().forward(x).tanh()
+                return super().forward(x)
+        def loss_of(net, x, y):
+            return F.cross_entropy(net(x.fill_(2) if train.step == 3 else x), y)
+        train(Model(), loss_of)
+    """)
+    result.is_pythons()
+    # The first step, the repeated one and two timed ones are undivided.
+    assert result.part() == pytest.approx(16 / 20 / 2)
+
+
 def test_a_joiner_with_less_memory_gets_fewer_rows(share):
     result = share("""
         class Model(Net):

@@ -240,7 +240,7 @@ class DividedCall:
         is_usual = not torch.is_grad_enabled() and form.replicas.stream is self._stream
         for part in self._parts:
             peer = part.replica.peer
-            if part.call is not None and part.slopes and is_usual and not peer.is_late:
+            if part.call is not None and part.slopes and is_usual and not peer.abandoned:
                 message = Backward(
                     call=part.call,
                     outputs=list(part.slopes),

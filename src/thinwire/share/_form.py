@@ -133,6 +133,9 @@ class Form:
         try:
             self.least_rows = NORM_ROWS if state.norms else 1
             replicas = self.replicas.admit(state)
+            for peer in filter(self.team.waits_for, (replica.peer for replica in replicas)):
+                for request in peer.abandoned:  # for a pass that this host has repeated whole
+                    peer.wait(request, request.began + STALL)
             self._judge(replicas)
             is_due = self._needs_check(state)
             for replica, standing in self._standings.items():

@@ -40,7 +40,7 @@ class Request:
     Attributes:
         room: The bytes that the answer may still have.
         abandoned: Whether the first host no longer waits for the result.
-        on_late: Called if the answer comes after that.
+        on_late: Called if the answer comes after that. Only set if the joiner was too slow.
     """
 
     number: int
@@ -87,7 +87,12 @@ class Peer:
     @property
     def is_late(self) -> bool:
         """Whether it still works on something that was taken over."""
-        return any(request.abandoned for request in self._open.values())
+        return any(request.on_late for request in self._open.values())
+
+    @property
+    def abandoned(self) -> list[Request]:
+        """The requests that it has yet to answer, although the answers won't count."""
+        return [request for request in self._open.values() if request.abandoned]
 
     @property
     def rate(self) -> float:
