@@ -77,12 +77,15 @@ class Hosts:
         for name in names:
             self.sockets[name].shutdown(socket.SHUT_RDWR)
 
-    def await_line(self, words):
+    def wait_until(self, condition):
         """No step waits for a joiner's thread, so the training could end before it has its turn."""
         until = time.monotonic() + 60
-        while words not in self.text:
+        while not condition():
             assert time.monotonic() < until, self.text
             time.sleep(0.005)
+
+    def await_line(self, words):
+        self.wait_until(lambda: words in self.text)
 
     def run(self, script, joiners="abc"):
         with self.first:
@@ -205,7 +208,13 @@ def test_no_step_waits_for_a_joiner_that_is_silent_or_talks_nonsense(words, monk
     hosts = Hosts()
     links = []
     hosts.admit(lambda: links.append(Link(hosts.connect("odd"))))
-    events = {6: lambda *_: links[0].post(words)}
+
+    def talk(*_):
+        links[0].post(words)
+        if words:  # only a step reads them, and the others have no answer under way
+            hosts.wait_until(lambda: not hosts.first._connections.arrivals.empty())
+
+    events = {6: talk}
     if words:
         events[13] = lambda *_: hosts.await_line("odd has left")
     assert_same(hosts.run(partial(train, events=events), "ab"), train())
