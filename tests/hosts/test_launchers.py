@@ -174,7 +174,7 @@ def test_whoever_is_refused_writes_nothing_and_leaves_the_run_unharmed(pc):
     c.join(replace(invitation, fingerprint=bytes(16))).ends_with(1, "has another certificate")
     c.start("join", word, answer="n\n").ends_with(2, "declined")
     a.wait_for("has not joined: .* declined")
-    b.join(word).wait_for("training")
+    b.join(word).wait_for(r"training \d+")
     c.join(word).ends_with(1, "the run already has its 2 machines")
     assert knock(invitation, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
     assert knock(invitation, b"echo") == b""
