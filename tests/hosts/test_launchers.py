@@ -35,10 +35,9 @@ pathlib.Path("rank" + os.environ["RANK"]).write_text(json.dumps({**os.environ, "
 if "wait" in sys.argv:
     subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"])
     print("training", os.getpid(), flush=True)
-    while not os.path.exists("stop"):
+    while not os.path.exists("stop") or not (code := open("stop").read()):
         time.sleep(0.05)
-    time.sleep(0.1)
-    sys.exit(int(open("stop").read()))
+    sys.exit(int(code))
 """
 
 
