@@ -145,9 +145,22 @@ def test_plain_ddp_trains_and_the_store_is_on_loopback_only(pc):
     assert (a.folder / "record" / "record.jsonl").exists()
 
 
+CAUSE_FIRST = """
+import os, sys, time, types
+
+def await_loss(_):
+    while not os.path.exists(os.environ["THINWIRE_LOST_FILE"]):
+        time.sleep(0.01)
+
+if os.environ["RANK"] == "0":
+    sys.modules["thinwire.run._unedited.failure"].time = types.SimpleNamespace(sleep=await_loss)
+"""
+"""The head start that rank 0 gives the cause of its error lasts until its launcher knows that."""
+
+
 def test_a_scripts_error_is_told_on_every_host(pc):
     a, b = pc("a", torch=True), pc("b", torch=True)
-    a.write(PLAIN)
+    a.write(PLAIN | {"t.py": CAUSE_FIRST + DDP})
     b.join(a.host("t.py", "data/target.txt", "fail"))
     for machine in (a, b):
         machine.ends_with(1)
