@@ -1,3 +1,7 @@
+import contextlib
+import os
+import socket
+
 import pytest
 from pcs import Pc
 
@@ -30,3 +34,12 @@ def project(tmp_path, monkeypatch):
         return folder
 
     return write
+
+
+@pytest.fixture
+def lasting_address():
+    """A port below those that the system hands out, so no other test gets it between two runs."""
+    for port in range(20000 + os.getpid() % 400 * 20, 29000):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return f"127.0.0.1:{port}"
+    raise AssertionError("no port is free")

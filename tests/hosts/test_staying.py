@@ -1,7 +1,5 @@
 """`join --stay`: one agreement, many runs, and who is refused."""
 
-import contextlib
-import os
 import socket
 
 import psutil
@@ -25,20 +23,12 @@ def state(machine):
     return {"XDG_STATE_HOME": str(machine.home)}
 
 
-def lasting_address():
-    """A port below those that the system hands out, so no other test gets it between two runs."""
-    for port in range(20000 + os.getpid() % 400 * 20, 29000):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return f"127.0.0.1:{port}"
-    raise AssertionError("no port is free")
-
-
 @pytest.fixture
-def paired(pc):
+def paired(pc, lasting_address):
     """Two PCs after their first run, where the first one listens, and that run's invitation."""
     a, b = pc("a"), pc("b")
     a.write({"t.py": DIVIDES})
-    listen = lasting_address()
+    listen = lasting_address
     invitation = a.share("--pair", "--hosts", 2, "t.py", 1, listen=listen, env=state(a))
     b.start("join", invitation, "--stay", "--name", "b", answer="y\n", env=state(b))
     a.ends_with(0, "b brings 1")

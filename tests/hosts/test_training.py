@@ -3,7 +3,6 @@
 import importlib.util
 import re
 import signal
-import socket
 import time
 
 import home_network
@@ -259,11 +258,10 @@ print("bias", round(model.bias.item(), 1))
 """
 
 
-def test_a_servers_invitation_brings_the_files_and_outlives_a_restart(pc):
+def test_a_servers_invitation_brings_the_files_and_outlives_a_restart(pc, lasting_address):
     a, b, c = pc("a", torch=True), pc("b", torch=True), pc("c", torch=True)
     a.write(PLAIN | {"t.py": SERVED})
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        listen = f"127.0.0.1:{free.getsockname()[1]}"
+    listen = lasting_address
     serve = "serve", "--listen", listen, "--page", "off", "--out", "lab", "t.py", "data/target.txt"
     invitation = a.start(*serve, env={"PATH": ""}).wait_for(r"invite: thinwire join (\w+)\n")[1]
     assert "shapes.py" in a.output
