@@ -45,7 +45,16 @@ torch.save(torch.load("first.pt"), "model.pt")
 """
 
 
+PATIENT = """
+import sys
+if "thinwire.share._peer" in sys.modules:
+    sys.modules["thinwire.share._peer"].SILENCE = 60.0
+"""
+"""The first host would finish these short runs alone while a stalled joiner counts as silent."""
+
+
 def compare(root, script, code, variable):
+    script = script.replace("class Net", PATIENT + "class Net")  # a joiner imports the rest ahead
     alone, first, joiner = (Pc(root, name, torch=True) for name in ("alone", "alice", "bob"))
     try:
         for pc in (alone, first):
