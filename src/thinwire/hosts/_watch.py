@@ -142,13 +142,14 @@ class Watch:
             raise error
 
     def _listen(self, channel: Channel) -> None:
+        now = time.monotonic()  # before the poll, or this host's own sleep would count as silence
         while (message := channel.poll()) is not None:
             if isinstance(message, Note):
                 self._say(message.text)
             elif isinstance(message, Done) and channel in self._running:
                 self._running.remove(channel)
                 return
-        silent = time.monotonic() - channel.heard
+        silent = now - channel.heard
         if silent > self._silence:
             raise EndedError(
                 f"{channel.peer} has been silent for {self._silence:g} s: its link is down, or it "

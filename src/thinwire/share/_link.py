@@ -114,8 +114,8 @@ class Link:
                     self._wake()
                 self._inbox_size -= len(self._inbox[0].data)
                 return self._inbox.popleft()
-        if self.closed.is_set():
-            raise LinkClosedError(self.reason)
+            if self.closed.is_set():
+                raise LinkClosedError(self.reason)
         return None
 
     def close(self, linger: float = 0.0) -> None:
