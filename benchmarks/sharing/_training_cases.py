@@ -64,7 +64,7 @@ WORKLOADS = {
     "images": Workload(
         script=HERE / "_training_images.py",
         model="timm/resnet18.a1_in1k",
-        steps=215,
+        steps=280,
         values=11_181_642,
         batch=64,
         unequal_parts={"ddp": [43, 21], "torchft": [43, 21]},

@@ -71,7 +71,7 @@ def test_equal_hosts_get_equal_parts_again_although_a_cut_piece_is_slow(floor):
 
 
 def test_a_slower_link_gets_fewer_bits_and_only_adapters_get_two_and_the_delay():
-    rates = (4e6, 3.9e6, 1.1e6, 0.9e6, 0.2e6, 0.1e6)
+    rates = (4e6, 3.9e6, 1.1e6, 0.9e6, 0.3e6, 0.2e6)
     sizes = dict(count=10**6, piece=3.0, step=12.0)
     usual = list(map(Precision, [32, 16, 8, 4, 4, 4]))
     assert list(map(Load(**sizes).choose, rates)) == usual

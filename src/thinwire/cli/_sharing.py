@@ -52,7 +52,8 @@ def share(
         typer.Option(
             "--delay",
             help="In a Trainer, let joiners compute with the weights of the step before, so that "
-            "they don't wait for a slow link. It may cost loss.",
+            "they don't wait for a slow link. Default: only for LoRA, where the link needs it "
+            "and --bits is not given.",
         ),
     ] = False,
     coded: Annotated[

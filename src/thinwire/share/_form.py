@@ -161,8 +161,7 @@ class Form:
             count=self.replicas.stream.reference.count,
             piece=pace * min(piece, work / (1 + len(replicas))),
             step=pace * work,
-            # No default, until a pretrained model has kept its loss with two bits and the delay.
-            of_adapters=self.replicas.of_adapters and team.settings.delay,
+            of_adapters=self.replicas.of_adapters,
         )
         self._choose_precision(load, [replica.peer.rate for replica in replicas])
         if parts := team.settings.parts:
@@ -218,7 +217,7 @@ class Form:
             f"joiners' weights and gradients travel in {bits} bits, with error feedback "
             "(--bits 32 sends exact values)": bits < 32,
             "joiners compute with the weights of the step before, moved on along their last change "
-            "(--delay)": self.precision.is_delayed,
+            "(--bits 4 without --delay turns that off)": self.precision.is_delayed,
         }
         for text in filter(differences.get, differences):
             self.team.say_once(f"unlike on one PC, {text}")

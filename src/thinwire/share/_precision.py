@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from thinwire.share._codec import size_of
 from thinwire.share._state import State, name_of
 
-_BEARABLE = 0.1
+_BEARABLE = 0.03
 """The part of one PC's step that a joiner of adapters may wait for its link."""
 
 
