@@ -29,6 +29,8 @@ from thinwire.share._stream import Packet
 SILENCE = 3.0
 """Seconds without a sign of life after which a joiner's work is taken over."""
 
+_LONG_TRANSFER = 10.0
+
 HEAD = 1 << 22
 """The bytes that a reply may have beside the expected tensors."""
 
@@ -39,6 +41,7 @@ class Request:
 
     Attributes:
         room: The bytes that the answer may still have.
+        sent_before: The bytes that the link had sent when it began.
         abandoned: Whether the first host no longer waits for the result.
         on_late: Called if the answer comes after that. Only set if the joiner was too slow.
     """
@@ -46,6 +49,7 @@ class Request:
     number: int
     room: int
     began: float
+    sent_before: int
     ended: float = math.inf
     reply: Accepted | Done | Failed | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
@@ -99,11 +103,21 @@ class Peer:
         """The bytes per second of the link's slower direction."""
         return min(self.down_rate, self.link.rate)
 
+    @property
+    def seconds_queued(self) -> float:
+        """The least time that the waiting bytes still need. 0 until a long transfer shows it."""
+        request = next(iter(self._open.values()), None)
+        if request is None or self.is_silent:
+            return 0.0
+        seconds = time.perf_counter() - request.began
+        sent = self.link.bytes_sent - request.sent_before
+        return self.link.backlog * seconds / sent if sent and seconds > _LONG_TRANSFER else 0.0
+
     def ask(self, message: Message, tensors: Sequence[torch.Tensor], size: int) -> Request:
         """Send a request whose answer has tensors of so many bytes at most."""
         message.request = next(self._numbers)
         frame = pack(message, tensors)
-        request = Request(message.request, size + HEAD, time.perf_counter())
+        request = Request(message.request, size + HEAD, time.perf_counter(), self.link.bytes_sent)
         self._open[request.number] = request
         self.link.limit = max(self.link.limit, request.room)
         self.link.post(*frame)

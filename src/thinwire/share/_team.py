@@ -20,6 +20,7 @@ from thinwire.share._messages import Goodbye, Note
 from thinwire.share._peer import Peer
 from thinwire.share._report import Journal
 from thinwire.share._settings import Sharing
+from thinwire.units import format_time
 
 _PROGRESS_EVERY = 60.0
 
@@ -93,6 +94,12 @@ class Team:
             if peer.gone:
                 self._remove(peer)
                 self.say(f"{peer.name} has left ({peer.gone}). The training goes on without it")
+            elif (seconds := peer.seconds_queued) > _PROGRESS_EVERY:
+                self.say_once(
+                    f"{peer.name}'s link is slow: the weights need another {format_time(seconds)} "
+                    f"or more, and the training goes on meanwhile. {LOCAL_STEPS}",
+                    ("queued", peer.name),
+                )
         while self._arrivals:
             name, link = self._arrivals.popleft()
             if name in self.peers:
