@@ -211,9 +211,8 @@ class Form:
         bits = self.precision.bits
         differences = {
             "dropout and noise get other random numbers": self._has_noise,
-            f"batch norm sees each machine's rows, at least {NORM_ROWS} of a divided batch": bool(
-                state.norms
-            ),
+            f"batch norm sees each machine's rows, at least {NORM_ROWS} of a divided batch, "
+            "which can raise the loss": bool(state.norms),
             f"joiners' weights and gradients travel in {bits} bits, with error feedback "
             "(--bits 32 sends exact values)": bits < 32,
             "joiners compute with the weights of the step before, moved on along their last change "
