@@ -125,11 +125,11 @@ class Lab:
             text=True,
         )
 
-    def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False, delay=False):
+    def run(self, folder, *texts, parts=(1, 1), bits=32, hosts=2, restart=False, **more):
         for host in ("python", "first", *JOINERS):
             (folder / host).mkdir(parents=True, exist_ok=True)
         (folder / "train.py").write_text("\n".join(map(textwrap.dedent, texts)))
-        settings = dict(parts=parts, bits=bits, delay=delay, hosts=len(parts) if parts else hosts)
+        settings = dict(more, parts=parts, bits=bits, hosts=len(parts) if parts else hosts)
         print(json.dumps([str(folder), settings, restart]), file=self._server.stdin, flush=True)
         codes = json.loads(self._server.stdout.readline())
         logs = {path.stem: path.read_text() for path in folder.glob("*.log")}

@@ -559,7 +559,7 @@ def test_each_piece_has_its_own_masks(share):
     assert share(script, parts=(1, 1, 1)).part("carol") > 0.2
 
 
-def test_batch_norm_has_enough_rows_and_its_running_mean_has_all(share):
+def test_local_batch_norm_has_enough_rows_and_its_running_mean_has_all(share):
     script = """
         class Model(nn.Sequential):
             def forward(self, x):
@@ -568,7 +568,7 @@ def test_batch_norm_has_enough_rows_and_its_running_mean_has_all(share):
         train(net := Model(nn.BatchNorm1d(8), nn.Linear(8, 4)), rows=24)
         record(net[0].running_mean, net[0].num_batches_tracked)
     """
-    result = share(script, parts=(1, 9))
+    result = share(script, parts=(1, 9), local_norm=True)
     assert "batch norm sees each machine's rows" in result.output
     assert result.part() == pytest.approx(17 / 20 * 16 / 24)
     assert result.shared["records"][-9:] == pytest.approx(result.python["records"][-9:], abs=1e-6)

@@ -259,6 +259,7 @@ register(
 register(
     "Under `thinwire share`",
     Row("torch.nn.Module", "__call__", "to divide a model's call by rows"),
+    Row("torch", "batch_norm", "to give batch norm the statistics of all machines' rows"),
     Row("torch.autograd", "backward grad", "to see which calls a loss comes from"),
     Row("torch.GradScaler", "scale", "to know the factor of a scaled loss"),
     Row("torch.nn.Module", "__init__ __setstate__", "to know the models that a joiner has built"),

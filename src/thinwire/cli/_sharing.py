@@ -56,6 +56,14 @@ def share(
             "and --bits is not given.",
         ),
     ] = False,
+    local_norm: Annotated[
+        bool,
+        typer.Option(
+            "--local-norm",
+            help="Let batch norm see only each machine's rows. The machines then don't wait for "
+            "each other in its layers, but the loss can end higher.",
+        ),
+    ] = False,
     coded: Annotated[
         bool,
         typer.Option(
@@ -111,7 +119,7 @@ def share(
 
     request = Inviting(
         command=command,
-        settings=read_settings(hosts, parts, bits, out, delay),
+        settings=read_settings(hosts, parts, bits, out, delay, local_norm),
         coded=coded,
         send=None if no_send else send,
         listen=Address.parse(listen) if listen else None,

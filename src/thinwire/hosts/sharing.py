@@ -59,7 +59,12 @@ class Inviting:
 
 
 def read_settings(
-    hosts: int | None, parts: str | None, bits: int | None, out: Path | None, delay: bool
+    hosts: int | None,
+    parts: str | None,
+    bits: int | None,
+    out: Path | None,
+    delay: bool,
+    local_norm: bool,
 ) -> Sharing:
     """The options of these names, each None if it wasn't given. Raises an InputError."""
     return Sharing(
@@ -67,6 +72,7 @@ def read_settings(
         parts=None if parts is None else parse_parts(parts),
         bits=bits,
         delay=delay,
+        local_norm=local_norm,
         out=out and out.absolute(),
     )
 

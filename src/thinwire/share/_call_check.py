@@ -55,6 +55,7 @@ class Division:
     """One batch in parts, and the arithmetic between the parts' outputs and the whole's."""
 
     def __init__(self, cut: Cut, inputs: Inputs, rows: Sequence[range]):
+        self.whole = inputs
         self.rows = rows
         self.total = rows[-1].stop
         self.parts: list[Inputs] = [cut.take(inputs, part) for part in rows]
@@ -105,6 +106,7 @@ class CallPlan:
         effects: What the call changes, alike for any rows.
         draws_by_rows: Whether more rows draw more random numbers on the CPU.
         chooses: Whether it draws from Python's or numpy's generator, alike for any rows.
+        why_local: Why batch norm can't see the rows of all hosts. Empty if it can.
     """
 
     used: set[int] = field(default_factory=set)
@@ -119,6 +121,7 @@ class CallPlan:
     epsilon: float = 0.0
     draws_by_rows: bool = False
     chooses: bool = False
+    why_local: str = ""
 
     def is_ambiguous(self, division: Division) -> bool:
         """Whether this batch's gradient depends on a weighting that no check has settled."""
@@ -223,6 +226,10 @@ class CallCheck:
             plan.draws_by_rows = whole.still.host_noise != parts[0].still.host_noise
             draws = whole.still.python_draws
             plan.chooses = draws is not None and draws == parts[0].still.python_draws
+            if whole.norms is None:
+                plan.why_local = "a checkpoint computes it again"
+            elif any(part.norms != whole.norms for part in parts):
+                plan.why_local = "the model calls it on groups of rows"
             return self._trial(cut, state, tasks[1], parts[1], max_rows)
         raise UndividableError(f"the check shows that, cut by rows, {problems[0]}", _ACROSS_ROWS)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,15 +23,16 @@ from thinwire._base.torch_internals import gradient_hooks, next_node_number, que
 from thinwire.share._call_check import CallPlan, Division, Rows, relative_error
 from thinwire.share._check import SurpriseError
 from thinwire.share._devices import finished
-from thinwire.share._following import flat_statistics, merge_statistics, save_statistics
+from thinwire.share._following import flat_statistics, merge_statistics
 from thinwire.share._form import Form
-from thinwire.share._forward import CallTask, backward, forward, plain_values, sources_of
-from thinwire.share._messages import Backward, MalformedError
+from thinwire.share._forward import CallTask, plain_values, sources_of
+from thinwire.share._lockstep import Lockstep, Seat
+from thinwire.share._messages import Backward, Done, MalformedError
+from thinwire.share._norms import Turn, coupling, joint_norms
 from thinwire.share._peer import Request
-from thinwire.share._random import seeded
 from thinwire.share._replicas import Replica
 from thinwire.share._state import State, name_of
-from thinwire.share._still import gradients_aside, spare_hooks, weights_as, without_hooks
+from thinwire.share._still import spare_hooks, weights_as
 from thinwire.share._stream import (
     NotFiniteError,
     accumulate,
@@ -39,7 +40,8 @@ from thinwire.share._stream import (
     verify_gradient,
     verify_tensors,
 )
-from thinwire.share._trees import detached, outline, tensors_of
+from thinwire.share._takeover import Gradients, Takeover
+from thinwire.share._trees import outline, tensors_of
 
 
 @dataclass
@@ -60,6 +62,7 @@ class _Part:
     replica: Replica
     task: CallTask
     work: float
+    here: Takeover
     request: Request | None = None
     call: int | None = None
     slopes: dict[int, torch.Tensor] = field(default_factory=dict)
@@ -98,7 +101,13 @@ class DividedCall:
         per_row = sum(tally.works.values()) / division.total
         self._own_work = per_row * len(division.rows[0])
         self._parts = [
-            _Part(index, replica, task, per_row * len(division.rows[index]))
+            _Part(
+                index,
+                replica,
+                task,
+                per_row * len(division.rows[index]),
+                Takeover(model, state, task),
+            )
             for index, (replica, task) in enumerate(tasks.items(), 1)
         ]
         self._weights: list[torch.Tensor] = []
@@ -106,6 +115,9 @@ class DividedCall:
         self._own_seconds = 0.0
         self._scale = 1.0
         self._plain_values = ""
+        self._in_lockstep = self._parts[0].task.in_lockstep
+        self.lockstep = Lockstep(form, [])
+        self._whole_slopes: dict[int, torch.Tensor] = {}
 
     def run(self) -> tuple[Any, list[torch.Tensor]]:
         """Returns the first host's output, and the whole batch's tensors for it. Blocks."""
@@ -114,11 +126,12 @@ class DividedCall:
         handover: list[DividedCall] = []
         sources = [x for inputs in self._division.parts[1:] for x in sources_of(inputs)]
         try:
-            token = _Receive.apply(handover, *state.params, *sources)
+            token = _Receive.apply(handover, *state.params, *sources, *self._whole_sources)
             self._began = finished(state.device)
             first_node = next_node_number()
-            output = self._model(*self._division.parts[0][0], **self._division.parts[0][1])
-            self._own_seconds = finished(state.device) - self._began
+            with self._joining_norms(handover):
+                output = self._model(*self._division.parts[0][0], **self._division.parts[0][1])
+            self._own_seconds = self._end_own_pass()
             self._form.graphs.note(next_node_number() - first_node)
             self._plain_values = plain_values(output)
             if outline(output) != self._plan.others:
@@ -148,7 +161,39 @@ class DividedCall:
     def _replayed(self) -> list[list[torch.Tensor]]:
         # The joiners may be gone by now, and the optimizer may have stepped.
         with weights_as(self._state.params, self._weights):
-            return [self._forward_here(part)[:-1] for part in self._parts]
+            return [part.here.outputs() for part in self._parts]
+
+    @property
+    def _whole_sources(self) -> list[torch.Tensor]:
+        return sources_of(self._division.whole) if self._in_lockstep else []
+
+    def _joining_norms(
+        self, handover: list[DividedCall]
+    ) -> contextlib.AbstractContextManager[None]:
+        def in_backward(turn: Turn, own: torch.Tensor) -> torch.Tensor:
+            return handover[0].lockstep.others(turn, own) if handover else torch.zeros_like(own)
+
+        if not self._in_lockstep:
+            return contextlib.nullcontext()
+        self.lockstep = Lockstep(self._form, [self._seat(x, tape=x.here.tape) for x in self._parts])
+        return joint_norms(self._state, self.lockstep.others, coupling(in_backward))
+
+    def _seat(self, part: _Part, **fields: Any) -> Seat:
+        rows = len(self._division.rows[part.index])
+        return Seat(part.replica, part.request, part.work, rows, **fields)
+
+    def _end_own_pass(self) -> float:
+        """The seconds that the first host has computed. In lockstep, this waits for the others."""
+        seconds = finished(self._state.device) - self._began - self.lockstep.waited
+        lockstep = self.lockstep
+        self.lockstep = Lockstep(self._form, [])
+        lockstep.finish()
+        for part, seat in zip(self._parts, lockstep.seats, strict=False):
+            if seat.request is None:
+                part.request = part.call = None
+            elif isinstance(done := seat.request.reply, Done):
+                part.elapsed -= max(0.0, seconds - done.seconds)  # which isn't its link's fault
+        return seconds
 
     def _refuse_effects(self) -> None:
         if new := [path for path in self._state.changes() if path not in self._plan.effects]:
@@ -191,14 +236,17 @@ class DividedCall:
             if not isinstance(merge, Rows) and value.isnan().any():
                 raise NotFiniteError  # a part's mean may be, where the whole's isn't
             values.append(value)
+        if self._in_lockstep:
+            here = flat_statistics(self._state)
+            if not all(here.allclose(x[-1].to(here), 0.01, 1e-4, equal_nan=True) for x in answers):
+                self._form.announce_norms("a layer computes its statistics by its own code")
         shares = [len(rows) / division.total for rows in division.rows[1:]]
         merge_statistics(self._state, [(x, y[-1]) for x, y in zip(shares, answers, strict=True)])
         return values
 
     def _outputs_of(self, part: _Part, own: list[torch.Tensor]) -> list[torch.Tensor]:
         """A part's outputs, and last its batch norms' statistics."""
-        request = part.request
-        assert request is not None
+        request: Any = part.request
         rows = len(self._division.rows[part.index])
         shapes = [
             (0,) if index in self.withheld else self._division.shape(merge, mine.shape, rows)
@@ -210,7 +258,7 @@ class DividedCall:
             if getattr(request.reply, "effects", None) != self._plain_values:
                 raise SurpriseError("it returns numbers that differ between the machines")
             return request.tensors
-        return self._forward_here(part, is_first_time=True)
+        return [*part.here.outputs(self._refuse_effects), statistics]
 
     def _collect(self, part: _Part, verify: Callable[[], object]) -> bool:
         request = part.request
@@ -226,8 +274,11 @@ class DividedCall:
         part.elapsed += request.ended - self._began
         return True
 
-    def split_slope(self, index: int, slope: torch.Tensor) -> torch.Tensor:
+    def split_slope(self, index: int, slope: torch.Tensor) -> torch.Tensor | None:
         """Keep the joiners' shares of an output's gradient, and return the first host's."""
+        if self._in_lockstep and torch.is_grad_enabled():
+            self._whole_slopes[index] = slope
+            return None
         for part in self._parts:
             part.slopes[index] = self._division.slope(self._merges[index], slope, part.index)
         return self._division.slope(self._merges[index], slope, 0)
@@ -252,26 +303,38 @@ class DividedCall:
                 size = 2 * sum(tensor.nbytes for tensor in sources_of(part.task.inputs))
                 part.request = peer.ask(message, slopes, size + form.replicas.gradient_size)
                 part.call = part.call if message.keep else None
+        if self._in_lockstep and self._parts[0].slopes:
+            seats = [
+                self._seat(x, replace=functools.partial(x.here.stand_in, x.slopes))
+                for x in self._parts
+            ]
+            self.lockstep = Lockstep(form, seats)
         self._began = finished(self._state.device)
 
     def receive_gradients(self) -> list[torch.Tensor | None]:
         """The other rows' gradients of the parameters, and then of their inputs. Blocks."""
         params = self._state.params
-        seconds = finished(self._state.device) - self._began
-        self._form.note_own(self._own_work, self._own_seconds + seconds)
+        seats = dict(enumerate(self.lockstep.seats, 1))
+        self._form.note_own(self._own_work, self._own_seconds + self._end_own_pass())
         totals: list[torch.Tensor | None] = [None] * len(params)
         for part in self._parts:
             offset = len(totals) - len(params)
             totals += [None] * len(sources_of(part.task.inputs))
-            for index, gradient in self._gradients_of(part) if part.slopes else []:
+            gradients = self._gradients_of(part, seats.get(part.index)) if part.slopes else []
+            for index, gradient in gradients:
                 place = index if index < len(params) else index + offset
                 if gradient is not None:
                     earlier = totals[place]
                     totals[place] = gradient if earlier is None else earlier + gradient
             part.slopes = {}
-        return totals
+        if not self._whole_slopes:
+            return totals + [None] * len(self._whole_sources)
+        whole = self._backward_whole()
+        return [*whole[: len(params)], *totals[len(params) :], *whole[len(params) :]]
 
-    def _gradients_of(self, part: _Part) -> Iterator[tuple[int, torch.Tensor | None]]:
+    def _gradients_of(
+        self, part: _Part, seat: Seat | None
+    ) -> Iterator[tuple[int, torch.Tensor | None]]:
         request: Any = part.request
         params = self._state.params
         sources = sources_of(part.task.inputs)
@@ -285,7 +348,7 @@ class DividedCall:
             verify_tensors(request.tensors, [x.shape for x in present], present)
 
         if not self._collect(part, verify):
-            yield from enumerate(self._backward_here(part))
+            yield from enumerate(self._backward_here(part, seat))
             return
         if (name := part.replica.peer.name) not in self.tally.works:
             self._form.note_part(part.replica, part.work, part.seconds, part.elapsed)
@@ -299,41 +362,22 @@ class DividedCall:
         for index, gradient in zip(request.reply.present, request.tensors, strict=True):
             yield len(params) + index, gradient.to(sources[index])
 
-    # The first host in a joiner's place.
+    def _backward_here(self, part: _Part, seat: Seat | None) -> Gradients:
+        if seat:
+            return (seat.stand_in or part.here.stand_in(part.slopes, seat.tape)).finish()
+        if torch.is_grad_enabled():
+            return part.here.differentiable(self._division.parts[part.index], part.slopes)
+        return part.here.gradients(part.slopes)
 
-    @contextlib.contextmanager
-    def _as_joiner(self, part: _Part) -> Iterator[None]:
-        """With the state before the call and the part's random numbers, and without a trace."""
-        now = self._state.again()
-        undo_statistics = save_statistics(self._state)
-        self._state.restore()
-        try:
-            with seeded(part.task.seed, now.device, part.task.choices):
-                yield
-        finally:
-            undo_statistics()
-            now.restore()
-
-    def _forward_here(self, part: _Part, is_first_time: bool = False) -> list[torch.Tensor]:
-        with self._as_joiner(part):
-            output = forward(self._model, part.task, part.task.inputs, self._state.device)
-            if is_first_time:
-                self._refuse_effects()
-        return [*(x.detach() for x in tensors_of(output)), flat_statistics(self._state)]
-
-    def _backward_here(self, part: _Part) -> Sequence[torch.Tensor | None]:
-        params = self._state.params
-        is_double = torch.is_grad_enabled()
-        inputs = self._division.parts[part.index] if is_double else detached(part.task.inputs)
-        leaves = [*params, *sources_of(inputs)]
-        with self._as_joiner(part), gradients_aside(params), without_hooks(params):
-            outputs = tensors_of(forward(self._model, part.task, inputs, self._state.device))
-            if not is_double:
-                backward(outputs, part.slopes)
-                return [leaf.grad for leaf in leaves]
-            used = [outputs[index] for index in part.slopes]
-            slopes = list(part.slopes.values())
-            return torch.autograd.grad(used, leaves, slopes, create_graph=True, allow_unused=True)
+    def _backward_whole(self) -> Gradients:
+        """The turns have no second derivative, so a first double backward repeats the call."""
+        slopes = self._whole_slopes
+        self._whole_slopes = {}
+        if self._form.has_noise:
+            self._form.team.say_once(
+                "unlike on one PC, the first double backward has other random numbers than its call"
+            )
+        return self._parts[0].here.differentiable(self._division.whole, slopes)
 
 
 class _Receive(torch.autograd.Function):

@@ -87,7 +87,7 @@ class Form:
         self._standings: weakref.WeakKeyDictionary[Replica, _Standing] = weakref.WeakKeyDictionary()
         self._paces: deque[float] = deque(maxlen=5)
         self._traffic = 0.0
-        self._has_noise = False
+        self.has_noise = False
         self._revision: tuple[int, object] | None = None
         self._foreign: list[tuple[weakref.ref[torch.Tensor], Kept]] = []
         self._num_surprises = 0
@@ -210,9 +210,7 @@ class Form:
         """Hand out the parts, and announce how the training will differ from that of one PC."""
         bits = self.precision.bits
         differences = {
-            "dropout and noise get other random numbers": self._has_noise,
-            f"batch norm sees each machine's rows, at least {NORM_ROWS} of a divided batch, "
-            "which can raise the loss": bool(state.norms),
+            "dropout and noise get other random numbers": self.has_noise,
             f"joiners' weights and gradients travel in {bits} bits, with error feedback "
             "(--bits 32 sends exact values)": bits < 32,
             "joiners compute with the weights of the step before, moved on along their last change "
@@ -224,6 +222,19 @@ class Form:
         if self.team.clock.passes > self._idle_until + 50:
             self._idle_for = 2
         return self.replicas.send(state, tasks, self.precision)
+
+    def announce_norms(self, why_local: str) -> None:
+        """Say which rows batch norm sees. Without a reason, it sees all."""
+        if why_local:
+            self.team.say_once(
+                f"unlike on one PC, batch norm sees each machine's rows, at least {NORM_ROWS} of a "
+                f"divided batch, since {why_local}. That can raise the loss"
+            )
+        else:
+            self.team.say_once(
+                "batch norm sees the whole batch, so the machines wait for each other in each of "
+                "its layers (--local-norm is faster, but can raise the loss)"
+            )
 
     def collect(
         self,
@@ -242,29 +253,44 @@ class Form:
             rows: Those of its largest piece.
             verify: Raises a MalformedError or a NotFiniteError for a result that may not count.
         """
-        peer = replica.peer
+        replica.peer.wait(request, time.perf_counter() + self.patience(replica, work))
+        if not isinstance(request.reply, Done):
+            return self.take_over(replica, request, work, rows)
+        try:
+            verify()
+        except (MalformedError, NotFiniteError) as error:
+            return self.take_over(replica, request, work, rows, error)
+        return request.reply
+
+    def patience(self, replica: Replica, work: float) -> float:
+        """The seconds for which the first host waits for a part."""
+        if not self.team.fixed:
+            # Waiting as long as taking over would take loses at most that time.
+            return max(0.05, statistics.median(self._paces) * work)
         times = self._standings[replica].times
-        # Waiting as long as taking over would take loses at most that time.
-        patience = max(0.05, statistics.median(self._paces) * work)
-        if self.team.fixed:
-            patience = max(STALL, 10 * times[-1].seconds(work)) if times else 12 * STALL
-        if not peer.wait(request, time.perf_counter() + patience):
+        return max(STALL, 10 * times[-1].seconds(work)) if times else 12 * STALL
+
+    def take_over(
+        self,
+        replica: Replica,
+        request: Request,
+        work: float,
+        rows: int,
+        error: Exception | None = None,
+    ) -> None:
+        """Give up on a task that is late or has failed. `error` is what its values have raised."""
+        peer = replica.peer
+        peer.abandon(request)
+        if isinstance(error, NotFiniteError):
+            self._fail(replica, Failed(cause="overflow"), rows)
+        elif error:
+            self._fail(replica, Failed(cause="error", text=f"it has sent {error}"), rows)
+        elif request.reply is not None:
+            self._fail(replica, request.reply, rows)
+        else:
             request.on_late = lambda late: self._note_late(replica, late, work)
-            peer.abandon(request)
             if not peer.gone and (self.team.fixed or peer.is_silent):
                 self.team.say_once(f"{peer.name} doesn't answer, so others compute its part")
-            return None
-        reply = request.reply
-        try:
-            if isinstance(reply, Done):
-                verify()
-                return reply
-        except NotFiniteError:
-            reply = Failed(cause="overflow")
-        except MalformedError as error:
-            reply = Failed(cause="error", text=f"it has sent {error}")
-        self._fail(replica, reply, rows)
-        return None
 
     def note_own(self, work: float, seconds: float) -> None:
         """Note the time of the first host's part."""
@@ -375,7 +401,7 @@ class Form:
         self.team.num_forms += not self._checked_at
         self.is_due = False
         self._traffic = trial.traffic / trial.work
-        self._has_noise = trial.has_noise
+        self.has_noise = trial.has_noise
         self._divided_at_check = self.num_divided
         self._checked_at = time.perf_counter()
         self._check_seconds = self._checked_at - began

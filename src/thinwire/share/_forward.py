@@ -11,6 +11,7 @@ import torch
 
 from thinwire.share._check import Sketch, UndividableError
 from thinwire.share._devices import finished
+from thinwire.share._norms import noting_layers
 from thinwire.share._state import Path, State
 from thinwire.share._still import (
     Still,
@@ -36,6 +37,7 @@ class CallTask:
         choices: See `seeded`.
         withheld: The outputs that don't travel.
         effects: What the call is known to change, alike for any rows.
+        in_lockstep: Whether batch norm sees the rows of all hosts.
         slopes: Given in a check, whose backward pass follows at once.
     """
 
@@ -45,6 +47,7 @@ class CallTask:
     choices: Any = None
     withheld: Sequence[int] = ()
     effects: Sequence[Path] = ()
+    in_lockstep: bool = False
     slopes: Slopes | None = None
 
 
@@ -88,6 +91,7 @@ class Probe:
     Attributes:
         others: The output's containers and plain values.
         input_gradients: By the position among the inputs' leaves.
+        norms: The batch norms in the order of their use. None if the backward pass used one too.
     """
 
     outputs: list[torch.Tensor]
@@ -96,6 +100,7 @@ class Probe:
     gradients: Sketch
     input_gradients: dict[int, torch.Tensor]
     effects: dict[Path, Any] = field(repr=False)
+    norms: list[int] | None
     still: Still
     seconds: float
 
@@ -127,10 +132,11 @@ def probe(
     inputs = detached(task.inputs)
     with gradients_aside(state.params), without_hooks(state.params):
         try:
-            with held_still(state, tensors_of(inputs), low) as still:
+            with held_still(state, tensors_of(inputs), low) as still, noting_layers(state) as norms:
                 began = finished(state.device)
                 output = forward(model, task, inputs, state.device)
                 outputs = tensors_of(output)
+                num_forward = len(norms)
                 slopes = slopes_for(outputs) if slopes_for else task.slopes or {}
                 backward(outputs, slopes)
                 seconds = finished(state.device) - began
@@ -151,6 +157,7 @@ def probe(
             if isinstance(leaf, torch.Tensor) and leaf.requires_grad
         },
         effects=effects,
+        norms=norms if len(norms) == num_forward else None,
         still=still,
         seconds=seconds,
     )

@@ -7,6 +7,7 @@
                                   ←     Buckets, and then Done or Failed
     Backward, for a divided call  →
                                   ←     Buckets, and then Done or Failed
+    Sums, during either pass      ↔     Sums
     Weights, and then Buckets     →
     Cancel, Note, Goodbye         →
 
@@ -112,6 +113,12 @@ class Bucket(Message, kw_only=True):
             raise ValueError(f"{self.bits} bits")
 
 
+class Sums(Message, kw_only=True):
+    """One turn of batch norm. The frame has a joiner's sums, or those of all other hosts."""
+
+    turn: tuple[_Count, _Count]
+
+
 class Cancel(Message, kw_only=True):
     """The first host has taken this request over."""
 
@@ -161,9 +168,9 @@ class Failed(Message, kw_only=True):
 _Layouts = list[tuple[str, Annotated[list[_Count], msgspec.Meta(max_length=16)]]]
 
 FROM_FIRST = msgspec.msgpack.Decoder(
-    tuple[Offer | Work | Weights | Backward | Bucket | Cancel | Note | Goodbye, _Layouts]
+    tuple[Offer | Work | Weights | Backward | Bucket | Sums | Cancel | Note | Goodbye, _Layouts]
 )
-FROM_JOINER = msgspec.msgpack.Decoder(tuple[Accepted | Bucket | Done | Failed, _Layouts])
+FROM_JOINER = msgspec.msgpack.Decoder(tuple[Accepted | Bucket | Sums | Done | Failed, _Layouts])
 
 
 def pack(message: Message, tensors: Sequence[torch.Tensor] = ()) -> list[bytes | memoryview]:

@@ -21,9 +21,11 @@ from thinwire.share._messages import (
     Failed,
     MalformedError,
     Message,
+    Sums,
     pack,
     unpack,
 )
+from thinwire.share._norms import Turn
 from thinwire.share._stream import Packet
 
 SILENCE = 3.0
@@ -42,6 +44,7 @@ class Request:
     Attributes:
         room: The bytes that the answer may still have.
         sent_before: The bytes that the link had sent when it began.
+        sums: Those of batch norm that have yet to be read.
         abandoned: Whether the first host no longer waits for the result.
         on_late: Called if the answer comes after that. Only set if the joiner was too slow.
     """
@@ -54,6 +57,7 @@ class Request:
     reply: Accepted | Done | Failed | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
     packets: dict[int, Packet] = field(default_factory=dict)
+    sums: deque[tuple[Turn, torch.Tensor]] = field(default_factory=deque)
     abandoned: bool = False
     on_late: Callable[[Request], object] | None = None
 
@@ -127,13 +131,19 @@ class Peer:
         """Send a message that has no answer."""
         self.link.post(*pack(message))
 
-    def wait(self, request: Request, until: float) -> bool:
+    def give_sums(self, request: Request, turn: Turn, sums: torch.Tensor) -> None:
+        """Send the other hosts' sums, and make room for the joiner's own."""
+        frame = pack(Sums(request=request.number, turn=turn), [sums])
+        request.room += sum(map(len, frame))
+        self.link.post(*frame)
+
+    def wait(self, request: Request, until: float, or_sums: bool = False) -> bool:
         """Whether the answer has come by this time. Gives up early on a silent joiner. Blocks."""
         self.read()
         # After this machine's own sleep, the link needs a moment to hear the joiner again.
         earliest = min(until, time.perf_counter() + 0.05)
         while request.reply is None and not self.gone and (now := time.perf_counter()) < until:
-            if self.is_silent and now > earliest:
+            if (self.is_silent and now > earliest) or (or_sums and request.sums):
                 break
             self.read(min(0.1, until - now))
         return request.reply is not None
@@ -170,6 +180,11 @@ class Peer:
         if isinstance(message, Bucket):
             if not request.abandoned:
                 request.packets[message.index] = (message, tensors)
+            return
+        if isinstance(message, Sums):
+            if [tensor.dtype for tensor in tensors] != [torch.float64]:
+                raise MalformedError("sums of a wrong type")
+            request.sums.append((message.turn, tensors[0]))
             return
         del self._open[request.number]
         request.reply = message

@@ -21,6 +21,8 @@ from thinwire.share._divided import DividedCall, Tally
 from thinwire.share._following import save_statistics
 from thinwire.share._form import Form
 from thinwire.share._forward import CallTask, Inputs, autocast_type
+from thinwire.share._lockstep import JoinerLostError, OutOfStepError
+from thinwire.share._norms import why_local
 from thinwire.share._random import Draws, Generators, python_generators
 from thinwire.share._rows import NORM_ROWS, cost_of, cuts_of, trial_parts
 from thinwire.share._state import State
@@ -59,8 +61,10 @@ class Route:
         if not (replicas and plan.cut) or (plan.draws_by_rows and self._draws.wants(inputs)):
             return None
         work = cost_of(inputs)
-        speeds = form.speeds(replicas, work, work)
-        counts = self._deal(plan.cut.count(inputs), work, speeds)
+        in_lockstep = self._needs_lockstep(state)
+        speeds = form.speeds(replicas, work, 0.0 if in_lockstep else work)
+        dealt_by = _by_pace(speeds, work) if in_lockstep else speeds
+        counts = self._deal(plan.cut.count(inputs), work, dealt_by)
         if not form.pays(speeds, [work * count / sum(counts) for count in counts], work):
             return None
         edges = [0, *itertools.accumulate(filter(None, counts))]
@@ -70,6 +74,7 @@ class Route:
             return None
         task = dataclasses.replace(
             task,
+            in_lockstep=in_lockstep,
             withheld=plan.withheld,
             effects=list(plan.effects),
             choices=python_generators() if plan.chooses else None,
@@ -94,7 +99,9 @@ class Route:
             state.restore()
             undo_statistics()
             generators.restore()
-            if not isinstance(error, NotFiniteError):
+            if isinstance(error, OutOfStepError):
+                self.plan.why_local = "the machines choose different layers"
+            elif not isinstance(error, NotFiniteError | JoinerLostError):
                 self.form.note_surprise(error)
             return None
         if self.plan.draws_by_rows:
@@ -109,6 +116,14 @@ class Route:
         output = model(*inputs[0], **inputs[1])
         self._draws.note(generators, inputs)
         return output
+
+    def _needs_lockstep(self, state: State) -> bool:
+        if not state.norms:
+            return False
+        reason = "the run has --local-norm" if self.form.team.settings.local_norm else ""
+        reason = reason or self.plan.why_local or why_local(state)
+        self.form.announce_norms(reason)
+        return not reason
 
     def _has_enough_rows(self, state: State, inputs: Inputs) -> bool:
         cuts = [self.plan.cut] if self.plan.cut else cuts_of(inputs, in_trainer=False)
@@ -157,3 +172,14 @@ class Route:
             if (collected := reference()) is not None:
                 collected.whole()
         return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
+
+
+def _by_pace(speeds: list[Speed], work: float) -> list[Speed]:
+    """In lockstep a joiner's delay holds up all hosts, so a smaller part doesn't make up for it."""
+    bearable = speeds[0].seconds(work) / 2
+    return [
+        dataclasses.replace(x, delay=0.0)
+        if x.delay < bearable
+        else dataclasses.replace(x, max_rows=0)
+        for x in speeds
+    ]

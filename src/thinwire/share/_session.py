@@ -6,6 +6,7 @@ import contextlib
 import copy
 import gc
 import socket
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -16,7 +17,7 @@ from torch import nn
 from thinwire._base.observing import one_line
 from thinwire.share._devices import describe_device
 from thinwire.share._following import digests_of
-from thinwire.share._link import Link, LinkClosedError
+from thinwire.share._link import SILENCE, Link, LinkClosedError
 from thinwire.share._messages import (
     FROM_FIRST,
     Accepted,
@@ -29,11 +30,13 @@ from thinwire.share._messages import (
     Message,
     Note,
     Offer,
+    Sums,
     Weights,
     Work,
     pack,
     unpack,
 )
+from thinwire.share._norms import Turn
 from thinwire.share._state import structure_of, unwrapped
 from thinwire.share._stream import NotFiniteError
 from thinwire.share._worker import Answer, CancelledError, EffectsError, Exchange, Worker
@@ -57,6 +60,7 @@ class Session:
         self._link: Link | None = None
         self._inbox: deque[tuple[Any, list[torch.Tensor]]] = deque()
         self._cancelled: set[int] = set()
+        self._sums: dict[tuple[int, Turn], torch.Tensor] = {}
         self._is_over = False
         self._workers: dict[int, Worker] = {}
         self._modules: dict[str, list[nn.Module]] = {}
@@ -98,6 +102,7 @@ class Session:
             self._link = None
             self._inbox.clear()
             self._cancelled.clear()
+            self._sums.clear()
             self._workers.clear()
 
     def _read(self, timeout: float) -> None:
@@ -110,6 +115,8 @@ class Session:
                 self._say(f"thinwire: {message.text}")
             elif isinstance(message, Cancel):
                 self._cancelled.add(message.request)
+            elif isinstance(message, Sums):
+                self._sums[message.request, message.turn] = tensors[0]
             else:
                 self._inbox.append((message, tensors))
         if self._is_over:
@@ -134,9 +141,19 @@ class Session:
                 self._cancelled.remove(message.request)
                 raise CancelledError
 
+        def receive_sums(turn: Turn) -> torch.Tensor:
+            until = time.perf_counter() + SILENCE  # the first host's pass may have raised an error
+            while time.perf_counter() < until:
+                stop_if_cancelled()
+                if (sums := self._sums.pop((message.request, turn), None)) is not None:
+                    return sums
+                self._read(0.2)
+            raise CancelledError
+
         if isinstance(message, Bucket):  # of a task that has failed before it could read them
             return
-        exchange = Exchange(self._next, send, stop_if_cancelled)
+        self._sums = {key: x for key, x in self._sums.items() if key[0] >= message.request}
+        exchange = Exchange(self._next, receive_sums, send, stop_if_cancelled)
         try:
             reply, content = self._compute(message, tensors, exchange)
         except LinkClosedError:

@@ -20,6 +20,7 @@ class Sharing:
         parts: Each machine's fixed part, this one's first. None deals by measured speed.
         bits: The bits of each weight and gradient that travels. None takes what the link hides.
         delay: Whether joiners always compute with the weights of the step before.
+        local_norm: Whether batch norm sees only each machine's own rows.
         out: The folder for the report. None makes one in `runs`.
     """
 
@@ -27,6 +28,7 @@ class Sharing:
     parts: tuple[float, ...] | None = None
     bits: int | None = None
     delay: bool = False
+    local_norm: bool = False
     out: Path | None = None
 
     def __post_init__(self) -> None:

@@ -264,6 +264,8 @@ class SharedTrainer:
         return tasks
 
     def _send(self, form: Form, state: State, task: StepTask, parts: Sequence[_Part]) -> None:
+        if state.norms:
+            form.announce_norms("a Trainer's pieces are computed one by one")
         size = form.replicas.gradient_size
         tasks = {
             part.replica: (dataclasses.replace(task, pieces=list(part.pieces.values())), size)

@@ -18,7 +18,8 @@ from thinwire.share._codec import load_kernels
 from thinwire.share._devices import finished
 from thinwire.share._following import Changes, apply_changes, flat_statistics, set_statistics
 from thinwire.share._forward import CallTask, backward, forward, plain_values, probe, sources_of
-from thinwire.share._messages import Backward, Done, Message, Work
+from thinwire.share._messages import Backward, Done, Message, Sums, Work
+from thinwire.share._norms import Others, Turn, coupling, joint_norms
 from thinwire.share._overlap import arriving, leaving
 from thinwire.share._pieces import StepTask, probe_pieces, run_piece, scale_of, trainer_state
 from thinwire.share._random import seeded
@@ -43,13 +44,31 @@ class Exchange:
     """One request's use of the connection.
 
     Attributes:
-        waited: The seconds in which computing has stood still for the weights and the codecs.
+        waited: The seconds in which computing has stood still for the link and the codecs.
+        held: In lockstep, the gradients that leave after the next sums, so as not to delay those.
     """
 
     receive: Callable[[], Packet]
+    receive_sums: Callable[[Turn], torch.Tensor]
     send: Callable[[Message, Sequence[torch.Tensor]], None]
     stop_if_cancelled: Callable[[], None]
     waited: float = 0.0
+    held: list[Packet] | None = None
+
+    def others(self, turn: Turn, own: torch.Tensor) -> torch.Tensor:
+        """See `Others`."""
+        began = time.perf_counter()
+        self.send(Sums(turn=turn), [own])
+        self.flush()
+        sums = self.receive_sums(turn)
+        self.waited += time.perf_counter() - began
+        return sums
+
+    def flush(self) -> None:
+        """Send what is held, and hold what comes next."""
+        for packet in self.held or []:
+            self.send(*packet)
+        self.held = []
 
 
 class Worker:
@@ -72,6 +91,7 @@ class Worker:
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
         self._num_tasks = 0
+        self._backward_others: Others | None = None
 
     def state(self) -> State:
         """The model's state now."""
@@ -98,7 +118,9 @@ class Worker:
                 self.follow(exchange)
         assert task is not None
         is_check = task.slopes is not None if isinstance(task, CallTask) else task.is_check
-        lazily = not is_check and message.has_weights and self._overlaps()
+        # The first sums come after all weights, which are thus best decoded while they arrive.
+        in_lockstep = isinstance(task, CallTask) and task.in_lockstep
+        lazily = not (is_check or in_lockstep) and message.has_weights and self._overlaps()
         torch.clear_autocast_cache()
         try:
             with arriving(self._params, self._values(message, exchange), lazily):
@@ -124,6 +146,7 @@ class Worker:
         began = finished(self._device)
         for source in sources:
             source.grad = None
+        self._backward_others = exchange.others
         try:
             with without_hooks(self._params), self._leaving(message.scale, message.bits, exchange):
                 backward(outputs, dict(zip(message.outputs, slopes, strict=True)), message.keep)
@@ -253,7 +276,10 @@ class Worker:
         exchange.stop_if_cancelled()
         began = finished(self._device)
         sources = sources_of(task.inputs)
-        with seeded(task.seed, self._device, task.choices):
+        with seeded(task.seed, self._device, task.choices), contextlib.ExitStack() as stack:
+            if task.in_lockstep:
+                link = coupling(self._others_in_backward)
+                stack.enter_context(joint_norms(self._state, exchange.others, link))
             output = forward(self.model, task, task.inputs, self._device)
         outputs = tensors_of(output)
         seconds = self._since(began, exchange)
@@ -262,6 +288,10 @@ class Worker:
         sent = [x.new_empty(0) if i in task.withheld else x for i, x in enumerate(outputs)]
         done = Done(seconds=seconds, effects=plain_values(output))
         return done, [*sent, flat_statistics(self._state)]
+
+    def _others_in_backward(self, turn: Turn, own: torch.Tensor) -> torch.Tensor:
+        assert self._backward_others is not None
+        return self._backward_others(turn, own)
 
     def _step(self, task: StepTask, bits: int, exchange: Exchange) -> Answer:
         self._prepare(task)
@@ -313,11 +343,16 @@ class Worker:
     def _leaving(self, scale: float, bits: int, exchange: Exchange) -> Iterator[None]:
         def send(index: int) -> None:
             began = finished(self._device)
-            exchange.send(*self._gradients.packet(index, self._params, scale, bits))
+            packet = self._gradients.packet(index, self._params, scale, bits)
+            if exchange.held is None:
+                exchange.send(*packet)
+            else:
+                exchange.held.append((packet[0], [buffer.cpu() for buffer in packet[1]]))
             exchange.waited += time.perf_counter() - began
 
         with leaving(self._params, self._reference.spans, send):
             yield
+        exchange.flush()
         self._gradients.commit()
 
     def _since(self, began: float, exchange: Exchange) -> float:

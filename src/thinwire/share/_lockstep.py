@@ -1,0 +1,125 @@
+"""The first host's end of batch norm's turns: it gives each joiner the sums of all other hosts.
+
+If a joiner fails in the forward pass, the call is repeated whole. In the backward pass that is too
+late, since the later layers have their gradients. A `StandIn` then takes the joiner's turns.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from thinwire.share._form import Form
+from thinwire.share._messages import Done, MalformedError
+from thinwire.share._norms import END, Tape, Turn
+from thinwire.share._peer import Request
+from thinwire.share._replicas import Replica
+from thinwire.share._stream import NotFiniteError, verify_tensors
+from thinwire.share._takeover import StandIn
+
+
+class JoinerLostError(Exception):
+    """A joiner has failed in the middle of a forward pass."""
+
+
+class OutOfStepError(Exception):
+    """The hosts have used different layers."""
+
+
+@dataclass(eq=False)
+class Seat:
+    """One joiner in one pass.
+
+    Attributes:
+        request: None once the joiner is out.
+        replace: Begins a backward pass in the joiner's place. None in a forward pass.
+        waited: The seconds that the first host has waited for it.
+    """
+
+    replica: Replica
+    request: Request | None
+    work: float
+    rows: int
+    replace: Callable[[Tape], StandIn] | None = None
+    tape: Tape = field(default_factory=dict)
+    stand_in: StandIn | None = None
+    waited: float = 0.0
+
+
+class Lockstep:
+    """The turns of one forward or backward pass."""
+
+    def __init__(self, form: Form, seats: Sequence[Seat]):
+        self.seats = seats
+        self._form = form
+
+    @property
+    def waited(self) -> float:
+        """The seconds in which the first host hasn't computed its own rows."""
+        return sum(seat.waited for seat in self.seats)
+
+    def others(self, turn: Turn, own: torch.Tensor) -> torch.Tensor:
+        """See `Others`."""
+        if not self.seats:
+            return torch.zeros_like(own)
+        *earlier, last = self.seats
+        sums = [self._sums_of(seat, turn, own) for seat in earlier]
+        self._answer(last, turn, sum(sums, own))  # so two hosts wait for half a round trip
+        sums.append(self._sums_of(last, turn, own))
+        for index, seat in enumerate(earlier):
+            self._answer(seat, turn, sum(sums[:index] + sums[index + 1 :], own))
+        return sum(sums[1:], sums[0])
+
+    def finish(self) -> None:
+        """After the first host's last turn, wait until each joiner has answered or is out."""
+        for seat in self.seats:
+            self._receive(seat, END)
+
+    def _answer(self, seat: Seat, turn: Turn, sums: torch.Tensor) -> None:
+        seat.tape[turn] = sums
+        if seat.request:
+            seat.replica.peer.give_sums(seat.request, turn, sums)
+
+    def _sums_of(self, seat: Seat, turn: Turn, own: torch.Tensor) -> torch.Tensor:
+        began = time.perf_counter()
+        sums = self._receive(seat, turn)
+        if sums is not None:
+            try:
+                verify_tensors([sums], [own.shape], [own])
+            except (MalformedError, NotFiniteError) as error:
+                self._drop(seat, error)
+        if seat.request is None:
+            if seat.replace is None:
+                raise JoinerLostError
+            seat.stand_in = seat.stand_in or seat.replace(seat.tape)
+            sums = seat.stand_in.sums_in(turn)
+        seat.waited += time.perf_counter() - began
+        return torch.zeros_like(own) if sums is None else sums
+
+    def _receive(self, seat: Seat, turn: Turn) -> torch.Tensor | None:
+        """A joiner's sums. Without them it is out, unless it is rightly done."""
+        until = time.perf_counter() + self._form.patience(seat.replica, seat.work) - seat.waited
+        while request := seat.request:
+            seat.replica.peer.wait(request, until, or_sums=True)
+            if not (request.sums or isinstance(request.reply, Done)):
+                self._drop(seat)
+                break
+            theirs, sums = request.sums.popleft() if request.sums else (END, None)
+            if theirs == turn:
+                return sums
+            if seat.replace is None:
+                raise OutOfStepError
+            if sums is not None and theirs > turn and time.perf_counter() < until:
+                # `autograd.grad` skips the layers whose gradients the script doesn't ask for.
+                seat.replica.peer.give_sums(request, theirs, torch.zeros_like(sums))
+            else:
+                self._drop(seat, MalformedError("sums of another layer"))
+        return None
+
+    def _drop(self, seat: Seat, error: Exception | None = None) -> None:
+        assert seat.request is not None
+        self._form.take_over(seat.replica, seat.request, seat.work, seat.rows, error)
+        seat.request = None
