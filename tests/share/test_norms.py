@@ -81,6 +81,15 @@ WHOLE = {
             return loss
         train(Net(), loss_of)
     """,
+    "a host has no rows for a layer": """
+        class Model(Net):
+            def forward(self, x, chosen):
+                z = x.clone()
+                z[chosen] = self.blocks[0](x[chosen])
+                return self.head(z)
+        chosen = lambda: torch.arange(33) >= 20 * (train.step > 10)
+        train(Model(), lambda net, x, y: F.cross_entropy(net(x, chosen()), y))
+    """,
     "an output that is read late": """
         class Model(Net):
             def forward(self, x):
@@ -149,6 +158,14 @@ LOCAL = {
                 return x - mean[:, None, None]
         train(Net(Norm))
     """,
+    "only some machines' losses reach one of its layers": """
+        class Model(Net):
+            def forward(self, x, labelled):
+                losses = [block(x).mean((1, 2, 3)) for block in self.blocks]
+                rare = losses[1] if labelled.any() else losses[1].detach()
+                return losses[0] + (losses[2] + rare) * labelled
+        train(Model(), lambda net, x, y: net(x, torch.arange(33) > 29).mean())
+    """,
     "the script compiles": 'train(torch.compile(Net(), backend="eager"))',
 }
 
@@ -173,6 +190,39 @@ def test_a_takeover_in_the_middle_of_backward_has_the_joiners_masks(share, fault
     result = share(script.format(fault))
     assert "first computes a part of bob again" in result.output
     torch.testing.assert_close(result.shared["weights"], sound.shared["weights"], atol=1e-6, rtol=0)
+
+
+def test_a_joiner_goes_on_after_an_error_that_the_script_catches_in_backward(share):
+    share("""
+        class Fault(torch.autograd.Function):
+            forward = staticmethod(lambda _, x: x.clone())
+            backward = staticmethod(lambda _, x: 1 / 0 if os.environ.pop("FAULT", "") else x)
+        Net.branch = lambda self, block, x: Fault.apply(block(x))
+        def loss_of(net, x, y):
+            if train.step == 2:
+                z = net(x)
+                os.environ["FAULT"] = "now"
+                try:
+                    z.square().sum().backward()
+                except ZeroDivisionError:
+                    net.zero_grad()
+            return F.cross_entropy(net(x), y)
+        train(Net(), loss_of)
+    """).is_pythons()
+
+
+def test_the_time_of_a_call_that_is_repeated_whole_counts_as_lost(share):
+    result = share("""
+        from thinwire.share import _calls, _clock, _lockstep
+        os.now = 0.0
+        def lose(*_):
+            os.now += 1000
+            raise _lockstep.JoinerLostError
+        _lockstep.Lockstep.others, _calls.finished = lose, lambda _: os.now
+        _clock.Clock.divided = lambda self, kind, work, seconds: print(f"took {seconds:.0e}")
+        train(Net(), steps=4)
+    """)
+    result.is_pythons(part=0, says="took 1e+03")
 
 
 def test_joiners_are_killed_frozen_and_cut_off_between_the_layers(share):

@@ -65,6 +65,7 @@ class Patch:
         self.undone, top = True, _topmost.get(self._key)
         while top and top.undone and vars(top._owner).get(top._name, _ABSENT) is top._value:
             top._assign(top._before)
+            top._value = None  # a wrapper and its patch would wait for the collector of cycles
             top = top._below
         if top is None:
             _topmost.pop(self._key, None)

@@ -106,7 +106,8 @@ class Calls:
         if divided:
             output, tensors = divided
         else:
-            began = finished(device) - team.clock.overhead
+            if not tally.was_sent:  # a failed attempt counts against dividing
+                began = finished(device) - team.clock.overhead
             output = route.run_whole(model, inputs, device)
             tensors = tensors_of(output)
         seconds = finished(device) - team.clock.overhead - began
@@ -156,7 +157,11 @@ class Calls:
                     reason = "the script reads the gradient of one of its outputs"
                     traces[trace].form.refuse(UndividableError(reason))
             seconds -= finished(next(iter(traces)).device)
-        result = run()
+        try:
+            result = run()
+        finally:
+            for trace in traces:
+                trace.tally.withdraw()
         if traces and not is_first:  # which is slow for other reasons
             seconds += finished(next(iter(traces)).device) + sum(x.seconds for x in traces)
             for trace in traces:

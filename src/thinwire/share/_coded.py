@@ -42,8 +42,8 @@ class CodedFirstHost:
         say: Callable[[str], object],
         on_training: Callable[[], object],
     ):
-        for flag in ("parts", "bits", "delay", "out"):
-            if getattr(settings, flag):
+        for flag in ("parts", "bits", "delay", "local-norm", "out"):
+            if getattr(settings, flag.replace("-", "_")):
                 raise InputError(f"--{flag} has no effect with --coded; leave one of them out")
         if settings.hosts < _MIN_HOSTS:
             raise InputError(

@@ -93,6 +93,22 @@ def deal_rows(rows: int, cost: float, speeds: Sequence[Speed], least: int = 1) -
     return best
 
 
+def for_lockstep(speeds: Sequence[Speed], work: float) -> list[Speed]:
+    """The speeds by which to deal if the longest delay holds up all hosts.
+
+    A smaller part doesn't make up for a delay then, so a joiner gets its full part or none.
+
+    >>> deal_rows(12, 1.0, for_lockstep([Speed(1.0), Speed(1.0, 0.4), Speed(1.0, 0.2)], 1.0))
+    [6, 0, 6]
+    """
+
+    def seconds(delay: float) -> float:
+        return delay + work / sum(1 / speed.pace for speed in speeds if speed.delay <= delay)
+
+    longest = min((speed.delay for speed in speeds[1:]), key=seconds)
+    return [Speed(x.pace, 0.0, x.max_rows if x.delay <= longest else 0) for x in speeds]
+
+
 def deal_batches(
     rows: Sequence[int],
     costs: Sequence[float],

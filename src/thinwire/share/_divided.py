@@ -29,7 +29,7 @@ from thinwire.share._forward import CallTask, plain_values, sources_of
 from thinwire.share._lockstep import Lockstep, Seat
 from thinwire.share._messages import Backward, Done, MalformedError
 from thinwire.share._norms import Turn, coupling, joint_norms
-from thinwire.share._peer import Request
+from thinwire.share._peer import Peer, Request
 from thinwire.share._replicas import Replica
 from thinwire.share._state import State, name_of
 from thinwire.share._still import spare_hooks, weights_as
@@ -52,6 +52,14 @@ class Tally:
     was_sent: bool = False
     keeps_graph: bool = True
     fills_grad: bool = False
+    asked: list[tuple[Peer, Request]] = field(default_factory=list)
+
+    def withdraw(self) -> None:
+        """After a backward pass. If it has raised an error, joiners may still wait for its sums."""
+        for peer, request in self.asked:
+            if request.reply is None and not request.abandoned:
+                peer.abandon(request)
+        self.asked.clear()
 
 
 @dataclass
@@ -188,11 +196,15 @@ class DividedCall:
         lockstep = self.lockstep
         self.lockstep = Lockstep(self._form, [])
         lockstep.finish()
+        if lockstep.has_skipped and self.tally.fills_grad:
+            self._plan.why_local = "only some machines' losses reach one of its layers"
+            self._form.announce_norms(self._plan.why_local)
         for part, seat in zip(self._parts, lockstep.seats, strict=False):
             if seat.request is None:
                 part.request = part.call = None
             elif isinstance(done := seat.request.reply, Done):
-                part.elapsed -= max(0.0, seconds - done.seconds)  # which isn't its link's fault
+                # Its waits for other hosts aren't its link's fault.
+                part.elapsed -= max(0.0, seconds - done.seconds) + lockstep.waited - seat.waited
         return seconds
 
     def _refuse_effects(self) -> None:
@@ -302,6 +314,7 @@ class DividedCall:
                 slopes = [slope.to("cpu", copy=True) for slope in part.slopes.values()]
                 size = 2 * sum(tensor.nbytes for tensor in sources_of(part.task.inputs))
                 part.request = peer.ask(message, slopes, size + form.replicas.gradient_size)
+                self.tally.asked.append((peer, part.request))
                 part.call = part.call if message.keep else None
         if self._in_lockstep and self._parts[0].slopes:
             seats = [

@@ -308,6 +308,11 @@ class Form:
         speed = Speed(max(seconds, 1e-9) / work, max(0.0, elapsed - seconds))
         self._standings[replica].times.append(speed)
 
+    def note_held_up(self, replica: Replica, work: float) -> None:
+        """Note a joiner whose turns have used up the patience in one of a call's two passes."""
+        seconds = statistics.median(self._paces) * self._standings[replica].slowness * work
+        self.note_part(replica, work, seconds, seconds + 2 * self.patience(replica, work))
+
     def note_surprise(self, error: Exception) -> None:
         """A divided pass has failed, and is repeated whole. That may not happen often."""
         self.is_due = True

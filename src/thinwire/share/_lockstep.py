@@ -6,6 +6,7 @@ late, since the later layers have their gradients. A `StandIn` then takes the jo
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -50,10 +51,16 @@ class Seat:
 
 
 class Lockstep:
-    """The turns of one forward or backward pass."""
+    """The turns of one forward or backward pass.
+
+    Attributes:
+        has_skipped: Whether a backward pass has left out a turn that another host has taken. That
+            is harmless if the script has asked `autograd.grad` for only some gradients.
+    """
 
     def __init__(self, form: Form, seats: Sequence[Seat]):
         self.seats = seats
+        self.has_skipped = False
         self._form = form
 
     @property
@@ -112,14 +119,18 @@ class Lockstep:
                 return sums
             if seat.replace is None:
                 raise OutOfStepError
+            self.has_skipped = True
             if sums is not None and theirs > turn and time.perf_counter() < until:
-                # `autograd.grad` skips the layers whose gradients the script doesn't ask for.
                 seat.replica.peer.give_sums(request, theirs, torch.zeros_like(sums))
             else:
-                self._drop(seat, MalformedError("sums of another layer"))
+                seat.replica.peer.abandon(request)
+                seat.request = None
         return None
 
     def _drop(self, seat: Seat, error: Exception | None = None) -> None:
         assert seat.request is not None
         self._form.take_over(seat.replica, seat.request, seat.work, seat.rows, error)
+        if seat.request.on_late:  # it stops at its next turn, so its answer's time says nothing
+            note = functools.partial(self._form.note_held_up, seat.replica, seat.work)
+            seat.request.on_late = lambda _: note()
         seat.request = None

@@ -103,6 +103,8 @@ def joint_norms(
         sums = _forward_sums(x.detach())
         counts, total, squares = sums + others(turn, sums)
         count = float(counts[0])
+        if count < 2:  # torch knows what to return or raise
+            return plain(*args)
         mean = total / count
         variance = (squares / count - mean.square()).clamp_(min=0)
         like = running_mean if weight is None else weight
@@ -142,6 +144,8 @@ def _routed(state: State, around: Callable[..., torch.Tensor]) -> Patch:
 
 
 def _forward_sums(x: torch.Tensor) -> torch.Tensor:
+    if not x.numel():
+        return torch.zeros(3, x.shape[1], dtype=torch.float64, device="cpu")
     if x.is_cpu:  # where `var_mean` takes several times as long
         mean, variance = torch.batch_norm_update_stats(widened(x), None, None, 0.0)
     else:

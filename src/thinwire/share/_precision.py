@@ -8,7 +8,7 @@ from thinwire.share._codec import size_of
 from thinwire.share._state import State, name_of
 
 _BEARABLE = 0.03
-"""The part of one PC's step that a joiner of adapters may wait for its link."""
+"""The part of one PC's step that a joiner may wait for its link, with adapters or in lockstep."""
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,8 @@ class Load:
 
     Attributes:
         count: The number of trained values.
-        piece: The seconds of one piece, of which the forward pass takes about a third.
+        piece: The seconds of one piece, of which the forward pass takes about a third. It is 0 in
+            lockstep, where computing hides next to nothing.
         step: The seconds of the whole pass on one PC.
         of_adapters: Whether a Trainer trains adapters, which bear two bits and the delay.
     """
@@ -47,8 +48,9 @@ class Load:
         >>> Load(count=42_000_000, piece=2.0, step=8.0).choose(117e6)
         Precision(bits=8, is_delayed=False)
         """
+        unfelt = 0.002 if self.piece else max(0.002, _BEARABLE * self.step)
         for bits in (32, 16, 8):
-            if self.wait(Precision(bits), rate) <= 0.002:
+            if self.wait(Precision(bits), rate) <= unfelt:
                 return Precision(bits)
         for bits in (4, 2):
             if not self.of_adapters or self.wait(Precision(bits), rate) <= _BEARABLE * self.step:

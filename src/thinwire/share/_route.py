@@ -15,7 +15,7 @@ import torch
 
 from thinwire.seeds import seed_for
 from thinwire.share._call_check import CallCheck, CallPlan, Division
-from thinwire.share._dealer import MIN_GAIN, Speed, deal_rows, duration
+from thinwire.share._dealer import MIN_GAIN, Speed, deal_rows, duration, for_lockstep
 from thinwire.share._deferred import Deferred
 from thinwire.share._divided import DividedCall, Tally
 from thinwire.share._following import save_statistics
@@ -63,7 +63,7 @@ class Route:
         work = cost_of(inputs)
         in_lockstep = self._needs_lockstep(state)
         speeds = form.speeds(replicas, work, 0.0 if in_lockstep else work)
-        dealt_by = _by_pace(speeds, work) if in_lockstep else speeds
+        dealt_by = for_lockstep(speeds, work) if in_lockstep else speeds
         counts = self._deal(plan.cut.count(inputs), work, dealt_by)
         if not form.pays(speeds, [work * count / sum(counts) for count in counts], work):
             return None
@@ -172,14 +172,3 @@ class Route:
             if (collected := reference()) is not None:
                 collected.whole()
         return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
-
-
-def _by_pace(speeds: list[Speed], work: float) -> list[Speed]:
-    """In lockstep a joiner's delay holds up all hosts, so a smaller part doesn't make up for it."""
-    bearable = speeds[0].seconds(work) / 2
-    return [
-        dataclasses.replace(x, delay=0.0)
-        if x.delay < bearable
-        else dataclasses.replace(x, max_rows=0)
-        for x in speeds
-    ]

@@ -126,7 +126,8 @@ class StandIn:
         """Go back through all later turns. None if no gradient reaches this one."""
         while self._cuts and self._cuts[-1][0].turn >= turn:
             moments, operands, ends = self._cuts[-1]
-            if gradients := tuple(end.grad for end in ends if end.grad is not None):
+            if ends[0].grad is not None or moments.turn in self._tape:
+                gradients = tuple(torch.zeros_like(x) if x.grad is None else x.grad for x in ends)
                 sums = backward_sums(gradients)
                 if moments.turn == turn:
                     return sums
