@@ -152,6 +152,7 @@ def _fork(folder, host, around):
         return pid
     try:
         signal.alarm(DEADLINE)
+        torch.set_num_threads(1)  # else autograd's threads race to make the child's thread pool
         os.chdir(folder / host)
         log = os.open(folder / f"{host}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         for stream in (1, 2):
