@@ -318,7 +318,7 @@ class DividedCall:
                 part.call = part.call if message.keep else None
         if self._in_lockstep and self._parts[0].slopes:
             seats = [
-                self._seat(x, replace=functools.partial(x.here.stand_in, x.slopes))
+                self._seat(x, step_in=functools.partial(x.here.stand_in, x.slopes))
                 for x in self._parts
             ]
             self.lockstep = Lockstep(form, seats)

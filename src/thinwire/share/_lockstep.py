@@ -36,7 +36,7 @@ class Seat:
 
     Attributes:
         request: None once the joiner is out.
-        replace: Begins a backward pass in the joiner's place. None in a forward pass.
+        step_in: Begins a backward pass in the joiner's place. None in a forward pass.
         waited: The seconds that the first host has waited for it.
     """
 
@@ -44,7 +44,7 @@ class Seat:
     request: Request | None
     work: float
     rows: int
-    replace: Callable[[Tape], StandIn] | None = None
+    step_in: Callable[[Tape], StandIn] | None = None
     tape: Tape = field(default_factory=dict)
     stand_in: StandIn | None = None
     waited: float = 0.0
@@ -99,9 +99,9 @@ class Lockstep:
             except (MalformedError, NotFiniteError) as error:
                 self._drop(seat, error)
         if seat.request is None:
-            if seat.replace is None:
+            if seat.step_in is None:
                 raise JoinerLostError
-            seat.stand_in = seat.stand_in or seat.replace(seat.tape)
+            seat.stand_in = seat.stand_in or seat.step_in(seat.tape)
             sums = seat.stand_in.sums_in(turn)
         seat.waited += time.perf_counter() - began
         return torch.zeros_like(own) if sums is None else sums
@@ -117,7 +117,7 @@ class Lockstep:
             theirs, sums = request.sums.popleft() if request.sums else (END, None)
             if theirs == turn:
                 return sums
-            if seat.replace is None:
+            if seat.step_in is None:
                 raise OutOfStepError
             self.has_skipped = True
             if sums is not None and theirs > turn and time.perf_counter() < until:
