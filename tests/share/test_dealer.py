@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.share._clock import Clock
+from thinwire.share._clock import Clock, Timing
 from thinwire.share._dealer import CutCost, Speed, deal_batches, deal_rows, duration, work_of
 from thinwire.share._messages import Weights
 from thinwire.share._precision import Load, Precision
@@ -103,24 +103,55 @@ def test_neither_a_useless_link_nor_a_wavering_one_changes_the_bits():
     assert [load.choose_for_all([x], Precision(32)).bits for x in (3.9e6, 3e6)] == [32, 16]
 
 
+def run_clock(passes):
+    """Each pass is its seconds alone, its seconds when divided, and the first host's part."""
+    clock, total = Clock(fixed=False), 0.0
+    for alone, divided, own in passes:
+        is_alone = clock.passes < clock.alone_until
+        clock.passes += 1
+        if is_alone:
+            clock.undivided("step", 8, alone)
+        else:
+            clock.divided("step", 8, divided, own)
+        total += alone if is_alone else divided
+    return clock, total
+
+
 @pytest.mark.parametrize(("divided", "most"), [(0.5, 0.52), (1.1, 1.02), (3.0, 1.02)])
 def test_dividing_stops_where_it_is_slower_and_the_time_alone_is_known(divided, most):
-    clock, total = Clock(fixed=False), 0.0
-    for _ in range(2000):
-        is_alone = clock.passes < clock.alone_until
-        note, seconds = (clock.undivided, 1) if is_alone else (clock.divided, divided)
-        clock.passes += 1
-        note("step", 8, seconds)
-        total += seconds
+    clock, total = run_clock([(1, divided, Timing(4, 0.5))] * 2000)
     assert total / 2000 < most
     assert total + clock.saved == pytest.approx(2000)
+    assert clock.is_slower == (divided > 1)
+
+
+@pytest.mark.parametrize("later", [0.5, 1.3, 3.0])
+def test_a_machine_whose_speed_changes_goes_on_dividing_and_knows_its_time_alone(later):
+    alone = [1.0] * 20 + [later] * 160
+    clock, total = run_clock((x, 0.6 * x, Timing(4, 0.55 * x)) for x in alone)
+    assert total + clock.saved == pytest.approx(sum(alone), rel=0.02)
+    assert total < 0.63 * sum(alone)
+    assert not clock.is_slower
+
+
+def test_a_smaller_part_that_takes_as_long_and_a_compile_are_no_change_of_speed():
+    parts = [Timing(4, 0.7)] * 20 + [Timing(2, 30.0)] + [Timing(2, 0.7)] * 59
+    clock, total = run_clock((1, own.seconds, own) for own in parts)
+    assert total + clock.saved == pytest.approx(80)
+
+
+def test_dividing_stops_where_it_slows_the_first_hosts_own_part():
+    clock, total = run_clock((1, x, Timing(4, x)) for x in [0.5] * 20 + [2.0] * 480)
+    assert clock.is_slower
+    assert total / 500 < 1.02
+    assert total + clock.saved == pytest.approx(500, rel=0.02)
 
 
 def test_one_slow_undivided_pass_is_no_saving():
     clock = Clock(fixed=False)
     for seconds in (1.0, 20.0):
         clock.undivided("step", 8, seconds)
-    clock.divided("step", 8, 1.0)
+    clock.divided("step", 8, 1.0, Timing(4, 0.5))
     assert clock.saved == 0
 
 

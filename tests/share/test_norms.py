@@ -177,6 +177,16 @@ def test_the_run_says_why_batch_norm_sees_only_a_machines_rows(share, reason):
     assert result.part() > 0.2
 
 
+def test_a_layer_that_one_loss_misses_is_noticed_where_the_script_names_its_weights(share):
+    reason = "only some machines' losses reach one of its layers"
+    script = """
+        def train_named(net, loss_of, backward=torch.Tensor.backward):
+            torch.Tensor.backward = lambda loss: backward(loss, inputs=[*net.blocks.parameters()])
+            train(net, loss_of)
+    """
+    assert reason in share(script, LOCAL[reason].replace("train(", "train_named(")).output
+
+
 @pytest.mark.parametrize("fault", ["x * torch.nan", "1 / 0"])
 def test_a_takeover_in_the_middle_of_backward_has_the_joiners_masks(share, fault):
     script = """
@@ -219,7 +229,7 @@ def test_the_time_of_a_call_that_is_repeated_whole_counts_as_lost(share):
             os.now += 1000
             raise _lockstep.JoinerLostError
         _lockstep.Lockstep.others, _calls.finished = lose, lambda _: os.now
-        _clock.Clock.divided = lambda self, kind, work, seconds: print(f"took {seconds:.0e}")
+        _clock.Clock.divided = lambda self, kind, work, seconds, own: print(f"took {seconds:.0e}")
         train(Net(), steps=4)
     """)
     result.is_pythons(part=0, says="took 1e+03")

@@ -13,6 +13,7 @@ from torch import nn
 
 from thinwire._base.torch_internals import gradient_hooks, next_node_number, node_number, view_base
 from thinwire.share._check import UndividableError
+from thinwire.share._clock import Timing
 from thinwire.share._devices import finished
 from thinwire.share._divided import Tally
 from thinwire.share._form import Form
@@ -106,7 +107,7 @@ class Calls:
         if divided:
             output, tensors = divided
         else:
-            if not tally.was_sent:  # a failed attempt counts against dividing
+            if tally.own is None:  # a failed attempt counts against dividing
                 began = finished(device) - team.clock.overhead
             output = route.run_whole(model, inputs, device)
             tensors = tensors_of(output)
@@ -150,10 +151,12 @@ class Calls:
         if traces:
             team.scale = scaler.get_scale() or 1.0 if scaler else 1.0
             keeps = arguments.get("retain_graph")
+            wanted = tensors_of(arguments.get("inputs"))
             for trace in traces:
                 trace.tally.keeps_graph = bool(keeps or arguments.get("create_graph"))
                 trace.tally.fills_grad = arguments.get("inputs") is None
-                if trace.is_inspected(tensors_of(arguments.get("inputs"))):
+                trace.tally.wanted = set(map(id, wanted))
+                if trace.is_inspected(wanted):
                     reason = "the script reads the gradient of one of its outputs"
                     traces[trace].form.refuse(UndividableError(reason))
             seconds -= finished(next(iter(traces)).device)
@@ -172,8 +175,9 @@ class Calls:
         loss = (
             loss.reshape(()).to(torch.float32, copy=True) if loss is not None and has_loss else None
         )
-        was_sent = any(trace.tally.was_sent for trace in traces)
-        team.end_pass(frozenset(map(id, traces.values())), works, was_sent, seconds, loss)
+        parts = [trace.tally.own for trace in traces if trace.tally.own is not None]
+        own = sum(parts, Timing()) if parts else None
+        team.end_pass(frozenset(map(id, traces.values())), works, own, seconds, loss)
         self._is_asleep = self._may_sleep()
         if self._is_asleep:
             self._recent.clear()

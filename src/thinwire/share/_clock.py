@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
 
 _SAMPLES = 2
 """Undivided passes of each kind that are timed at least."""
+
+_NEAREST = 5
+"""Passes of which a median is taken."""
 
 _REFRESH = 100
 """Divided passes after which an undivided one is timed again."""
@@ -20,6 +24,24 @@ _WINDOW = 6
 
 _PATIENCE = 100
 """The time that passes before a failed attempt is repeated, as a multiple of what it has lost."""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """Some work that this machine has computed, and how long that took."""
+
+    work: float = 0.0
+    seconds: float = 0.0
+
+    def __add__(self, other: Timing) -> Timing:
+        return Timing(self.work + other.work, self.seconds + other.seconds)
+
+
+@dataclass(frozen=True)
+class _Sample(Timing):
+    """An undivided pass, with this machine's parts of the divided passes that came next."""
+
+    parts: list[Timing] = field(default_factory=list)
 
 
 class Clock:
@@ -41,9 +63,11 @@ class Clock:
         self.is_slower = False
         self._fixed = fixed
         self._saved = 0.0
-        self._alone: dict[Hashable, deque[tuple[float, float]]] = defaultdict(_recent)
+        self._alone: dict[Hashable, deque[_Sample]] = defaultdict(lambda: deque(maxlen=32))
+        self._parts: dict[Hashable, deque[Timing]] = defaultdict(lambda: deque(maxlen=_NEAREST))
         self._unjudged: list[tuple[Hashable, float, float]] = []
-        self._gains: deque[tuple[float, float]] = deque(maxlen=_WINDOW)
+        self._window: deque[tuple[Hashable, float, float]] = deque(maxlen=_WINDOW)
+        self._is_in_doubt = False
         self._divided_in_a_row = 0
         self.alone_until = 0
         self._rest = 4
@@ -53,23 +77,24 @@ class Clock:
         """The seconds that this machine would have needed more. None before any comparison."""
         return None if self._unjudged and not self._saved else self._saved - self.overhead
 
-    def alone(self, kind: Hashable, work: float) -> float | None:
-        """The seconds of an undivided pass, from the latest ones of a similar size."""
-        samples = sorted(reversed(self._alone[kind]), key=lambda sample: abs(sample[0] - work))[:5]
-        # Of two samples, the longer may have loaded a library.
-        return statistics.median_low(s * work / w for w, s in samples) if samples else None
-
     def undivided(self, kind: Hashable, work: float, seconds: float) -> None:
         """Note a pass that this machine has computed alone."""
-        self._alone[kind].append((work, seconds))
+        self._alone[kind].append(_Sample(work, seconds))
         self._divided_in_a_row = 0
         if len(self._alone[kind]) >= _SAMPLES:
             self._settle()
+        if self._is_in_doubt and self.passes >= self.alone_until:
+            self._judge()
 
-    def divided(self, kind: Hashable, work: float, seconds: float) -> None:
-        """Note a pass in which joiners had a part."""
+    def divided(self, kind: Hashable, work: float, seconds: float, own: Timing) -> None:
+        """Note a pass in which joiners had a part. `own` is this machine's, without its waits."""
         self._unjudged.append((kind, work, seconds))
         self._divided_in_a_row += 1
+        if own.work and own.seconds > 0:
+            self._parts[kind].append(own)
+            for sample in self._alone[kind]:
+                if len(sample.parts) < _NEAREST:
+                    sample.parts.append(own)
         if len(self._alone[kind]) < _SAMPLES:
             if self._divided_in_a_row >= (_WINDOW if self._fixed else 1):
                 self._stay_alone(_SAMPLES * len(self._alone))
@@ -77,26 +102,39 @@ class Clock:
         self._settle()
         if self._fixed:
             return
-        gains = [gain for gain, _ in self._gains]
-        # The worst is left out, since one late joiner says nothing about the parts.
-        if len(gains) == _WINDOW and sum(gains) - min(gains) < 0:
-            self.is_slower = True
-            self.rest(-statistics.median(gains) * _WINDOW / self._gains[-1][1])
-        elif self._divided_in_a_row >= _REFRESH * len(self._alone):
+        if self._divided_in_a_row >= _REFRESH * len(self._alone):
             self._stay_alone(len(self._alone))
         elif self._divided_in_a_row > 4 * _WINDOW:
             self._rest = 4
-
-    def rest(self, lost: float = 0.0) -> None:
-        """Stay alone after an attempt that has lost so many passes' time, each time for longer."""
-        self._rest = min(2 * self._rest, 1024)
-        self._stay_alone(max(self._rest, round(_PATIENCE * lost)))
-        self._gains.clear()
+        if len(self._window) == _WINDOW:
+            self._judge()
 
     def wake(self) -> None:
         """End a pause, because another joiner has come."""
         self.alone_until = 0
         self._rest = 4
+        self._is_in_doubt = False
+        self._window.clear()
+
+    def _judge(self) -> None:
+        """Rest if dividing loses time, each time for longer."""
+        # The parts' drift stays out of this, since dividing itself may be what slows them.
+        alone = [self._estimate(kind, work) for kind, work, _ in self._window]
+        gains = [x - seconds for x, (*_, seconds) in zip(alone, self._window, strict=True)]
+        # The worst is left out, since one late joiner says nothing about the parts.
+        is_losing = sum(gains) - min(gains) < 0
+        self._is_in_doubt = is_losing and not self._is_in_doubt
+        if self._is_in_doubt:  # this machine may have become slower since it was timed
+            for samples in self._alone.values():
+                while len(samples) > _SAMPLES:  # so that the new ones decide
+                    samples.popleft()
+            self._stay_alone((_SAMPLES + 1) * len(self._alone))
+        elif is_losing:
+            self.is_slower = True
+            self._rest = min(2 * self._rest, 1024)
+            lost = -statistics.median(gains) * _WINDOW / alone[-1]
+            self._stay_alone(max(self._rest, round(_PATIENCE * lost)))
+            self._window.clear()
 
     def _stay_alone(self, passes: int) -> None:
         self.alone_until = max(self.alone_until, self.passes + passes)
@@ -105,12 +143,37 @@ class Clock:
         unjudged = self._unjudged
         self._unjudged = []
         for kind, work, seconds in unjudged[-1000:]:
-            if (alone := self.alone(kind, work)) is None:
-                self._unjudged.append((kind, work, seconds))
+            if self._alone[kind]:
+                self._saved += self._estimate(kind, work, self._parts[kind]) - seconds
+                self._window.append((kind, work, seconds))
             else:
-                self._saved += alone - seconds
-                self._gains.append((alone - seconds, alone))
+                self._unjudged.append((kind, work, seconds))
+
+    def _estimate(self, kind: Hashable, work: float, parts: Sequence[Timing] = ()) -> float:
+        """The seconds of an undivided pass, from the latest ones of a similar size.
+
+        With this machine's present `parts`, they are scaled to its present speed.
+        """
+        samples = sorted(reversed(self._alone[kind]), key=lambda x: abs(x.work - work))[:_NEAREST]
+        # Of two samples, the longer may have loaded a library.
+        return statistics.median_low(
+            x.seconds * work / x.work * _drift(x.parts, parts) for x in samples
+        )
 
 
-def _recent() -> deque[tuple[float, float]]:
-    return deque(maxlen=32)
+def _drift(earlier: Sequence[Timing], later: Sequence[Timing]) -> float:
+    """How many times slower this machine has become, beyond what its parts' sizes can explain.
+
+    Half of the work may take anything from half of the time to all of it.
+
+    >>> [_drift([Timing(4, 1.0)], [Timing(2, seconds)]) for seconds in (0.25, 0.5, 1.0, 3.0)]
+    [0.5, 1.0, 1.0, 3.0]
+    """
+    if not (earlier and later):
+        return 1.0
+    then, now = (
+        sorted(parts, key=lambda x: x.seconds / x.work)[(len(parts) - 1) // 2]
+        for parts in (earlier, later)
+    )
+    ratio = now.seconds / then.seconds
+    return statistics.median([1.0, ratio, ratio * then.work / now.work])

@@ -22,6 +22,7 @@ import torch
 from thinwire._base.torch_internals import gradient_hooks, next_node_number, queue_callback
 from thinwire.share._call_check import CallPlan, Division, Rows, relative_error
 from thinwire.share._check import SurpriseError
+from thinwire.share._clock import Timing
 from thinwire.share._devices import finished
 from thinwire.share._following import flat_statistics, merge_statistics
 from thinwire.share._form import Form
@@ -46,12 +47,18 @@ from thinwire.share._trees import outline, tensors_of
 
 @dataclass
 class Tally:
-    """What outlives a call: who has computed it, and how the present backward pass treats it."""
+    """What outlives a call: who has computed it, and how the present backward pass treats it.
+
+    Attributes:
+        own: The first host's part. None if no part was sent out.
+        wanted: The ids of the tensors whose gradients the script has asked for by name.
+    """
 
     works: dict[str, float]
-    was_sent: bool = False
+    own: Timing | None = None
     keeps_graph: bool = True
     fills_grad: bool = False
+    wanted: set[int] = field(default_factory=set)
     asked: list[tuple[Peer, Request]] = field(default_factory=list)
 
     def withdraw(self) -> None:
@@ -196,7 +203,7 @@ class DividedCall:
         lockstep = self.lockstep
         self.lockstep = Lockstep(self._form, [])
         lockstep.finish()
-        if lockstep.has_skipped and self.tally.fills_grad:
+        if lockstep.skipped and self._needs_any(lockstep.skipped):
             self._plan.why_local = "only some machines' losses reach one of its layers"
             self._form.announce_norms(self._plan.why_local)
         for part, seat in zip(self._parts, lockstep.seats, strict=False):
@@ -207,6 +214,16 @@ class DividedCall:
                 part.elapsed -= max(0.0, seconds - done.seconds) + lockstep.waited - seat.waited
         return seconds
 
+    def _needs_any(self, layers: set[int]) -> bool:
+        """Whether this backward pass trains one of these layers, or the whole model."""
+        wanted = self.tally.wanted
+        modules = (x for number, x in enumerate(self._state.modules.values()) if number in layers)
+        return (
+            self.tally.fills_grad
+            or wanted.issuperset(map(id, self._state.params))
+            or any(id(param) in wanted for module in modules for param in module.parameters(False))
+        )
+
     def _refuse_effects(self) -> None:
         if new := [path for path in self._state.changes() if path not in self._plan.effects]:
             raise SurpriseError(f"its call also sets {name_of(new[0])}")
@@ -215,7 +232,7 @@ class DividedCall:
         # The outputs' exact sizes are known only later. They may grow with a length's square.
         growth = max(1.0, sum(self.tally.works.values()) / self._plan.work)
         size = int(4 * self._plan.size * growth**2)
-        self.tally.was_sent = True
+        self.tally.own = Timing()
         tasks = {part.replica: (part.task, size) for part in self._parts}
         requests = self._form.send(self._state, tasks)
         for part in self._parts:
@@ -328,7 +345,8 @@ class DividedCall:
         """The other rows' gradients of the parameters, and then of their inputs. Blocks."""
         params = self._state.params
         seats = dict(enumerate(self.lockstep.seats, 1))
-        self._form.note_own(self._own_work, self._own_seconds + self._end_own_pass())
+        self.tally.own = Timing(self._own_work, self._own_seconds + self._end_own_pass())
+        self._form.note_own(self._own_work, self.tally.own.seconds)
         totals: list[torch.Tensor | None] = [None] * len(params)
         for part in self._parts:
             offset = len(totals) - len(params)

@@ -54,13 +54,13 @@ class Lockstep:
     """The turns of one forward or backward pass.
 
     Attributes:
-        has_skipped: Whether a backward pass has left out a turn that another host has taken. That
+        skipped: The layers whose turn one host has taken in backward, and another has not. That
             is harmless if the script has asked `autograd.grad` for only some gradients.
     """
 
     def __init__(self, form: Form, seats: Sequence[Seat]):
         self.seats = seats
-        self.has_skipped = False
+        self.skipped: set[int] = set()
         self._form = form
 
     @property
@@ -119,7 +119,7 @@ class Lockstep:
                 return sums
             if seat.step_in is None:
                 raise OutOfStepError
-            self.has_skipped = True
+            self.skipped.add(max(theirs, turn)[1])
             if sums is not None and theirs > turn and time.perf_counter() < until:
                 seat.replica.peer.give_sums(request, theirs, torch.zeros_like(sums))
             else:

@@ -12,7 +12,7 @@ import torch
 
 from thinwire._base.observing import one_line
 from thinwire.share._check import UndividableError
-from thinwire.share._clock import Clock
+from thinwire.share._clock import Clock, Timing
 from thinwire.share._devices import describe_device
 from thinwire.share._following import History
 from thinwire.share._link import Link
@@ -124,13 +124,22 @@ class Team:
         return sum(parts[seat] for seat, name in self._seats.items() if name == peer.name)
 
     def end_pass(
-        self, kind: Hashable, works: Mapping[str, float], was_sent: bool, seconds: float, loss: Any
+        self,
+        kind: Hashable,
+        works: Mapping[str, float],
+        own: Timing | None,
+        seconds: float,
+        loss: Any,
     ) -> None:
-        """Count a pass. `works` is by host, and empty if the pass wasn't timed."""
+        """Count a pass.
+
+        `works` is by host, and empty if the pass wasn't timed. `own` is the first host's part,
+        and None if no part was sent out.
+        """
         self.clock.passes += 1
         self.journal.add(works or {self.name: 1.0}, loss)
-        if works and was_sent:
-            self.clock.divided(kind, sum(works.values()), seconds)
+        if works and own is not None:
+            self.clock.divided(kind, sum(works.values()), seconds, own)
             self._show_progress()
         elif works:
             self.clock.undivided(kind, sum(works.values()), seconds)

@@ -19,6 +19,7 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import next_node_number
 from thinwire.seeds import seed_for
 from thinwire.share._check import Trial, UndividableError
+from thinwire.share._clock import Timing
 from thinwire.share._dealer import CutCost, Piece, deal_batches, work_of
 from thinwire.share._devices import finished
 from thinwire.share._effects import Record, apply_record, merged, verify_records
@@ -70,7 +71,7 @@ class SharedTrainer:
         self._losses: deque[torch.Tensor] = deque()
         self._loss: Any = 0.0
         self._works: dict[str, float] = {}
-        self._was_sent = False
+        self._own: Timing | None = None
         self._began = 0.0
 
     def train(self, plain: Callable[[], Any]) -> Any:
@@ -110,7 +111,7 @@ class SharedTrainer:
         self._num_steps += 1
         self._loss = 0.0
         self._works = {}
-        self._was_sent = False
+        self._own = None
         try:
             if self._num_steps == 1:
                 self._form = Form(team, Replicas(team, trainer_state(self._trainer)))
@@ -170,10 +171,10 @@ class SharedTrainer:
 
     def _end_step(self) -> None:
         seconds = self._now() - self._began if self._works else 0.0
-        if self._form and self._works and not self._was_sent:
+        if self._form and self._works and self._own is None:
             self._form.note_whole(sum(self._works.values()), seconds)
             self._cut_cost.note(sum(self._works.values()), 1, seconds)
-        self._team.end_pass(id(self), self._works, self._was_sent, seconds, self._loss)
+        self._team.end_pass(id(self), self._works, self._own, seconds, self._loss)
         self._batches = []
 
     def _now(self) -> float:
@@ -274,14 +275,15 @@ class SharedTrainer:
         }
         for part, request in zip(parts, form.send(state, tasks).values(), strict=True):
             part.request = request
-        self._was_sent = True
+        self._own = Timing()
 
     def _compute(
         self, form: Form, step: Step, state: State, task: StepTask, parts: Sequence[_Part]
     ) -> list[Record]:
         began = finished(state.device)
         results = self._compute_own(form, step, state, task, parts)
-        form.note_own(parts[0].effort, finished(state.device) - began)
+        self._own = Timing(parts[0].work, finished(state.device) - began)
+        form.note_own(parts[0].effort, self._own.seconds)
         statistics = []
         for part in parts[1:]:
             if (answer := self._collect(form, state, part, began)) and part.request:
