@@ -134,6 +134,12 @@ def test_a_machine_whose_speed_changes_goes_on_dividing_and_knows_its_time_alone
     assert not clock.is_slower
 
 
+def test_a_slow_start_stands_for_only_a_part_of_the_run():
+    alone = [1.3] * 3 + [1.0] * 177
+    clock, total = run_clock((x, 0.6, Timing(4, 0.55)) for x in alone)
+    assert total + clock.saved == pytest.approx(sum(alone), rel=0.1)
+
+
 def test_a_smaller_part_that_takes_as_long_and_a_compile_are_no_change_of_speed():
     parts = [Timing(4, 0.7)] * 20 + [Timing(2, 30.0)] + [Timing(2, 0.7)] * 59
     clock, total = run_clock((1, own.seconds, own) for own in parts)

@@ -16,8 +16,12 @@ _SAMPLES = 2
 _NEAREST = 5
 """Passes of which a median is taken."""
 
+_FIRST_REFRESH = 20
 _REFRESH = 100
-"""Divided passes after which an undivided one is timed again."""
+"""Divided passes after which an undivided one is timed again: at first, and in the end.
+
+A run's first passes are often slow, so they must not stand for it for long.
+"""
 
 _WINDOW = 6
 """Divided passes by which dividing is judged."""
@@ -69,6 +73,7 @@ class Clock:
         self._window: deque[tuple[Hashable, float, float]] = deque(maxlen=_WINDOW)
         self._is_in_doubt = False
         self._divided_in_a_row = 0
+        self._refresh = _FIRST_REFRESH
         self.alone_until = 0
         self._rest = 4
 
@@ -102,7 +107,8 @@ class Clock:
         self._settle()
         if self._fixed:
             return
-        if self._divided_in_a_row >= _REFRESH * len(self._alone):
+        if self._divided_in_a_row >= self._refresh * len(self._alone):
+            self._refresh = min(3 * self._refresh // 2, _REFRESH)
             self._stay_alone(len(self._alone))
         elif self._divided_in_a_row > 4 * _WINDOW:
             self._rest = 4
