@@ -177,11 +177,12 @@ def test_the_run_says_why_batch_norm_sees_only_a_machines_rows(share, reason):
     assert result.part() > 0.2
 
 
-def test_a_layer_that_one_loss_misses_is_noticed_where_the_script_names_its_weights(share):
+@pytest.mark.parametrize("weights", ["*net.blocks.parameters()", "x[0].weight for x in net.blocks"])
+def test_a_layer_that_one_loss_misses_is_noticed_where_the_script_names_weights(share, weights):
     reason = "only some machines' losses reach one of its layers"
-    script = """
+    script = f"""
         def train_named(net, loss_of, backward=torch.Tensor.backward):
-            torch.Tensor.backward = lambda loss: backward(loss, inputs=[*net.blocks.parameters()])
+            torch.Tensor.backward = lambda loss: backward(loss, inputs=[{weights}])
             train(net, loss_of)
     """
     assert reason in share(script, LOCAL[reason].replace("train(", "train_named(")).output

@@ -155,7 +155,6 @@ class Calls:
             for trace in traces:
                 trace.tally.keeps_graph = bool(keeps or arguments.get("create_graph"))
                 trace.tally.fills_grad = arguments.get("inputs") is None
-                trace.tally.wanted = set(map(id, wanted))
                 if trace.is_inspected(wanted):
                     reason = "the script reads the gradient of one of its outputs"
                     traces[trace].form.refuse(UndividableError(reason))

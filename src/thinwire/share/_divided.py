@@ -29,7 +29,7 @@ from thinwire.share._form import Form
 from thinwire.share._forward import CallTask, plain_values, sources_of
 from thinwire.share._lockstep import Lockstep, Seat
 from thinwire.share._messages import Backward, Done, MalformedError
-from thinwire.share._norms import Turn, coupling, joint_norms
+from thinwire.share._norms import Turn, coupling, joint_norms, turns_behind
 from thinwire.share._peer import Peer, Request
 from thinwire.share._replicas import Replica
 from thinwire.share._state import State, name_of
@@ -51,14 +51,14 @@ class Tally:
 
     Attributes:
         own: The first host's part. None if no part was sent out.
-        wanted: The ids of the tensors whose gradients the script has asked for by name.
+        roots: The nodes by which that pass enters the first host's rows.
     """
 
     works: dict[str, float]
     own: Timing | None = None
     keeps_graph: bool = True
     fills_grad: bool = False
-    wanted: set[int] = field(default_factory=set)
+    roots: list[Any] = field(default_factory=list)
     asked: list[tuple[Peer, Request]] = field(default_factory=list)
 
     def withdraw(self) -> None:
@@ -67,6 +67,7 @@ class Tally:
             if request.reply is None and not request.abandoned:
                 peer.abandon(request)
         self.asked.clear()
+        self.roots.clear()
 
 
 @dataclass
@@ -127,6 +128,7 @@ class DividedCall:
         ]
         self._weights: list[torch.Tensor] = []
         self._began = 0.0
+        self._first_node = 0
         self._own_seconds = 0.0
         self._scale = 1.0
         self._plain_values = ""
@@ -143,11 +145,11 @@ class DividedCall:
         try:
             token = _Receive.apply(handover, *state.params, *sources, *self._whole_sources)
             self._began = finished(state.device)
-            first_node = next_node_number()
+            self._first_node = next_node_number()
             with self._joining_norms(handover):
                 output = self._model(*self._division.parts[0][0], **self._division.parts[0][1])
             self._own_seconds = self._end_own_pass()
-            self._form.graphs.note(next_node_number() - first_node)
+            self._form.graphs.note(next_node_number() - self._first_node)
             self._plain_values = plain_values(output)
             if outline(output) != self._plan.others:
                 raise SurpriseError("its outputs change from call to call")
@@ -203,7 +205,7 @@ class DividedCall:
         lockstep = self.lockstep
         self.lockstep = Lockstep(self._form, [])
         lockstep.finish()
-        if lockstep.skipped and self._needs_any(lockstep.skipped):
+        if lockstep.has_joiner_skipped or self._misses_any(lockstep.skipped):
             self._plan.why_local = "only some machines' losses reach one of its layers"
             self._form.announce_norms(self._plan.why_local)
         for part, seat in zip(self._parts, lockstep.seats, strict=False):
@@ -214,14 +216,11 @@ class DividedCall:
                 part.elapsed -= max(0.0, seconds - done.seconds) + lockstep.waited - seat.waited
         return seconds
 
-    def _needs_any(self, layers: set[int]) -> bool:
-        """Whether this backward pass trains one of these layers, or the whole model."""
-        wanted = self.tally.wanted
-        modules = (x for number, x in enumerate(self._state.modules.values()) if number in layers)
-        return (
-            self.tally.fills_grad
-            or wanted.issuperset(map(id, self._state.params))
-            or any(id(param) in wanted for module in modules for param in module.parameters(False))
+    def _misses_any(self, turns: set[Turn]) -> bool:
+        """Whether the first host's loss doesn't reach one of these skipped turns."""
+        tally = self.tally
+        return bool(turns) and (
+            tally.fills_grad or not turns <= turns_behind(tally.roots, self._first_node)
         )
 
     def _refuse_effects(self) -> None:
@@ -451,5 +450,7 @@ class _Join(torch.autograd.Function):
         ctx.handover[:] = [call]
         if not call.tally.keeps_graph:
             ctx.call = None
+        if slopes[0] is not None and not call.tally.fills_grad:
+            call.tally.roots.append(ctx.next_functions[-1][0])
         slope = None if slopes[0] is None else call.split_slope(ctx.index, slopes[0])
         return None, None, None, None, zero, slope

@@ -54,13 +54,15 @@ class Lockstep:
     """The turns of one forward or backward pass.
 
     Attributes:
-        skipped: The layers whose turn one host has taken in backward, and another has not. That
-            is harmless if the script has asked `autograd.grad` for only some gradients.
+        skipped: The backward turns that a joiner has taken, and the first host has not. That is
+            harmless if the script has asked `autograd.grad` for only some gradients.
+        has_joiner_skipped: Whether a joiner has left out one of the first host's.
     """
 
     def __init__(self, form: Form, seats: Sequence[Seat]):
         self.seats = seats
-        self.skipped: set[int] = set()
+        self.skipped: set[Turn] = set()
+        self.has_joiner_skipped = False
         self._form = form
 
     @property
@@ -119,7 +121,10 @@ class Lockstep:
                 return sums
             if seat.step_in is None:
                 raise OutOfStepError
-            self.skipped.add(max(theirs, turn)[1])
+            if theirs > turn:
+                self.skipped.add(theirs)
+            else:
+                self.has_joiner_skipped = True
             if sums is not None and theirs > turn and time.perf_counter() < until:
                 seat.replica.peer.give_sums(request, theirs, torch.zeros_like(sums))
             else:

@@ -23,7 +23,7 @@ import torch.nn.functional as F
 
 from thinwire._base.flat import widened
 from thinwire._base.patching import Patch, patch
-from thinwire._base.torch_internals import BatchNorm, has_compiled, may_be_compiled
+from thinwire._base.torch_internals import BatchNorm, has_compiled, may_be_compiled, node_number
 from thinwire.share._state import State, plain_data
 
 Turn = tuple[int, int]
@@ -126,6 +126,18 @@ def coupling(others: Others) -> Callable[[Moments, Operands], Any]:
     return lambda moments, operands: _Coupled.apply(others, moments, *operands)
 
 
+def turns_behind(roots: list[Any], first_node: int) -> set[Turn]:
+    """The turns that a whole backward pass from these nodes takes, back to the call's start."""
+    pending = list(roots)
+    seen: set[Any] = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in seen and node_number(node) >= first_node:
+            seen.add(node)
+            pending += [earlier for earlier, _ in node.next_functions]
+    return {node.norm_turn for node in seen if hasattr(node, "norm_turn")}
+
+
 def _routed(state: State, around: Callable[..., torch.Tensor]) -> Patch:
     """Subclasses have their own `forward`, so a layer is known by the tensors that torch gets."""
     layers = {
@@ -158,6 +170,7 @@ class _Coupled(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, others: Others, moments: Moments, *operands: torch.Tensor) -> Operands:
         ctx.others = others
+        ctx.norm_turn = moments.turn
         ctx.moments = functools.partial(Moments, moments.turn, moments.count, eps=moments.eps)
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(*operands[:2], moments.mean, moments.variance)
