@@ -18,9 +18,8 @@ WANTS_CPU_default := false
 WANTS_CPU := $(or $(WANTS_CPU_$(TORCH)),$(error TORCH=$(TORCH); allowed: auto, cpu, default))
 # Only the named wheel comes from that index, at its pinned version.
 INSTALL_CPU := $(PIP) install --no-deps --only-binary :all: --index-url $(CPU_INDEX) -c requirements.txt -c requirements-dev.txt
-# Not those that others are made of, nor those that need arguments or a model hub, or train for hours.
-NOT_BENCHMARKS := $(addprefix benchmarks/,netns.py relay.py finetune.py finetune_predicted.py federated.py flower_compression.py skin.py niid_bench.py tune.py tune_example.py accuracy.py gossip_accuracy.py rounds.py uneven.py convergence.py ashl_cifar.py coded_language.py bench_model.py detr.py privacy.py split.py between_rounds.py finetuning/two_pcs.py published/ashl_hosts.py images/federated_images.py finetuning/finetune_whole.py published/lags_adaptive.py finetuning/more_hosts.py choosing/public_scripts.py sharing/speed.py sharing/demo.py sharing/training.py sharing/public.py published/papers.py images/long_tails.py)
-BENCHMARKS := $(filter-out $(NOT_BENCHMARKS),$(wildcard benchmarks/[a-z]*.py benchmarks/*/[a-z]*.py))
+# A script in a subject's folder says in its docstring whether `make bench` runs it.
+BENCHMARKS = $(wildcard benchmarks/*.py) $(shell grep -l '^`make bench` runs this script' benchmarks/*/*.py)
 # With bytecode kept: else each of the processes that tests start compiles the package again.
 # Without DNS: torch's store looks up the name of every client, and waits seconds for a lost answer.
 TEST_ENV := RES_OPTIONS=attempts:0 PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1
@@ -37,7 +36,7 @@ UV_PIP := $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo compare test test-oldest test-windows unit lint check format docs figures bench clean
+.PHONY: help install demo compare test test-share test-oldest test-windows unit lint check format docs figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -53,6 +52,9 @@ compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--
 
 test: $(READY) ## everything that must pass: all tests, doctests, the code in README and docs
 	$(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
+
+test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices" chooses among them
+	$(PYTEST) $(SHARED) -r fEs tests/share tests/hosts $(ARGS)
 
 test-oldest: ## tutorials, frameworks and splits on the oldest versions allowed; VERSIONS="torch==2.11.*" for others
 	test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }

@@ -5,6 +5,8 @@
 An own loop trains workloads of advice.py on two simulated machines, where a full exchange takes 80
 steps. With "unlike data" each machine has half of the classes. The watch's constants were fitted
 to other seeds of mlp, lstm, cnn, vit, gated, coder and gru. Needs Fashion-MNIST.
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import thinwire as tw
-from _spread import spread
 from choosing._advice_workloads import WORKLOADS
+from common._spread import spread
 from thinwire.cluster import Cluster, Node, cluster_to_toml
 from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.interface import running

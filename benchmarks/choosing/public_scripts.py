@@ -30,6 +30,8 @@ ways it is started by a few lines that restore that name.
 Needs root, iproute2, and the packages evaluate and jsonargparse[signatures]. The hosts have no
 route out. All runs take about 27 minutes of processor time. Runs in --out are not made again, and
 `--ways` without a value only prints the table.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -56,8 +58,8 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _stored_rows import Row, StoredRows
-from netns import Lab, why_not
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab, why_not
 
 HERE = Path(__file__).resolve().parent
 EXCHANGE_STEPS = 20

@@ -25,7 +25,7 @@ from transformers import Trainer, TrainerCallback
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import thinwire as tw
-from netns import on_the_wire
+from common.netns import on_the_wire
 from thinwire._base.allocator import keep_freed_memory
 from thinwire.integrations.transformers import ThinwireCallback
 from thinwire.run.settings import MethodSpec
@@ -93,7 +93,7 @@ class TorchftsDiLoCo(TrainerCallback):
         self.trainer, self.every, self.running = trainer, every, contextlib.ExitStack()
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
-        from _torchft import with_torchft
+        from common._torchft import with_torchft
 
         trainer = self.trainer
         args.average_tokens_across_devices = False

@@ -116,7 +116,7 @@ class _Host:
         self._found["pause"] = self._now() - self._found["ends"][-1]
 
     def _save(self, plain: Any, *args: Any, **kwargs: Any) -> None:
-        from netns import on_the_wire
+        from common.netns import on_the_wire
 
         plain(*args, **kwargs)
         self._found |= {"seconds": self._now(), "sent": on_the_wire()}
@@ -158,7 +158,7 @@ def _start_powersgd(trainer: Any, matrix_rank: int) -> None:
 
 def _start_torchft(trainer: Any, run: dict[str, Any], running: contextlib.ExitStack) -> None:
     """Fragments of about equal bytes, each in one bucket, merged as in the method's paper."""
-    from _torchft import fragments_of, with_torchft
+    from common._torchft import fragments_of, with_torchft
 
     running.enter_context(trainer.model_wrapped.no_sync())
     running.enter_context(

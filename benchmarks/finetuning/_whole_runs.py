@@ -22,9 +22,9 @@ from pydoc_data.topics import topics
 from statistics import median
 from typing import Any, NamedTuple
 
-from _stored_rows import Row, StoredRows
-from finetune import DELAY, FAST, OFFLINE, flags_of
-from netns import Lab, awake
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab, awake
+from finetuning.finetune import DELAY, FAST, OFFLINE, flags_of
 from thinwire.report import read_record
 
 HERE = Path(__file__).resolve().parent

@@ -27,6 +27,8 @@ one measured evaluation and checkpoint. The limit is the time of one host for th
 divided by the sum of the hosts' speeds.
 
 `--quick` takes every path with a tiny model and no search, on any load. Its figures mean nothing.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -44,12 +46,12 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
-from _stored_rows import Row
-from finetune import DELAY, FAST, climb
+from common._spread import spread
+from common._stored_rows import Row
+from common.netns import why_not
 from finetuning._whole_host import FRAGMENTS
 from finetuning._whole_runs import HOOKS, NotYetError, Run, Runs, Size
-from netns import why_not
+from finetuning.finetune import DELAY, FAST, climb
 
 SIZE = Size(layers=4, width=128, pretraining=2000, steps=1280, held_out=512)
 QUICK = Size(layers=2, width=32, pretraining=4, steps=40, held_out=8)

@@ -5,6 +5,8 @@
 The model, the link and the number of evaluations stay. So do the rates of the script and of one
 host, which aren't tuned again. It shares --out and the stages with finetune_whole.py, and runs no
 peers.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations

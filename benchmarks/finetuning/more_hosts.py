@@ -9,6 +9,8 @@ sleep until they have lasted as long as the simulated ones.
 
 It shares --out and the stages with finetune_whole.py, from which it takes the script's rate and the
 losses of one host. The simulations are the stage `losses`, and the check is the stage `time`.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
-from _stored_rows import Row
+from common._spread import spread
+from common._stored_rows import Row
 from finetuning._whole_runs import NotYetError, Run, Runs
 from finetuning.finetune_whole import (
     QUICK,

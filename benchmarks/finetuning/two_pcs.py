@@ -8,6 +8,8 @@ It needs root and two idle cores, and a repeat takes about four minutes.
 
 With `--paced`, the batch is small and the forward pass waits until 0.15 s have passed, as if for a
 GPU. Use that where the speed of the cores drifts from one run to the next, as on a shared machine.
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
-from netns import Lab, awake, why_not
+from common._spread import spread
+from common.netns import Lab, awake, why_not
 
 SCENARIOS = {
     "equal hosts, 100 Mbit/s": (0.0, 1, []),

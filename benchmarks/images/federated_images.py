@@ -8,6 +8,8 @@
 
 FOLDER is that of `thinwire reproduce fedcv`, and the same images are drawn from it. A run that is
 in --results is not trained again.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _stored_rows import Row, StoredRows
+from common._stored_rows import Row, StoredRows
 from thinwire.federated import alone, central, simulate
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.study import train_images

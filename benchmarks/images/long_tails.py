@@ -5,6 +5,8 @@
 
 CIFAR10 is as for `thinwire run --task cifar10`, and WORK gets the images and models. The script
 also runs with version 0.5.0 on PYTHONPATH, which reports only the balanced rule.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations

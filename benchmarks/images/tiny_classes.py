@@ -5,6 +5,8 @@
 Each draw takes 240 training nevi and a few melanomas. The tiny classes are two keratoses each. The
 models are scored on the official test set's nevi and melanomas. Finished runs are kept in
 benchmarks/results/tiny_classes.jsonl, and a command that was stopped goes on from there.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from long_tails import fed, skin
 
-from _stored_rows import StoredRows
+from common._stored_rows import StoredRows
 from thinwire.vision import ImageSet, read_images
 from thinwire.vision.images import Record
 

@@ -1,4 +1,4 @@
-"""What each host of `benchmarks/cifar_script.py` runs: an ordinary training script.
+"""What each host of `cifar_script.py` runs: an ordinary training script.
 
 It trains alone, by PyTorch's DistributedDataParallel over gloo, or by `tw.distribute`; all else is
 the same text. After every so many batches rank 0 tests, with the clock stopped; the hosts wait for
@@ -29,7 +29,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import thinwire as tw
-from netns import on_the_wire
+from common.netns import on_the_wire
 from thinwire.compress._native import kernels
 from thinwire.tasks.models import ResNet20, cifar_cnn
 

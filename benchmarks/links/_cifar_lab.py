@@ -1,4 +1,4 @@
-"""Runs of `benchmarks/cifar_script.py` on a lab of network namespaces, and the choice of rates."""
+"""Runs of `cifar_script.py` on a lab of network namespaces, and the choice of rates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from netns import Lab
+from common.netns import Lab
 
 __all__ = ["Hosts", "Run", "tuned"]
 

@@ -1,4 +1,4 @@
-"""The table and the pictures of `benchmarks/cifar_script.py`."""
+"""The table and the pictures of `cifar_script.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each host of `benchmarks/wire.py` does: its rows one after the other.
+"""What each host of `wire.py` does: its rows one after the other.
 
 A row that trains runs a method's own text on the real wire, or PyTorch's DistributedDataParallel
 over gloo; its gradients are real (ResNet-20 on random images) or emulated: a fixed random vector,
@@ -28,8 +28,8 @@ from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsa
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from common.netns import on_the_wire
 from links._wire_models import Emulated, RandomImages, Shapes, SleepingModel, load_shapes
-from netns import on_the_wire
 from thinwire import collectives as co
 from thinwire.compress import add_sets
 from thinwire.compress._native import kernels

@@ -1,4 +1,4 @@
-"""Runs rows of `benchmarks/wire.py` on labs of network namespaces, and outlives those that fail."""
+"""Runs rows of `wire.py` on labs of network namespaces, and outlives those that fail."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from common.netns import Lab
 from links._wire_rows import Row
-from netns import Lab
 
 __all__ = ["Found", "run_rows"]
 

@@ -1,4 +1,4 @@
-"""Models for `benchmarks/wire.py`: what a gradient is made of, and when each part of it comes."""
+"""Models for `wire.py`: what a gradient is made of, and when each part of it comes."""
 
 from __future__ import annotations
 

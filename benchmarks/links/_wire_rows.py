@@ -1,4 +1,4 @@
-"""The rows of `benchmarks/wire.py`, by group: plain data."""
+"""The rows of `wire.py`, by group: plain data."""
 
 from __future__ import annotations
 

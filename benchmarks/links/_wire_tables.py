@@ -1,4 +1,4 @@
-"""What `benchmarks/wire.py` prints: tables in Markdown, and what the exchanges should take."""
+"""What `wire.py` prints: tables in Markdown, and what the exchanges should take."""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ same processes, and they take turns at being first. Three things are timed on ho
 * a step between two rounds of `localsgd` under `ddp_hook`, in which nothing is sent (the median);
 * a step of plain DDP, which is almost all its own all-reduce of the gradients (the median);
 * an all-reduce of one number, as frameworks make for a logged loss (the median).
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
-from netns import Lab
+from common._spread import spread
+from common.netns import Lab
 
 BACKENDS = {"gloo": "torch", "thinwire": "thinwire"}
 """By name, the value of THINWIRE_BACKEND that gives it."""

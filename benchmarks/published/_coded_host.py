@@ -1,4 +1,4 @@
-"""One process of benchmarks/coded.py: steps of one coded layer. Rank 0 prints a line a trial."""
+"""One process of coded.py: steps of one coded layer. Rank 0 prints a line a trial."""
 
 from __future__ import annotations
 

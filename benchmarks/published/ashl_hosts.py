@@ -5,6 +5,8 @@
 It is that command's cluster with slow links, run 40 times as fast, with the settings that were
 tuned in simulation. One host runs `thinwire serve`, and three run `thinwire join`. The gradients
 are real, but the hosts share this machine's cores, so each step is slept to its length.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from netns import Lab, awake, why_not
+from common.netns import Lab, awake, why_not
 from thinwire.methods import ADSP
 from thinwire.report import read_record
 from thinwire.report.record import Eval

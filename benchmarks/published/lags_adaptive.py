@@ -6,6 +6,8 @@ Four simulated workers of 1 GFLOP/s train a small CNN on 12,800 images of CIFAR-
 Adaptive LAGS sends as much more than its least density as hides behind the backward pass. The first
 table has the bytes and the time of a step on each link, the second the accuracy on the fastest one.
 Each method tries the same three learning rates on a seed that is not reported.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
+from common._spread import spread
 from thinwire.cluster import Cluster, Node
 from thinwire.methods import LAGS, SSGD, Method
 from thinwire.reproduce._uneven_bed import BATCH, Small, Trained, train

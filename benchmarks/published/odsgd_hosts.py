@@ -6,6 +6,8 @@ Each host runs `thinwire run` behind a link of 100 Mbit/s. The gradients are rea
 share this machine's cores, so most of a step is slept. The first host is also the server, and an
 exchange through it takes about as long as a step: the case that OD-SGD is made for. With
 `shards=0` every host serves a part, as every host sums a part in `ssgd`'s all-reduce.
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _spread import spread
-from netns import Lab, awake, why_not
+from common._spread import spread
+from common.netns import Lab, awake, why_not
 from thinwire.cluster import Cluster, Node, cluster_to_toml
 from thinwire.report import read_record
 from thinwire.run._tasks.real import Running, run_here

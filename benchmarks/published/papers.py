@@ -7,6 +7,8 @@ Two hosts have links of 100 Mbit/s. They share this machine's cores, so each bat
 length, which is three times as long on the second host. Finished runs are kept in
 benchmarks/results/papers.jsonl. A command that was stopped goes on from there. Settings were chosen
 with `--seeds 0`.
+
+`make bench` leaves this script out: its runs are stored.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _stored_rows import Row, StoredRows
-from netns import Lab, why_not
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab, why_not
 
 HERE = Path(__file__).resolve().parent
 HALF = "the fast host alone, on its half"

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from netns import Lab
+from common.netns import Lab
 
 Environments = Mapping[int, Mapping[str, str]]
 """Further environment variables, by host."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import mean, median
 
-from _stored_rows import Row
+from common._stored_rows import Row
 from sharing._training_cases import PEERS
 from sharing._training_table import Pair
 from thinwire.report.charts import ticks

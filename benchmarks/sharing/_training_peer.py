@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _torchft import fragments_of, with_torchft
+from common._torchft import fragments_of, with_torchft
 
 FRAGMENTS = 4
 DELAY = 2

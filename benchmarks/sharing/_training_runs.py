@@ -9,8 +9,8 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from _stored_rows import Row
-from netns import Lab, awake
+from common._stored_rows import Row
+from common.netns import Lab, awake
 from sharing._runs import Run, pinned_python, run_python, run_shared
 from sharing._training_cases import HERE, LOGGING_STEPS, PEERS, WORKLOADS, Case
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import mean
 
-from _spread import spread
-from _stored_rows import Row, StoredRows
+from common._spread import spread
+from common._stored_rows import Row, StoredRows
 from sharing._training_cases import PEERS, TOLERANCE, TUNING_SEED, WORKLOADS, Case
 
 

@@ -21,9 +21,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from _codec_times import codec_times
 from _runs import run_python, run_shared
 
-from _spread import spread
-from _stored_rows import Row, StoredRows
-from netns import Lab, awake, why_not
+from common._spread import spread
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab, awake, why_not
 
 SCRIPT = Path(__file__).resolve().with_name("_real_size_script.py")
 WEIGHTS = 4 * 42_000_000

@@ -32,8 +32,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from _stored_rows import Row, StoredRows
-from netns import why_not
+from common._stored_rows import Row, StoredRows
+from common.netns import why_not
 from sharing._training_cases import HERE, LINKS, LOGGING_STEPS, PEERS, TUNING_SEED, WORKLOADS, Case
 from sharing._training_runs import measure
 from sharing._training_table import Pair, compared, table

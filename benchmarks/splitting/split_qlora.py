@@ -4,6 +4,8 @@
 
 Two processes train a random Llama in 4 bits under the Trainer. A rank's measured memory is that of
 its weights and optimizer state, and what its resident set grows by at the peak of the second step.
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import pytest
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
-fidelity = importlib.import_module("fidelity")
+fidelity = importlib.import_module("simulation.fidelity")
 
 
 def host(step: list[float], sent: int = 100, wire: int = 1000) -> dict[str, Any]:

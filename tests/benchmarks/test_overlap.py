@@ -12,7 +12,7 @@ import pytest
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
-overlap = importlib.import_module("overlap")
+overlap = importlib.import_module("links.overlap")
 
 
 def host(overlapped: list[float], late: list[float], sending: list[float]) -> list[dict[str, Any]]:

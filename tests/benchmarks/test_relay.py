@@ -14,7 +14,9 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 
 sys.path.insert(0, str(BENCHMARKS))
-netns, relay, wire = (importlib.import_module(name) for name in ("netns", "relay", "wire"))
+netns = importlib.import_module("common.netns")
+relay = importlib.import_module("common.relay")
+wire = importlib.import_module("links.wire")
 
 
 def arrived(line: Any, now: float) -> list[tuple[int, bytes]]:

@@ -46,7 +46,8 @@ def test_selection_never_costs_less_for_more_elements_and_follows_its_two_kernel
     sizes = [2**power for power in range(30)]
     moved = [selection_bytes(size) for size in sizes]
     assert moved == sorted(moved)
-    # Least CPU time by benchmarks/selection.py where memory moved 39 GB/s; the first without numba.
+    # Least CPU time by benchmarks/overheads/selection.py where memory moved 39 GB/s; the first
+    # without numba.
     measured = {35_000: 0.14e-3, 1_000_000: 1.0e-3, 4_000_000: 2.6e-3, 25_000_000: 13.5e-3}
     for numel, seconds in measured.items():
         assert selection_bytes(numel) / 39e9 == pytest.approx(seconds, rel=0.15)

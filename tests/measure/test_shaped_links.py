@@ -12,7 +12,7 @@ import pytest
 from thinwire.cluster import load_cluster
 
 spec = importlib.util.spec_from_file_location(
-    "netns", Path(__file__).parents[2] / "benchmarks" / "netns.py"
+    "netns", Path(__file__).parents[2] / "benchmarks/common/netns.py"
 )
 assert spec is not None
 assert spec.loader is not None

@@ -23,7 +23,7 @@ from thinwire.wire import backend_choice, process_group
 from thinwire.wire.store import NO_WAY, host_store
 
 spec = importlib.util.spec_from_file_location(
-    "netns", Path(__file__).parents[2] / "benchmarks" / "netns.py"
+    "netns", Path(__file__).parents[2] / "benchmarks/common/netns.py"
 )
 netns = sys.modules["netns"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(netns)

@@ -9,7 +9,7 @@ from subprocess import PIPE
 import pytest
 
 spec = importlib.util.spec_from_file_location(
-    "netns", Path(__file__).parents[2] / "benchmarks" / "netns.py"
+    "netns", Path(__file__).parents[2] / "benchmarks/common/netns.py"
 )
 netns = importlib.util.module_from_spec(spec)
 sys.modules["netns"] = netns

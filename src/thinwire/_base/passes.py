@@ -3,7 +3,8 @@
 One source for the virtual clock (`compress/cost.py`) and the closed forms (`planner/predict.py`,
 which loads no torch). The figures are times of our CPU kernels over the rate at which the same
 machine reads memory, so most are far above one: sorting and scattering are slower than reading.
-`benchmarks/selection.py` measures the selection; docs/reference/plan_model.md has the sources.
+`benchmarks/overheads/selection.py` measures the selection; docs/reference/plan_model.md has the
+sources.
 """
 
 from __future__ import annotations

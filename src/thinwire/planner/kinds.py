@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from thinwire.tasks import Task
 
 _LITTLE = 0.5
-"""Of a weight's size. In benchmarks/advice.py, trainings from scratch can move a weight by several
-times its size, and the full fine-tune by a third."""
+"""Of a weight's size. In benchmarks/choosing/advice.py, trainings from scratch can move a
+weight by several times its size, and the full fine-tune by a third."""
 
 
 class Kind(NamedTuple):

@@ -8,11 +8,11 @@ from itertools import accumulate, pairwise
 from statistics import geometric_mean
 from typing import NamedTuple
 
-COMMAND = "python benchmarks/advice.py --losses"
+COMMAND = "python benchmarks/choosing/advice.py --losses"
 
 WORST_MISS = 2.3
-"""The most points by which a mean of three seeds ended above its estimate, in benchmarks/advice.py.
-It was an LSTM's, without `lr_ramp`."""
+"""The most points by which a mean of three seeds ended above its estimate, in
+benchmarks/choosing/advice.py. It was an LSTM's, without `lr_ramp`."""
 
 WORST_RUN = 7
 """Percent above DDP's loss at which the worst known run under the rule's advice ended: one seed of
@@ -278,7 +278,7 @@ _LORA = Measured(
     },
 )
 """A small LoRA fine-tune. Its outer steps are left out: on distilgpt2's adapters a larger one
-gained nothing, and outer momentum slowed benchmarks/finetune.py down by a third."""
+gained nothing, and outer momentum slowed benchmarks/finetuning/finetune.py down by a third."""
 
 _FULL = Measured(
     machines=2,
@@ -294,11 +294,11 @@ _FULL = Measured(
     },
 )
 """A small fine-tune of all weights. Outer momentum is left out: on distilgpt2 it needed more
-samples than the plain mean, in benchmarks/finetune.py."""
+samples than the plain mean, in benchmarks/finetuning/finetune.py."""
 
 
 _ALONE_ON_DISTILGPT2 = 1.0
-"""In benchmarks/finetune.py, one machine needed as many samples as DDP on two. That real
+"""In benchmarks/finetuning/finetune.py, one machine needed as many samples as DDP on two. That real
 model counts in place of the small one for adapters, and beside it for a full fine-tune."""
 
 

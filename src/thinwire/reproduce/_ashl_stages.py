@@ -166,7 +166,7 @@ TUNED: dict[str, dict[str, Setting]] = {
         ALONE: Setting(0.00625, 0),
     },
 }
-"""What benchmarks/ashl_cifar.py has found."""
+"""What benchmarks/published/ashl_cifar.py has found."""
 
 
 class Outcome(NamedTuple):

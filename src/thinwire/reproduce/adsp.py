@@ -81,7 +81,8 @@ class ADSPPaper:
             "period and commit time are about a tenth of the authors', so only the sign of a "
             "saving is judged. Published figures are from the authors' plotting scripts.",
             "The implicit momentum is the theorem's formula, not a measurement.",
-            "benchmarks/uneven.py has tuned the learning rate of each line on another seed.",
+            "benchmarks/published/uneven.py has tuned the learning rate of each line on another "
+            "seed.",
         )
         lines = compare(fashion(self.data, "mlp", SAMPLES), _TUNED)
         return result_of(self, resting_on("trained", lines), notes)

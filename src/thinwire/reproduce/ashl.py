@@ -85,7 +85,7 @@ class ASHLPaper:
             f"'Sparse' goes beyond the papers: commits and replies have {stages.DENSITY:.0%} of "
             "the entries.",
             "Figures are medians of three seeds. Variants have their method's settings, and one.",
-            "benchmarks/ashl_cifar.py has tuned each method alike on another seed.",
+            "benchmarks/published/ashl_cifar.py has tuned each method alike on another seed.",
         )
         lines: list[Line] = []
         for cluster, tuned in stages.TUNED.items():
@@ -99,8 +99,8 @@ class ASHLPaper:
             "SGD at a constant rate. The authors' code trains VGG-16 on CIFAR-10 with momentum.",
             "'ADSP, accumulating' is the form in ASHL's repository, which takes no local steps. "
             "'ADSP, no search' keeps its tuned commit rate.",
-            "benchmarks/uneven.py has tried nine settings of each method on another seed, and adds "
-            "four clusters of 4 to 9 workers.",
+            "benchmarks/published/uneven.py has tried nine settings of each method on another "
+            "seed, and adds four clusters of 4 to 9 workers.",
         )
         task = fashion(self.data, "mlp", SAMPLES)
         lines = compare(task, MIXES["3 workers, steps of 2:3:4"], _TUNED)

@@ -57,7 +57,7 @@ class ASTWPaper:
             f"A small CNN learns {SAMPLES:,} images of Fashion-MNIST in {ROUNDS} rounds of "
             f"{_EVERY} steps; the paper's rounds are several epochs. Accuracy swings with the "
             "clients chosen, so it is the mean of every fifth of the last 30 rounds.",
-            "benchmarks/uneven.py has tuned each method on another seed.",
+            "benchmarks/published/uneven.py has tuned each method on another seed.",
         )
         lines = compare(fashion(self.data, "cnn", SAMPLES), _TUNED)
         return result_of(self, resting_on("trained", lines), notes)

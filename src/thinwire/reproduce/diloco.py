@@ -40,8 +40,8 @@ class DiLoCoPaper:
         """See `Reproduction`."""
         notes = (
             f"{WORKERS} workers learn Shakespeare with a GPT of one block, {self.steps:,} steps of "
-            f"{BATCH} samples each, one seed. benchmarks/rounds.py has tuned the settings, and "
-            "has three seeds and shorter rounds.",
+            f"{BATCH} samples each, one seed. benchmarks/published/rounds.py has tuned the "
+            "settings, and has three seeds and shorter rounds.",
             "The published gap is of a model of 51M parameters, 850 times this one.",
             "Rounds are simulated for 124M parameters, steps of 0.4 s and links of 1 Gbit/s.",
         )

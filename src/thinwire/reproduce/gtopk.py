@@ -208,7 +208,9 @@ class GTopKPaper:
         return result_of(self, lines, (digits_note(), *_notes(constants)), [_UNTESTED])
 
 
-_UNTESTED = "convergence on the paper's networks; benchmarks/convergence.py trains ResNet-20"
+_UNTESTED = (
+    "convergence on the paper's networks; benchmarks/published/convergence.py trains ResNet-20"
+)
 
 
 def _trained() -> Iterator[Line]:

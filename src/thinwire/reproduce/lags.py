@@ -140,7 +140,9 @@ class LAGSPaper:
             *_gains(constants),
             *_bounds(),
         )
-        untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
+        untested = (
+            "convergence on the paper's networks; benchmarks/published/convergence.py trains one",
+        )
         return result_of(self, lines, (digits_note(), *_notes(constants)), untested)
 
 

@@ -65,7 +65,8 @@ class ODSGDPaper:
             f"{WORKERS} workers train a small CNN on {SAMPLES:,} images of Fashion-MNIST for "
             f"{EPOCHS} epochs. The claims are those of the paper's abstract.",
             "The form with cadcasgd has no local momentum, as in the authors' example.",
-            "benchmarks/uneven.py has tuned each method on another seed, and adds CIFAR-10.",
+            "benchmarks/published/uneven.py has tuned each method on another seed, and adds "
+            "CIFAR-10.",
         )
         untested = (
             "the authors' local update in a long run with a tuned local rate; these runs have 150 "

@@ -90,9 +90,12 @@ class SAPSPaper:
             "The authors' 32 random links are not published: ours are another draw from the same "
             "distribution, so those lines decide nothing.",
             digits_note(_EPOCHS),
-            "benchmarks/gossip_accuracy.py has traffic and time to an accuracy beside 7 baselines.",
+            "benchmarks/published/gossip_accuracy.py has traffic and time to an accuracy beside 7 "
+            "baselines.",
         )
-        untested = ("convergence on the paper's networks; benchmarks/convergence.py trains one",)
+        untested = (
+            "convergence on the paper's networks; benchmarks/published/convergence.py trains one",
+        )
         return result_of(self, lines, notes, untested)
 
 

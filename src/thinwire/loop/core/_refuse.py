@@ -24,8 +24,8 @@ _WRAPPERS = ("DistributedDataParallel", "DataParallel")
 _SHARDED = ("FullyShardedDataParallel", "FSDPModule")
 
 _LORA_ROUND = 20
-"""Rounds of so many steps reach DDP's held-out loss in benchmarks/finetune.py. Longer ones have not
-been measured."""
+"""Rounds of so many steps reach DDP's held-out loss in benchmarks/finetuning/finetune.py.
+Longer ones have not been measured."""
 
 
 class Unsuited(InputError):

@@ -1,8 +1,9 @@
 """Tuned training settings per task and method, so that every method is compared at its best.
 
-All methods had the same tuning budget on each task: `benchmarks/tune.py` tries the same grid of
-learning rates for each and takes the one with the earliest median time to the target. The figures
-are in benchmarks/RESULTS.md. `benchmarks/tune_example.py` does so for the task `shakespeare`.
+All methods had the same tuning budget on each task: `benchmarks/choosing/tune.py` tries the same
+grid of learning rates for each and takes the one with the earliest median time to the target. The
+figures are in benchmarks/RESULTS.md. `benchmarks/choosing/tune_example.py` does so for the task
+`shakespeare`.
 """
 
 from __future__ import annotations
