@@ -4,6 +4,7 @@ import re
 
 import pytest
 from share_lab import Lab
+from simulated_card import needs_card
 
 from warm import programs
 
@@ -148,17 +149,35 @@ def test_it_names_the_obstacle_that_its_first_steps_show(alone, reason):
     assert ("a second PC won't help" in verdict, reason in verdict) == (True, True), verdict
 
 
-def test_it_warns_of_a_kept_value_and_then_waits_for_the_card_no_more(alone):
+def test_it_warns_of_a_kept_value(alone):
     script = """
-import sys
 Net.forward = lambda n, x, y, plain=Net.forward: setattr(n, "last", x) or plain(n, x, y)
-for module in [x for name, x in sys.modules.items() if name.startswith("thinwire.share")]:
-    if plain := vars(module).get("finished"):
-        module.finished = lambda x, plain=plain: assert_early() or plain(x)
-def assert_early():
-    assert ENGINE.pool.clock.passes <= 10
 """
     assert "call also sets last. If that depends on the rows" in alone(script + LOOP)[1]
+
+
+ON_A_CARD = """
+from simulated_card import simulate_card
+card = simulate_card()
+net = track(nn.Linear(8, 4).to(card.device))
+net.forward = lambda x, plain=net.forward: card.work(0.3) or plain(x)
+optimizer = torch.optim.SGD(net.parameters(), 0.05)
+for step, x in enumerate(torch.randn(24, 24, 8).to(card.device)):
+    if step == 1:
+        waits = card.waits
+    optimizer.zero_grad()
+    net(x).square().mean().backward()
+    card.work(0.1)
+    optimizer.step()
+record(card.waits - waits)
+"""
+
+
+@needs_card
+def test_it_times_a_card_without_waiting_for_it(lab, tmp_path):
+    result = lab.run(tmp_path, ON_A_CARD, parts=None, hosts=1, bits=None)
+    assert result.shared["records"] == result.python["records"] == [0]
+    assert "take 75 % of a step of 400 ms" in result.output
 
 
 PREFETCHING = """

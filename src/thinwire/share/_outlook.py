@@ -1,15 +1,16 @@
 """Whether a second PC can help, judged by the first steps of a run that nobody has joined.
 
 These are the script's own steps. No cut and no further pass is tried, so only what they show is
-named. The card is not waited for after them.
+named. A card isn't waited for: its times are read from events a few steps later.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -20,9 +21,9 @@ from thinwire.share import _time
 from thinwire.share._dealing.precision import Load, trains_adapters
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.pool import Pool
-from thinwire.share._script.devices import finished
+from thinwire.share._script.devices import Moment, finished
 from thinwire.share._script.marks import name_of
-from thinwire.share._script.obstacles import refuse_unfit
+from thinwire.share._script.obstacles import refuse_unfit, refuse_unfit_step
 from thinwire.share._script.rows import NORM_ROWS
 from thinwire.share._script.state import State, unwrapped
 from thinwire.share._script.trainers import ACCUMULATE, trainer_state
@@ -119,6 +120,22 @@ class _Pass:
     computing: float = 0.0
 
 
+@dataclass
+class _QueuedPass:
+    """A pass that the card may not have finished. It ends where the next one starts.
+
+    Attributes:
+        spans: The start and the end of each call, with its model, and of each backward pass.
+    """
+
+    start: Moment
+    spans: list[tuple[Moment, Moment, _Model | None]] = field(default_factory=list)
+
+    @property
+    def is_reached(self) -> bool:
+        return self.start.is_reached and all(end.is_reached for _, end, _ in self.spans)
+
+
 class Outlook:
     """Stands between a script and the strategies until it has told its verdict, or a PC joins."""
 
@@ -128,9 +145,9 @@ class Outlook:
         self._models: dict[int, _Model] = {}
         self._called: dict[int, _Model] = {}
         self._passes: list[_Pass] = []
-        self._present = _Pass()
+        self._queued: deque[_QueuedPass] = deque()
         self._number = 0
-        self._began = 0.0
+        self._own_seconds = 0.0
 
     def around_call(self, on_call: OnCall) -> OnCall:
         """The same function, observed."""
@@ -183,10 +200,8 @@ class Outlook:
         model, _ = self._inspect(trainer.model, lambda: trainer_state(trainer))
         model.in_lockstep = False
         model.num_pieces = max(2, trainer.args.gradient_accumulation_steps)
-        if getattr(trainer.accelerator, "has_lomo_optimizer", False):
-            model.obstacle = "its optimizer steps inside backward. A usual one would help"
-        elif not _rows_of(inputs):
-            model.obstacle = "its Trainer makes its inputs inside the step"
+        with self._inspecting(model):
+            refuse_unfit_step(trainer, inputs)
         is_single = _rows_of(inputs) == trainer.args.gradient_accumulation_steps == 1
         model.note_batch(f"its batch has one row. {ACCUMULATE}" if is_single else "")
         with self._timing(trainer.args.device, model):
@@ -232,30 +247,39 @@ class Outlook:
             model.obstacle = ". ".join(filter(None, [str(error), error.advice]))
         except Exception:  # a model that can't be read gets its line from the strategies
             self._is_over = True
-        self._began += _time.now() - began
+        self._own_seconds += _time.now() - began
 
     @contextlib.contextmanager
     def _timing(self, device: torch.device, model: _Model | None = None) -> Iterator[None]:
-        if self._pool.clock.passes != self._number:
-            self._begin_pass(device)
-        if self._is_over or self._number < _WARM_UP:
+        number = self._pool.clock.passes
+        if number < _WARM_UP:
             yield
             return
-        began = finished(device)
+        start = self._moment(device)
+        if number != self._number:
+            self._number = number
+            self._queued.append(_QueuedPass(start))
+        present = self._queued[-1]
         yield
-        seconds = finished(device) - began
-        self._present.computing += seconds
-        if model is not None:
-            model.seconds += seconds
+        present.spans.append((start, self._moment(device), model))
+        self._time_finished_passes()
 
-    def _begin_pass(self, device: torch.device) -> None:
-        now = finished(device)
-        if self._number >= _WARM_UP:
-            self._present.seconds = now - self._began
-            self._passes.append(self._present)
-        self._present = _Pass()
-        self._number = self._pool.clock.passes
-        self._began = now
+    def _moment(self, device: torch.device) -> Moment:
+        if device.type == "mps":  # which has no events that could be read later
+            finished(device)
+        return Moment(device, self._own_seconds)
+
+    def _time_finished_passes(self) -> None:
+        queued = self._queued
+        while len(queued) > 1 and queued[1].start.is_reached and queued[0].is_reached:
+            ended = queued.popleft()
+            timed = _Pass(seconds=_between(ended.start, queued[0].start))
+            for start, end, model in ended.spans:
+                seconds = _between(start, end)
+                timed.computing += seconds
+                if model is not None:
+                    model.seconds += seconds
+            self._passes.append(timed)
         is_long = sum(x.seconds for x in self._passes) > _ENOUGH
         if len(self._passes) >= (2 if is_long else _TIMED):
             self.conclude()
@@ -297,6 +321,12 @@ class Outlook:
 
     def _obstacle_of(self, model: _Model) -> str:
         return model.obstacle or model.small_batch or self._pool.kept_alone.get(model.name, "")
+
+
+def _between(start: Moment, end: Moment) -> float:
+    """The card's seconds if there is one. The host runs ahead of it, or waits for earlier work."""
+    on_host, on_card = end.since(start)
+    return on_card or on_host
 
 
 def _rows_of(inputs: Any) -> int:

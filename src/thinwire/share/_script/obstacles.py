@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from thinwire._base.torch_internals import accumulation_hooks
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.state import State
+from thinwire.share._script.trees import tensors_of
+
+_STEPS_IN_BACKWARD = ("its optimizer steps inside backward", "A usual one would help")
 
 
 def refuse_unfit(state: State) -> None:
     """Raise an `UndividableError` if a model's hooks or weights keep it on one host."""
     if any(map(accumulation_hooks, state.params)):
-        raise UndividableError("its optimizer steps inside backward", "A usual one would help")
+        raise UndividableError(*_STEPS_IN_BACKWARD)
     if not all(param.is_leaf for param in state.params):
         raise UndividableError("its weights are computed from other weights")
     if state.hooked:
@@ -18,3 +23,11 @@ def refuse_unfit(state: State) -> None:
             f"the script's hook on {state.hooked[0] or 'it'} would see only some of the rows",
             "Returning what the hook collects would help",
         )
+
+
+def refuse_unfit_step(trainer: Any, inputs: Any) -> None:
+    """The same for a Trainer's step. `inputs` is its micro-batch, if the loader has given that."""
+    if not tensors_of(inputs):
+        raise UndividableError("its Trainer makes its inputs inside the step")
+    if getattr(trainer.accelerator, "has_lomo_optimizer", False):
+        raise UndividableError(*_STEPS_IN_BACKWARD)

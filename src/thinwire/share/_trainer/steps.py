@@ -21,10 +21,10 @@ from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment
+from thinwire.share._script.obstacles import refuse_unfit_step
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import structure_of
 from thinwire.share._script.trainers import trainer_state
-from thinwire.share._script.trees import tensors_of
 from thinwire.share._trainer.effects import apply_record
 from thinwire.share._trainer.strategy import MicroBatches, Training
 from thinwire.share._trainer.task import Step, StepTask
@@ -117,14 +117,10 @@ class SharedTrainer:
         workload = training.workload
         self._is_dividing = False
         try:
-            if inputs is not self._batches[self._position] or not tensors_of(inputs):
-                raise UndividableError("its Trainer makes its inputs inside the step")
+            is_loaded = inputs is self._batches[self._position]
+            refuse_unfit_step(self._trainer, inputs if is_loaded else None)
             if structure_of(self._trainer.model) != workload.replicas.structure:
                 raise UndividableError("its layers have changed during the training")
-            if getattr(self._trainer.accelerator, "has_lomo_optimizer", False):
-                raise UndividableError(
-                    "its optimizer steps inside backward", "A usual one would help"
-                )
             pool.scaler = self._trainer.accelerator.scaler
             state = trainer_state(self._trainer)
         except Exception as error:
