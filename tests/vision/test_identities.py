@@ -77,6 +77,41 @@ def test_the_patient_decides_in_whichever_table_it_stands(make, case, order):
     assert ("several patients" in said(images)) == (case.startswith(("lesions n", "arms")))
 
 
+def lesion_of(i):
+    """Two photos of each lesion, but the last of P0 and the first of P1 are one."""
+    return "L1" if i // 2 == 2 else f"L{i // 2}"
+
+
+ONE_LESION_TWICE = {
+    "one table": {"a.csv": rows("patient,lesion", lambda i: f"P{i // 4},{lesion_of(i)}")},
+    "two tables": {"a.csv": PATIENTS, "b.csv": rows("lesion", lesion_of)},
+    "a table without images": {
+        "a.csv": rows("lesion", lesion_of),
+        "b.csv": table("lesion,patient", (f"{lesion_of(i)},P{i // 4}" for i in NUMBERS[::2])),
+    },
+    "a manifest": {
+        "manifest.csv": table(
+            "image,label,patient,lesion_id",
+            (f"img/n{i:02}.png,{i % 2},P{i // 4},{lesion_of(i)}" for i in NUMBERS),
+        )
+    },
+}
+
+
+@pytest.mark.parametrize("case", ONE_LESION_TWICE)
+def test_one_lesion_under_two_patients_joins_them(make, case):
+    images = make("", PHOTOS | LABELS | ONE_LESION_TWICE[case])
+    assert groups(images) == [FOURS[0] + FOURS[1], *FOURS[2:]]
+    assert "different patients, who count as one: 1 (such as L1)" in said(images)
+
+
+def test_a_placeholder_for_lesions_joins_no_patients(make):
+    cells = rows("patient,lesion", lambda i: f"P{i // 2},{'unknown' if i < 8 else f'L{i}'}")
+    images = make("", PHOTOS | LABELS | {"a.csv": cells})
+    assert len(groups(images)) == 12
+    assert "still split separately: 1 (such as unknown)" in said(images)
+
+
 def test_every_split_keeps_the_patient_and_a_run_of_0_6_keeps_its_lesions(make, tmp_path):
     patients, lesions = TABLES["lesions"]
     images = make("", PHOTOS | LABELS | {"metadata.csv": patients, "Supplement.csv": lesions})

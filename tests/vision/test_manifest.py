@@ -217,3 +217,17 @@ def test_further_sheets_and_copies_are_named_as_unused(correct, tmp_path):
         sheets, tables = read_images(place).notes
         assert sheets.endswith("'Sheet' is read. Sheets that are not used: 'second try'.")
         assert {*tables[:-1].partition("not used: ")[2].split(", ")} == {"copy.xlsx", "labels.csv"}
+
+
+@pytest.mark.parametrize("name", ["manifest.csv", "labels.csv"])
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-8", "utf-16"])
+def test_a_guessed_code_page_is_named_with_its_worst_cell(make, name, encoding):
+    text = "image,label,site\na.png,x,Kraków\nb.png,y,Łódź\n"
+    images = make("a.png b.png", {name: text.encode(encoding)})
+    notes = [note for note in images.notes if "UTF-8" in note]
+    if encoding == "cp1250":
+        (note,) = notes
+        assert note.startswith(f"{name} is not UTF-8")
+        assert note.endswith("""Save it as "CSV UTF-8" if names are garbled (such as '£ódŸ').""")
+    else:
+        assert ([record.client for record in images], notes) == (["Kraków", "Łódź"], [])

@@ -38,6 +38,9 @@ _OTHER_KINDS = (
 )
 _FENCE = re.compile(r"\s*```[^`\n]*\n(.*?)\n?```\s*", re.DOTALL)
 
+GUESSED_ENCODING = "cp1252"
+"""Of a table that is not UTF-8. Nothing in the file says which code page Excel has used."""
+
 
 def read_text(
     path: str | os.PathLike[str], *, table: bool = False, limit: int = 0, remedy: str = ""
@@ -57,6 +60,13 @@ def read_text(
     Raises:
         InputError: it can't be read, is larger than `limit`, or is no text.
     """
+    return read_with_encoding(path, table=table, limit=limit, remedy=remedy)[0]
+
+
+def read_with_encoding(
+    path: str | os.PathLike[str], *, table: bool = False, limit: int = 0, remedy: str = ""
+) -> tuple[str, str]:
+    """As `read_text`, and the encoding. `GUESSED_ENCODING` is the only one that may be wrong."""
     limit = limit or MAX_SIZE
     try:
         with open(path, "rb") as file:
@@ -81,12 +91,13 @@ def read_text(
             raise InputError(
                 f"{path}:{line}: not UTF-8 text (byte {data[error.start]:#04x}): save it as UTF-8"
             ) from None
-        text = data.decode("cp1252", errors="replace")
+        encoding = GUESSED_ENCODING
+        text = data.decode(encoding, errors="replace")
     # macOS may store an accent as a character of its own: names would not equal their repeats.
     text = unicodedata.normalize("NFC", text.replace("\r\n", "\n").replace("\r", "\n"))
     text = text if table else text.replace("\u00a0", " ")
     fenced = _FENCE.fullmatch(text)  # copied from a chat or a README; lines keep their numbers
-    return text if fenced is None else f"\n{fenced[1]}\n"
+    return (text if fenced is None else f"\n{fenced[1]}\n"), encoding
 
 
 def _encoding_of(data: bytes) -> tuple[bytes, str]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 
-from thinwire._base.files import read_text
+from thinwire._base.files import read_with_encoding
 from thinwire._base.numbers import decimal_mark, read_number
 from thinwire.errors import InputError
 
@@ -60,11 +60,13 @@ class Sheet:
         name: the file's.
         rows: in their order.
         separator: between their cells.
+        encoding: The encoding in which the file was read.
     """
 
     name: str
     rows: Sequence[Row]
     separator: str = ","
+    encoding: str = "utf-8"
 
     @cached_property
     def _mark(self) -> str:
@@ -101,7 +103,8 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         InputError: it can't be read, see `read_text`.
     """
     name = os.fspath(path)
-    lines = read_text(path, table=True, limit=limit).split("\n")
+    text, encoding = read_with_encoding(path, table=True, limit=limit)
+    lines = text.split("\n")
     if re.fullmatch(r"sep=.", lines[0]):
         lines[0] = ""
     # Comments keep their place, so that lines keep their numbers.
@@ -116,7 +119,7 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         rows = _split(lines, separator)
     except csv.Error as error:
         raise InputError(f"{name}: {error}; is a quote left open?") from None
-    return Sheet(name=name, rows=_without_margin(rows), separator=separator)
+    return Sheet(name=name, rows=_without_margin(rows), separator=separator, encoding=encoding)
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:

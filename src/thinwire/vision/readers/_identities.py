@@ -1,14 +1,14 @@
 """One group for each image, from all patients, lesions and copies that the data name.
 
-Ids are taken in the order of `Kind`. One of a later kind never joins two patients, because many
-data sets number the lesions of each patient anew. A photo and its copies do join them.
+Ids are taken in the order of `Kind`. A photo and its copies join two patients. So does a lesion,
+unless the data set numbers the lesions of each patient anew, as many do.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
@@ -24,6 +24,9 @@ _PATIENT_FOLDER = re.compile(
 )
 _LESION_FOLDER = re.compile(r"lesion[ _-]?(?:id[ _-]?)?\d+", re.I)
 _FAILED_FORMULA = re.compile(r"#(DIV/0!|NAME\?|NULL!|NUM!|REF!|VALUE!)")
+
+_MAX_OWNERS = 3
+"""An id with more patients is a number or a placeholder, and names no single lesion."""
 
 
 class _Id(NamedTuple):
@@ -154,31 +157,63 @@ def _add_ids_of_folders(
 def _join_by_ids(
     folder: Folder, groups: _Groups, members: dict[_Id, list[int]], spellings: dict[str, str]
 ) -> None:
-    owners: dict[str, set[str]] = defaultdict(set)
-    for lesion, patient in folder.lesions_of_patients:
-        if not _FAILED_FORMULA.fullmatch(patient):
-            owners[_key(lesion)].add(_key(patient))
-    renamed, shared = [], []
-    for name in sorted(members):
+    renamed, apart = [], []
+    for name in sorted(name for name in members if name.kind != Kind.LESION):
         places, patients = members[name], groups.patients(members[name])
         if name.kind == Kind.PATIENT:
             renamed += [f"{spellings[p.key]} and {spellings[name.key]}" for p in patients]
         elif patients[1:]:
-            shared.append(spellings[name.key])
+            apart.append(spellings[name.key])
             places = [i for i in places if not groups.has_patient(i)]
-        elif not patients and name.kind == Kind.LESION and len(owners.get(name.key, ())) == 1:
-            name = _Id(Kind.PATIENT, min(owners[name.key]), name.site)
         groups.join(places, name)
-    if renamed:
-        folder.notes.append(
-            "Pairs of ids that are given to one image, and count as one patient: "
-            f"{len(renamed):,} (such as {renamed[0]})."
-        )
-    if shared:
-        folder.notes.append(
-            "Ids of lesions or groups that occur with several patients, who are still split "
-            f"separately: {len(shared):,} (such as {shared[0]})."
-        )
+
+    owners = _owners_of_lesions(folder, groups, members)
+    is_numbered_anew = _is_numbered_anew(owners.values())
+    joined = []
+    for lesion, patients in owners.items():
+        places = members[lesion]
+        if len(patients) > (1 if is_numbered_anew else _MAX_OWNERS):
+            if groups.patients(places):
+                apart.append(spellings[lesion.key])
+            groups.join([i for i in places if not groups.has_patient(i)], lesion)
+            continue
+        if patients[1:]:
+            joined.append(spellings[lesion.key])
+        for name in patients or [lesion]:
+            groups.join(places, name)
+
+    notes = {
+        "Pairs of ids that are given to one image, and count as one patient": renamed,
+        "Lesions that are listed under different patients, who count as one": joined,
+        "Ids of lesions or groups that occur with several patients, who are still split "
+        "separately": apart,
+    }
+    for text, names in notes.items():
+        if names:
+            folder.notes.append(f"{text}: {len(names):,} (such as {names[0]}).")
+
+
+def _owners_of_lesions(
+    folder: Folder, groups: _Groups, members: dict[_Id, list[int]]
+) -> dict[_Id, list[_Id]]:
+    """The patients of each lesion: those of its images, or else those that a table gives it."""
+    listed: dict[str, set[str]] = defaultdict(set)
+    for lesion, patient in folder.lesions_of_patients:
+        if not _FAILED_FORMULA.fullmatch(patient):
+            listed[_key(lesion)].add(_key(patient))
+    return {
+        name: groups.patients(members[name])
+        or [_Id(Kind.PATIENT, key, name.site) for key in sorted(listed[name.key])]
+        for name in sorted(members)
+        if name.kind == Kind.LESION
+    }
+
+
+def _is_numbered_anew(owners: Collection[list[_Id]]) -> bool:
+    """Whether most patients have a lesion's id in common with another, which no slip explains."""
+    patients = {patient for own in owners for patient in own}
+    sharing = {patient for own in owners if own[1:] for patient in own}
+    return 2 * len(sharing) > len(patients)
 
 
 def _join_copies(folder: Folder, groups: _Groups, records: Sequence[Record], guess: bool) -> None:

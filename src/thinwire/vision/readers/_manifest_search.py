@@ -18,6 +18,7 @@ from thinwire._base.system.names import slashed
 from thinwire._base.tables import Row, Sheet, cell_text, read_sheet
 from thinwire.errors import InputError
 from thinwire.vision.readers import account
+from thinwire.vision.readers._encoding import encoding_notes
 from thinwire.vision.readers._manifest import (
     COLUMNS,
     FURTHER_COLUMNS,
@@ -183,7 +184,7 @@ def _read(file: Path, strict: bool) -> tuple[Sheet, list[str]]:
         return sheet, [note] if others else []
     sheet = read_sheet(slashed(file), words=True, limit=MAX_LABEL_FILE)
     rows = [Row(row.line, [*map(cell_text, row.cells)]) for row in sheet.rows]
-    return replace(sheet, rows=rows), []
+    return replace(sheet, rows=rows), encoding_notes(sheet)
 
 
 def _from_header(sheet: Sheet, chosen: Chosen) -> Sheet:

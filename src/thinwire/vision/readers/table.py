@@ -14,6 +14,7 @@ from thinwire._base.tables import Row, Sheet, is_number, read_sheet
 from thinwire.errors import InputError
 from thinwire.vision.images import TASKS, Box, Mask, Record
 from thinwire.vision.readers import findings
+from thinwire.vision.readers._encoding import encoding_notes
 from thinwire.vision.readers.account import some
 from thinwire.vision.readers.columns import (
     BLANK,
@@ -132,6 +133,7 @@ def read_tables(folder: Folder) -> list[Entry]:
                 sheet = read_lines(folder, file)
             else:
                 sheet = read_sheet(file, words=True, limit=MAX_LABEL_FILE)
+                folder.notes += encoding_notes(sheet)
             for entry in _entries(folder, sheet, asked):
                 rows[entry.record.path].append(entry)
             if folder.careful and folder.labels.get(file):
