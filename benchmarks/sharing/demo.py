@@ -1,40 +1,90 @@
-"""`thinwire demo` several times: how much sooner `share --devices` finishes, by the clock.
+"""The demo several times: how much sooner `share --devices` finishes, and where its time goes.
 
-    python benchmarks/sharing/demo.py [--repeats 5]
+    python benchmarks/sharing/demo.py --command "make demo"
+    python benchmarks/sharing/demo.py --command "thinwire demo"
 
-It needs two idle cores or two idle cards, and about two and a half minutes for each repeat.
+The command runs in the working folder. It needs two idle cores or two idle cards, and two and a
+half minutes for each repeat. Repeats that `--out` has already are only printed.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
+import itertools
+import json
+import re
+import shlex
 import statistics
-import tempfile
+import subprocess
+import sys
 import time
 from pathlib import Path
 
-from thinwire.api.demo import SECONDS, run_demo
+import psutil
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from common._stored_rows import Row, StoredRows
+
+RESULTS = Path(__file__).resolve().parents[1] / "results/share_demo.jsonl"
+
+
+def measure(command: str) -> Row:
+    """Run the demo once, and read its figures from its last lines and its folder."""
+    began = time.perf_counter()
+    others = _others_cpu_seconds()
+    output = subprocess.check_output(shlex.split(command), encoding="utf-8")
+    seconds = time.perf_counter() - began
+    (alone, alone_loss), (shared, shared_loss) = (
+        map(float, row) for row in re.findall(r"(\S+) s +test loss (\S+)", output)
+    )
+    folder = Path(re.findall(r"^report: (.*)", output, re.M)[0]).parent
+    alone_steps = _step_seconds(folder / "python-losses.json")
+    shared_steps = _step_seconds(folder / "share-losses.json")
+    report = json.loads((folder / "share/share.json").read_bytes())
+    return {
+        "steps": len(alone_steps) + 1,
+        "python, s": alone,
+        "share, s": shared,
+        "times sooner": alone / shared,
+        "times sooner by share's own estimate": (report["seconds_alone"] or 0) / report["seconds"],
+        "difference of the test losses, %": 100 * abs(shared_loss / alone_loss - 1),
+        "start and end of python, s": alone - sum(alone_steps),
+        "start and end of share, s": shared - sum(shared_steps),
+        "median step of python, ms": 1000 * statistics.median(alone_steps),
+        "median step of share, ms": 1000 * statistics.median(shared_steps),
+        "whole demo, s": seconds,
+        "cores that other programs took": (_others_cpu_seconds() - others) / seconds,
+    }
+
+
+def _step_seconds(file: Path) -> list[float]:
+    """Those of all steps but the first."""
+    times = [step["time"] for step in json.loads(file.read_bytes())["steps"]]
+    return [later - earlier for earlier, later in itertools.pairwise(times)]
+
+
+def _others_cpu_seconds() -> float:
+    """What the machine has computed so far, less this process's finished children."""
+    machine = psutil.cpu_times()
+    own = psutil.Process().cpu_times()
+    busy = machine.user + machine.system + getattr(machine, "nice", 0.0)
+    return busy - own.children_user - own.children_system
 
 
 def main() -> None:
     """Print a line for each repeat, and then the median and the range of each figure."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--command", default="thinwire demo")
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="as in thinwire demo")
+    parser.add_argument("--out", type=Path, default=RESULTS)
     args = parser.parse_args()
+    stored = StoredRows(args.out)
     rows = []
-    for _ in range(args.repeats):
-        with tempfile.TemporaryDirectory() as folder:
-            began = time.perf_counter()
-            demo = run_demo(args.seconds, Path(folder), lambda _: None)
-        row = {
-            "steps": len(demo.alone.losses),
-            "python, s": demo.alone.seconds,
-            "share, s": demo.shared.seconds,
-            "times sooner": demo.gain,
-            "difference of the test losses, %": 100 * demo.loss_difference,
-            "whole demo, s": time.perf_counter() - began,
-        }
+    for repeat in range(args.repeats):
+        settings = {"command": args.command, "repeat": repeat}
+        row = stored.get(settings, functools.partial(measure, args.command))
         print("; ".join(f"{name} {value:.3g}" for name, value in row.items()), flush=True)
         rows.append(row)
     print(f"\n| figure | median of {len(rows)} | range |\n|---|---|---|")

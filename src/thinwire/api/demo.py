@@ -23,7 +23,7 @@ from thinwire.units import format_time
 
 SCRIPT = "train.py"
 
-SECONDS = 90.0
+SECONDS = 80.0
 """Long enough that the start of torch counts little. Both runs end within three minutes."""
 
 _ROWS_A_CORE = 128
@@ -174,7 +174,7 @@ def _choose_setting() -> _Setting:
     half = Device(name="cpu", threads=max(1, cores // 2))
     description = (
         f"Without two cards, each half of the {cores} cores stands for a PC: python gets "
-        "one half, and share gets both. With all cores, python would be about as fast."
+        "one half, and share gets both. On one PC, python needs no thinwire to use all cores."
     )
     if cores < 2:
         description = "With one core and without two cards, share can gain little or nothing."
