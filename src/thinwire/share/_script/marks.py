@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import array
+import contextlib
 import dataclasses
+import itertools
+import operator
 import pickle
 import random
 from collections import defaultdict, deque
@@ -35,6 +38,8 @@ _SAMPLE = 61
 _SMALL_ARRAY = 1 << 18
 _MAX_WATCHED = 1 << 20
 _MAX_NESTED = 1 << 10
+_NESTED = (list, dict, set)
+_DATA = (*PLAIN, *_NESTED, tuple, np.generic, np.ndarray)
 
 GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 
@@ -45,40 +50,81 @@ class Kept:
     Args:
         by_version: Keep no value at all. That spares a card the work for thousands of scales.
         is_copied: If not, the values are a view until `copy_together` has run.
+        data: The `plain_data` of a dense tensor, if the caller has it.
+
+    Attributes:
+        vector: Holds the values at `place`, in bytes. Marks that were copied together share it.
     """
 
-    def __init__(self, tensor: torch.Tensor, by_version: bool = False, is_copied: bool = True):
+    def __init__(
+        self,
+        tensor: torch.Tensor,
+        by_version: bool = False,
+        is_copied: bool = True,
+        data: torch.Tensor | None = None,
+    ):
         is_dense = tensor.layout == torch.strided
+        shape = tensor.shape
         self.identity = id(tensor)
-        self.is_whole = is_dense and not by_version and tensor.numel() <= SMALL
-        self.layout: tuple[Any, ...] = (tensor.shape, tensor.dtype, tensor.device)
-        data = _NOTHING if by_version else plain_data(tensor) if is_dense else sparse_values(tensor)
-        self.size = tensor.numel() * tensor.element_size() if is_dense else 3 * data.nbytes
+        self.is_whole = is_dense and not by_version and shape.numel() <= SMALL
+        self.layout: tuple[Any, ...] = (shape, tensor.dtype, tensor.device)
+        if by_version:
+            data = _NOTHING
+        elif data is None:
+            data = plain_data(tensor) if is_dense else sparse_values(tensor)
         if not self.is_whole:
             writes = 0 if tensor.is_inference() else version(tensor)
             self.layout += (id(tensor), writes, data.shape)
-            data = data.view(-1) if data.is_contiguous() else data
-            data = data[_sample(data.shape, _SAMPLE if data.ndim == 1 else 8)]
-        self.values = data.clone() if is_copied else data
+            data = data if by_version else _sample_of(data)
+        self.vector: torch.Tensor | None = None
+        self.place = range(0)
+        self._shape = data.shape
+        self._values: torch.Tensor | None = data.clone() if is_copied else data
+
+    @property
+    def values(self) -> torch.Tensor:
+        """The tensor's values, or the sample."""
+        if self._values is None:
+            assert self.vector is not None
+            start = self.place.start // self.vector.itemsize
+            self._values = self.vector[start : start + self._shape.numel()].view(self._shape)
+        return self._values
+
+    def move_to(self, vector: torch.Tensor, place: range) -> None:
+        """Note where a copy of the values lies."""
+        self.vector = vector
+        self.place = place
+        self._values = None
 
 
 def copy_together(marks: Iterable[Kept]) -> None:
     """Copy the values of many marks, in one kernel for each device and type."""
     groups: dict[object, list[Kept]] = defaultdict(list)
     for mark in marks:
-        groups[mark.values.device, mark.values.dtype].append(mark)
+        if mark.values is not _NOTHING:
+            groups[mark.values.device, mark.values.dtype].append(mark)
     for group in groups.values():
-        views = [mark.values for mark in group]
+        views = [x if x.ndim == 1 else x.reshape(-1) for x in (mark.values for mark in group)]
         try:
-            flat = torch.cat([view if view.ndim == 1 else view.reshape(-1) for view in views])
-            copies = flat.split([view.numel() for view in views])
+            vector = torch.cat(views)
         except RuntimeError:  # a packed type that torch can't join
-            copies = [view.clone() for view in views]
-        for mark, view, copy in zip(group, views, copies, strict=True):
-            mark.values = copy if copy.ndim == view.ndim else copy.view(view.shape)
+            for mark, view in zip(group, views, strict=True):
+                mark.move_to(view.clone(), range(view.nbytes))
+            continue
+        edges = itertools.accumulate((view.nbytes for view in views), initial=0)
+        for mark, (start, stop) in zip(group, itertools.pairwise(edges), strict=True):
+            mark.move_to(vector, range(start, stop))
 
 
 _NOTHING = torch.zeros(0, device="cpu")
+
+
+def _sample_of(data: torch.Tensor) -> torch.Tensor:
+    if not data.is_contiguous():
+        return data[_sample(data.shape, _SAMPLE if data.ndim == 1 else 8)]
+    count = data.numel()
+    stride = count // _SAMPLE + 1
+    return data.as_strided((-(-count // stride),), (stride,))
 
 
 def _sample(shape: Sequence[int], count: int) -> tuple[slice, ...]:
@@ -99,7 +145,7 @@ class Array:
 class Items:
     """The items of a container or a table. Unless they are few and plain, only a digest."""
 
-    def __init__(self, container: Any):
+    def __init__(self, container: Any, digests: Digests | None = None):
         self.identity = id(container)
         self.kind = type(container)
         self.length = len(container)
@@ -109,7 +155,7 @@ class Items:
         if self.is_whole:
             self.values = list(container)
         elif self.length <= _MAX_WATCHED:
-            self.values = _digest(container)
+            self.values = (digests or Digests()).of(container)
 
 
 def is_table(value: Any) -> bool:
@@ -118,24 +164,72 @@ def is_table(value: Any) -> bool:
     return is_pandas or isinstance(value, bytearray | array.array)
 
 
-def _digest(container: Any) -> int:
-    if isinstance(container, bytearray | array.array):
-        return hash(bytes(container))
-    if is_table(container):
-        frame = container if container.ndim == 2 else container.to_frame()
-        return hash(
-            (frame.shape, frame.select_dtypes(["number", "bool"]).to_numpy(float).tobytes())
-        )
-    items = list(container.values() if isinstance(container, dict) else container)
-    digest = _digest_of_ids(items)
-    if items and isinstance(items[0], list | dict | set):  # such as each example's losses so far
-        inner = _digest_of_ids if len(items) <= _MAX_NESTED else len
-        digest ^= hash(tuple(inner(x) for x in items if isinstance(x, list | dict | set)))
-    return digest
+class Digests:
+    """The digests of the containers in one reading of a model.
+
+    Hashing a million items takes forty times as long as comparing them with a copy. So a long
+    container that equals its copy from the last reading keeps its digest.
+    """
+
+    def __init__(self, last: Digests | None = None):
+        self._last = last._known if last else {}
+        self._known: dict[int, tuple[list[list[Any]], int]] = {}
+
+    def of(self, container: Any) -> int:
+        """A number that changes with the items, and with those of the containers among them."""
+        if is_table(container):
+            return _digest_of_table(container)
+        items = _as_list(container)
+        lists = [items]
+        lengths: tuple[int, ...] = ()
+        if items and isinstance(items[0], _NESTED):  # such as each example's losses so far
+            if len(items) <= _MAX_NESTED:
+                lists += [_as_list(x) for x in items if isinstance(x, _NESTED)]
+            else:
+                lengths = _lengths(items)
+        return hash((self._digest_of_ids(id(container), lists), lengths))
+
+    def copy(self, container: Any) -> list[Any]:
+        """The items of a container that has a digest, in a list that nobody may change."""
+        known = self._known.get(id(container))
+        return known[0][0] if known else list(container)
+
+    def finish(self) -> None:
+        """Forget the containers that this reading hasn't met."""
+        self._last = {}
+
+    def _digest_of_ids(self, key: int, lists: list[list[Any]]) -> int:
+        if (known := self._last.get(key)) is not None:
+            with contextlib.suppress(Exception):  # `==` may fail for an item that is new
+                if lists == known[0]:
+                    self._known[key] = known
+                    return known[1]
+        digest = hash(tuple(hash(tuple(map(id, items))) for items in lists))
+        kinds = set(map(type, itertools.chain.from_iterable(lists)))
+        # A copy may keep neither a model nor a card's memory alive.
+        if sum(map(len, lists)) > MAX_ITEMS and all(issubclass(x, _DATA) for x in kinds):
+            self._known[key] = list(map(list, lists)), digest
+        return digest
 
 
-def _digest_of_ids(container: Any) -> int:
-    return hash(tuple(map(id, container.values() if isinstance(container, dict) else container)))
+def _as_list(container: Any) -> list[Any]:
+    if type(container) is list:
+        return container
+    return list(container.values() if isinstance(container, dict) else container)
+
+
+def _lengths(items: list[Any]) -> tuple[int, ...]:
+    try:
+        return tuple(map(len, items))
+    except TypeError:
+        return tuple(len(x) for x in items if isinstance(x, _NESTED))
+
+
+def _digest_of_table(table: Any) -> int:
+    if isinstance(table, bytearray | array.array):
+        return hash(bytes(table))
+    frame = table if table.ndim == 2 else table.to_frame()
+    return hash((frame.shape, frame.select_dtypes(["number", "bool"]).to_numpy(float).tobytes()))
 
 
 class Drawn:
@@ -205,28 +299,59 @@ def is_in_place(before: Any, after: Any) -> bool:
 
 def differences(before: Mapping[Path, Any], after: Mapping[Path, Any]) -> list[Path]:
     """The paths that have changed, come or gone."""
+    paths = list(after)
+    has_same_paths = paths == list(before)
+    earlier = before.values() if has_same_paths else [before.get(x, Absent) for x in paths]
+    triples = zip(paths, earlier, after.values(), strict=True)
     changed: dict[Path, bool] = {}
-    on_cards: dict[torch.device, list[Path]] = {}
-    for path, mark in after.items():
-        if (earlier := before.get(path, Absent)) is mark:
-            continue
-        are_tensors = isinstance(mark, Kept) and isinstance(earlier, Kept)
-        if are_tensors and earlier.layout == mark.layout and not mark.values.is_cpu:
-            on_cards.setdefault(mark.values.device, []).append(path)
+    tensors: dict[torch.device, dict[Path, tuple[Kept, Kept]]] = defaultdict(dict)
+    for path, old, new in itertools.compress(
+        triples, map(operator.is_not, earlier, after.values())
+    ):
+        if not (type(old) is type(new) is Kept and old.layout == new.layout):
+            changed[path] = not same(old, new)
+        elif new.vector is not None or new.values.numel():
             changed[path] = False
-        elif not same(earlier, mark):
-            changed[path] = True
-    for paths in on_cards.values():
-        old, new = ([as_bytes(marks[path].values) for path in paths] for marks in (before, after))
-        changed.update(zip(paths, _unequal(old, new), strict=True))
-    return [*filter(changed.get, changed), *(path for path in before if path not in after)]
+            tensors[new.layout[2]][path] = old, new
+    for pairs in tensors.values():
+        changed.update(zip(pairs, _unequal(list(pairs.values())), strict=True))
+    gone = () if has_same_paths else (path for path in before if path not in after)
+    return [*filter(changed.get, changed), *gone]
 
 
-def _unequal(old: list[torch.Tensor], new: list[torch.Tensor]) -> list[bool]:
-    """Which pairs of vectors differ. Asking for each pair would wait for the card each time."""
-    if torch.equal(torch.cat(old), torch.cat(new)):
-        return [False] * len(old)
-    return torch.stack([(a != b).any() for a, b in zip(old, new, strict=True)]).tolist()
+def _unequal(pairs: list[tuple[Kept, Kept]]) -> list[bool]:
+    """Which pairs have other values. Asking for each pair would wait for a card each time."""
+    sides: tuple[list[torch.Tensor], ...] = ([], [])
+    starts: dict[object, int] = {}
+    places = []
+    size = 0
+    for old, new in pairs:
+        vectors = old.vector, new.vector
+        place = new.place
+        key: object = (id(old.vector), id(new.vector))
+        if not _lie_alike(old, new):
+            vectors = old.values, new.values
+            place = range(new.values.nbytes)
+            key = len(places)
+        if key not in starts:
+            starts[key] = size
+            for side, vector in zip(sides, vectors, strict=True):
+                assert vector is not None
+                side.append(as_bytes(vector))
+            size += len(sides[0][-1])
+        places.append(slice(starts[key] + place.start, starts[key] + place.stop))
+    old_bytes, new_bytes = (side[0] if len(side) == 1 else torch.cat(side) for side in sides)
+    if torch.equal(old_bytes, new_bytes):
+        return [False] * len(pairs)
+    differs = (old_bytes != new_bytes).cpu().numpy()
+    return [bool(differs[place].any()) for place in places]
+
+
+def _lie_alike(old: Kept, new: Kept) -> bool:
+    """Whether comparing the two whole vectors compares these marks."""
+    if old.vector is None or new.vector is None:
+        return False
+    return old.place == new.place and old.vector.nbytes == new.vector.nbytes
 
 
 def is_plain(value: Any) -> bool:

@@ -13,8 +13,10 @@ import hashlib
 import itertools
 import operator
 import types
+import weakref
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
@@ -23,6 +25,7 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES, BatchNorm
+from thinwire.share._script.flat import FlatAttributes
 from thinwire.share._script.globals import (
     class_attributes,
     code_name,
@@ -39,6 +42,7 @@ from thinwire.share._script.marks import (
     Absent,
     Array,
     Code,
+    Digests,
     Drawn,
     Items,
     Kept,
@@ -49,17 +53,21 @@ from thinwire.share._script.marks import (
     name_of,
     same,
 )
+from thinwire.share._script.modules import Modules, read_modules
 from thinwire.share._script.trees import PLAIN, plain_data
 
 _MAX_RESTORED = 1 << 18
 _MAX_DEPTH = 5
+_BATCH = 256
+"""Attributes whose marks are made anew when one of them changes."""
+
 _HOOKS = "<hooks>"
 _OUTSIDE = "<module "
 """Begins the name of a module that the code reaches, and that is no part of the model."""
 
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
 _ATOMS = frozenset(PLAIN)
-_OWN_TABLES = frozenset(vars(nn.Module())) - {"training"} | {"_flat_weights", "_flat_weight_refs"}
+_UNMARKED = frozenset([torch.device, torch.dtype])
 _LIGHTNING_PROGRESS = (
     "fit_loop.epoch_progress.current",
     "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total",
@@ -67,11 +75,22 @@ _LIGHTNING_PROGRESS = (
 )
 
 
+@dataclass
+class _Memo:
+    """What one reading of a model leaves for the next, which verifies it before any use."""
+
+    digests: Digests = field(default_factory=Digests)
+    flat: dict[Path, FlatAttributes] = field(default_factory=dict)
+
+
+_memos: weakref.WeakKeyDictionary[nn.Module, _Memo] = weakref.WeakKeyDictionary()
+
+
 class State:
     """A model's state at one moment.
 
     Args:
-        roots: The model under the name "", and any further modules or holders of attributes.
+        roots: The model under the name "", and then any further modules or holders of attributes.
         untrained: The ids of parameters that need gradients but aren't trained, as a teacher's.
 
     Attributes:
@@ -98,21 +117,27 @@ class State:
         self._memory: dict[Path, torch.Tensor] = {}
         self._contents: dict[Path, Any] = {}
         self._seen: set[int] = set(map(id, roots.values()))
-        visited: set[nn.Module] = set()
-        for prefix, root in roots.items():
-            if isinstance(root, nn.Module):
-                self.modules.update(unwrapped(root).named_modules(visited, prefix))
-        self._visited = visited
+        self._settings: set[int] = set()
+        self._visited: set[nn.Module] = set()
+        self._outside: dict[str, nn.Module] = {}
+        self._last = _memos.get(roots[""]) or _Memo()
+        self._memo = _Memo(Digests(self._last.digests))
+        trees = [self._visit(x, prefix) for prefix, x in roots.items() if isinstance(x, nn.Module)]
+        self._tree = trees[0]  # the model's
+        for tree in trees:
+            self.modules.update(zip(tree.names, tree.modules, strict=True))
         # First, since a module that is only reached by an attribute may share these parameters.
-        for name, module in self.modules.items():
-            self._add_parameters(name, module)
-        for name, module in self.modules.items():
-            self._add_module(name, module)
+        for tree in trees:
+            self._add_parameters(tree)
+        for tree in trees:
+            self._add_modules(tree)
         for prefix, root in roots.items():
             if not isinstance(root, nn.Module):
                 self._add_all((prefix,), root, vars(root).items())
         self._add_surroundings()
-        copy_together(mark for mark in self.marks.values() if type(mark) is Kept)
+        copy_together(x for x in map(self.marks.get, self.objects) if type(x) is Kept)
+        self._memo.digests.finish()
+        self._last = _memos[roots[""]] = self._memo
 
     @property
     def params(self) -> list[torch.Tensor]:
@@ -134,6 +159,11 @@ class State:
         """The running means and variances of `norms`."""
         pairs = ((norm.running_mean, norm.running_var) for norm in self.norms)
         return [tensor for pair in pairs for tensor in pair if tensor is not None]
+
+    @property
+    def structure(self) -> str:
+        """The model's `structure_of`, without reading its modules again."""
+        return _structure_of(self._tree)
 
     def again(self) -> State:
         """The same model's state now."""
@@ -225,37 +255,65 @@ class State:
         return getattr(mark, "is_whole", True)
 
     def _holder(self, path: Path) -> Any:
-        return self.get(path) if len(path) > 1 else self._holders.get(path, Absent)
+        if len(path) > 1:
+            return self.get(path)
+        for modules in (self.modules, self._outside):
+            if path and path[0] in modules:
+                return modules[path[0]]
+        return self._holders.get(path, Absent)
 
-    def _add_parameters(self, name: str, module: nn.Module) -> None:
-        self._holders[name,] = module
-        for key, param in vars(module)["_parameters"].items():
-            if param is not None and id(param) not in self._seen:
-                self._seen.add(id(param))
-                is_trained = param.requires_grad and id(param) not in self._untrained
-                if is_trained and name in self.modules:
-                    self.trained[name, key] = param
-                else:
-                    self._add_tensor((name, key), param)
-                if vars(param):
-                    self.attached.add((name, key))
+    def _visit(self, root: nn.Module, prefix: str) -> Modules:
+        tree = read_modules(unwrapped(root), prefix, self._visited)
+        self._visited.update(tree.modules)
+        return tree
 
-    def _add_module(self, name: str, module: nn.Module) -> None:
-        table = vars(module)
-        for key, param in table["_parameters"].items():
-            if (name, key) in self.attached:
-                self._add_all((name, key), param, vars(param).items())
-        self._add_all((name,), module, [x for x in table.items() if x[0] not in _OWN_TABLES])
-        if name in self.modules and module.training and isinstance(module, BatchNorm):
-            self.norms.append(module)
-        else:
-            self._add_all((name,), module, table["_buffers"].items())
-        if hooks := [
-            x for hooks in filter(None, map(table.get, HOOK_TABLES)) for x in hooks.values()
-        ]:
+    def _add_parameters(self, tree: Modules) -> None:
+        for name, module in tree.having("_parameters"):
+            for key, param in vars(module)["_parameters"].items():
+                if param is not None and id(param) not in self._seen:
+                    self._seen.add(id(param))
+                    is_trained = param.requires_grad and id(param) not in self._untrained
+                    if is_trained and name in self.modules:
+                        self.trained[name, key] = param
+                    else:
+                        self._add_tensor((name, key), param)
+                    if vars(param):
+                        self.attached.add((name, key))
+
+    def _add_modules(self, tree: Modules) -> None:
+        for name, module in tree.having("_parameters") if self.attached else ():
+            for key, param in vars(module)["_parameters"].items():
+                if (name, key) in self.attached:
+                    self._add_all((name, key), param, vars(param).items())
+        for start in range(0, len(tree.paths), _BATCH):
+            self._add_attributes(*(x[start : start + _BATCH] for x in (tree.paths, tree.values)))
+        norms = {}
+        if any(issubclass(cls, BatchNorm) for cls in set(map(type, tree.modules))):
+            for name, module in zip(tree.names, tree.modules, strict=True):
+                if isinstance(module, BatchNorm) and module.training and name in self.modules:
+                    norms[name] = module
+        self.norms += norms.values()
+        for name, module in tree.having("_buffers"):
+            if name not in norms:
+                self._add_all((name,), module, vars(module)["_buffers"].items())
+        for name, module in tree.with_hooks():
+            tables = filter(None, map(vars(module).get, HOOK_TABLES))
+            hooks = [hook for table in tables for hook in table.values()]
             # Each name once: TRL adds the same hook again in every step.
             self.marks[name, _HOOKS] = Code(" ".join(sorted(set(map(code_name, hooks)))))
             self.hooked += [name] if any(map(may_collect, hooks)) else []
+
+    def _add_attributes(self, paths: Sequence[Path], values: Sequence[Any]) -> None:
+        flat = self._last.flat.get(paths[0])
+        if flat is None or not flat.fits(paths, values, self._seen):
+            flat = FlatAttributes(paths, values, self._seen)
+        self._memo.flat[paths[0]] = flat
+        self._seen.update(flat.tables)
+        self._contents.update(flat.contents)
+        self.marks.update(flat.marks)
+        self.objects.update(flat.sequences(values))
+        for path, value in flat.others(values):
+            self._add(path, value)
 
     def _add_surroundings(self) -> None:
         holders = itertools.chain(self.modules.values(), self.roots.values())
@@ -268,15 +326,20 @@ class State:
                 self._add_all((f"<{name}>",), counter, vars(counter).items())
 
     def _add_all(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
-        self._holders[path] = holder
+        if len(path) == 1:
+            self._holders[path] = holder
         for key, value in items:
-            if type(value) in _ATOMS:
-                self.marks[(*path, key)] = value
-            else:
-                self._add((*path, key), value)
+            self._add((*path, key), value)
 
     def _add(self, path: Path, value: Any) -> None:
-        if isinstance(value, torch.Tensor):
+        # The commonest come first: isinstance is slow for the settings of Transformers.
+        if type(value) in _ATOMS:
+            self.marks[path] = value
+        elif type(value) in (dict, list):
+            self._add_container(path, value)
+        elif type(value) in _UNMARKED or id(value) in self._settings:
+            return
+        elif isinstance(value, torch.Tensor):
             # A global name that the code mentions may be the script's loss.
             is_foreign = path[0].startswith("<") and value.requires_grad
             if not is_foreign and not isinstance(value, nn.Parameter):
@@ -290,11 +353,12 @@ class State:
             self._add_container(path, value)
         elif isinstance(value, nn.Module):
             if value not in self._visited:
-                prefix = f"{_OUTSIDE}{name_of(path)}>"
-                for name, module in list(unwrapped(value).named_modules(self._visited, prefix)):
-                    self._add_parameters(name, module)
-                    self._add_module(name, module)
-                    self._add_class(type(module))
+                tree = self._visit(value, f"{_OUTSIDE}{name_of(path)}>")
+                self._outside.update(zip(tree.names, tree.modules, strict=True))
+                self._add_parameters(tree)
+                self._add_modules(tree)
+                for cls in dict.fromkeys(map(type, tree.modules)):
+                    self._add_class(cls)
         elif isinstance(value, _FUNCTIONS):
             self._mark(path, value, Code(code_name(value)))
             self._add_function(name_of(path), value)
@@ -308,22 +372,25 @@ class State:
             if is_of_script(value.__name__):
                 self._descend(path, value, class_attributes(value))
         elif is_table(value):
-            self._mark(path, value, Items(value))
+            self._mark(path, value, Items(value, self._memo.digests))
         elif holds_settings(type(value)) or path[:2] in self.attached:
             self._descend(path, value, getattr(value, "__dict__", {}).items())
             self._add_class(type(value))
+            if id(value) in self._seen:
+                self._settings.add(id(value))
 
     def _add_container(self, path: Path, container: Any) -> None:
         is_short = len(container) <= MAX_ITEMS
         if isinstance(container, dict) and is_short:
-            items = [item for item in container.items() if type(item[0]) in _ATOMS]
-            self._descend(path, container, items)
-            if len(items) == len(container):
-                return
-        self._mark(path, container, Items(container))
+            if _ATOMS.issuperset(map(type, container)):
+                return self._descend(path, container, container.items())
+            self._descend(path, container, [x for x in container.items() if type(x[0]) in _ATOMS])
+        self._mark(path, container, Items(container, self._memo.digests))
         if not isinstance(container, tuple) and len(container) <= _MAX_RESTORED:
             is_dict = isinstance(container, dict)
-            self._contents[path] = dict(container) if is_dict else list(container)
+            self._contents[path] = (
+                dict(container) if is_dict else self._memo.digests.copy(container)
+            )
         first = container[0] if type(container) in (list, tuple) and container else None
         # A list may also hide a teacher from torch, or hold the functions of a loss.
         has_values = type(container) is list and isinstance(first, torch.Tensor | np.ndarray)
@@ -385,10 +452,11 @@ class State:
         if tensor.is_meta or tensor.is_nested or nn.parameter.is_lazy(tensor):
             return
         is_scale = len(path) > 2 and path[:2] in self.attached and path[:2] not in self.trained
+        data = None
         if tensor.layout == torch.strided:
-            self._memory[path] = plain_data(tensor)
+            data = self._memory[path] = plain_data(tensor)
         if not tensor.is_mkldnn:
-            self._mark(path, tensor, Kept(tensor, by_version=is_scale, is_copied=False))
+            self._mark(path, tensor, Kept(tensor, by_version=is_scale, is_copied=False, data=data))
 
     def _mark(self, path: Path, value: Any, mark: Any) -> None:
         self.marks[path] = mark
@@ -397,12 +465,22 @@ class State:
 
 def structure_of(model: nn.Module) -> str:
     """A digest of the modules' names and classes, and of the parameters' names and shapes."""
-    parts: list[Any] = []
-    for name, module in unwrapped(model).named_modules():
-        parts += (name, type(module).__name__)
-        for key, param in vars(module)["_parameters"].items():
-            if param is not None and not nn.parameter.is_lazy(param):
-                parts += (key, *param.shape)
+    return _structure_of(read_modules(unwrapped(model)))
+
+
+def _structure_of(tree: Modules) -> str:
+    shapes = [
+        (name, key, *param.shape)
+        for name, module in tree.having("_parameters")
+        for key, param in vars(module)["_parameters"].items()
+        if param is not None and not nn.parameter.is_lazy(param)
+    ]
+    classes = map(operator.attrgetter("__name__"), map(type, tree.modules))
+    return _digest_of((*tree.names, *classes, *shapes))
+
+
+@functools.lru_cache(maxsize=8)
+def _digest_of(parts: tuple[Any, ...]) -> str:
     return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 

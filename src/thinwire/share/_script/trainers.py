@@ -7,6 +7,7 @@ from typing import Any
 from torch import nn
 
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.modules import read_modules
 from thinwire.share._script.state import State, unwrapped
 
 ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches could be dealt"
@@ -27,8 +28,12 @@ def trainer_state(trainer: Any) -> State:
     }
     groups = getattr(trainer.optimizer, "param_groups", [])
     stepped = {id(param): param for group in groups for param in group["params"]}
-    own = set(map(id, model.parameters()))
-    known = own | {id(param) for module in others.values() for param in module.parameters()}
+    if not others:  # as a rule, so that a large model is read only once
+        state = State({"": model, "<trainer>": trainer})
+        if stepped.keys() <= set(map(id, state.params)):
+            return state
+    own = set(map(id, read_modules(model).parameters()))
+    known = own | {id(x) for module in others.values() for x in read_modules(module).parameters()}
     # Only some batches may use these, so a check need not notice them.
     if strays := [param for key, param in stepped.items() if key not in known]:
         if not all(isinstance(param, nn.Parameter) for param in strays):

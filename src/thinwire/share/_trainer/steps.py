@@ -23,7 +23,6 @@ from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment
 from thinwire.share._script.obstacles import refuse_unfit_step
 from thinwire.share._script.rows import cost_of
-from thinwire.share._script.state import structure_of
 from thinwire.share._script.trainers import trainer_state
 from thinwire.share._trainer.effects import apply_record
 from thinwire.share._trainer.strategy import MicroBatches, Training
@@ -119,10 +118,10 @@ class SharedTrainer:
         try:
             is_loaded = inputs is self._batches[self._position]
             refuse_unfit_step(self._trainer, inputs if is_loaded else None)
-            if structure_of(self._trainer.model) != workload.replicas.structure:
+            state = trainer_state(self._trainer)
+            if state.structure != workload.replicas.structure:
                 raise UndividableError("its layers have changed during the training")
             pool.scaler = self._trainer.accelerator.scaler
-            state = trainer_state(self._trainer)
         except Exception as error:
             return workload.refuse(error)
         count = len(self._batches)

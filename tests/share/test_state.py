@@ -1,0 +1,146 @@
+"""A reading of a model builds on the one before, and must notice all that a first one would."""
+
+import gc
+import weakref
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from thinwire.share._script import flat, marks, modules, state
+from thinwire.share._script.marks import differences, name_of
+from thinwire.share._script.state import State, structure_of
+
+
+def network(layers=40):
+    net = nn.Sequential(*(nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.5)) for _ in range(layers)))
+    for block in net:
+        block.scaling = {"default": 1}
+        block.merged = []
+        block.cache = {}
+        block.sizes = (3, 3)
+        block.options = {"map": {"": 0}}
+        block.register_buffer("count", torch.zeros(3))
+    net[1].scaling = net[0].scaling
+    net[2].settings = net[3].settings = SimpleNamespace(margin=0.5)
+    net[4].frozen = nn.Parameter(torch.ones(200, 200), requires_grad=False)
+    net[5].scores = [float(number) for number in range(3000)]
+    net[5].by_name = {number: float(number) for number in range(3000)}
+    net[5].histories = [[0.5] for _ in range(300)]
+    net[5].rows = [[0.5] for _ in range(3000)]
+    net[5].features = [torch.zeros(2) for _ in range(300)]
+    net[6].teachers = [nn.Sequential(nn.Dropout(0.1))]
+    return net
+
+
+CHANGES = {
+    "net[30][1].p = 0.25": "30.1.p",
+    "net[30][1].inplace = 0": "30.1.inplace",
+    "net[30][1].p = torch.tensor(0.5)": "30.1.p",
+    "net[30][1].p = np.float64(0.5)": "30.1.p",
+    "net[30][1].training = False": "30.1.training",
+    "net[30][1].new = 1": "30.1.new",
+    "del net[30][1].p": "30.1.p",
+    "net[30][1].q = vars(net[30][1]).pop('p')": "30.1.q 30.1.p",
+    "net[30].scaling['default'] = 1.0": "30.scaling.default",
+    "net[30].scaling = {'default': 2}": "30.scaling.default",
+    "net[30].cache['x'] = torch.ones(1)": "30.cache.x",
+    "net[30].merged.append('default')": "30.merged",
+    "net[30].sizes = (3, 4)": "30.sizes",
+    "net[30].options['map'][''] = 1": "30.options.map",
+    "net[30].count[1] = 1": "30.count",
+    "net[30].count = torch.zeros(4)": "30.count",
+    "net[1].scaling['default'] = 2": "0.scaling.default",
+    "net[0].scaling = net[39].scaling": "1.scaling.default 39.scaling.default",
+    "net[3].settings.margin = 1": "2.settings.margin",
+    "net[4].frozen.data.mul_(2)": "4.frozen",
+    "net[4].frozen[7, 7] = 0": "4.frozen",
+    "net[5].scores[2000] = -1.0": "5.scores",
+    "net[5].scores[2000] = torch.zeros(2)": "5.scores",
+    "net[5].by_name[2000] = -1.0": "5.by_name",
+    "net[5].histories[200][0] = 0.25": "5.histories",
+    "net[5].rows[2000].append(0.25)": "5.rows",
+    "net[5].features[200] = torch.zeros(2)": "5.features",
+    "net[6].teachers[0][0].p = 0.2": "module 6.teachers.0>.0.p",
+    "net[30][0].bias.requires_grad_(False)": "30.0.bias",
+    "net[30][0].bias.scale = 2": "30.0.bias.scale",
+    "net[30][0].register_forward_hook(print)": "30.0.hooks",
+    "net[30][1] = nn.Dropout(0.75)": "30.1.p",
+    "net[30].kept = [net[30][1]]; net[30][1] = nn.Dropout(0.75)": "30.1.p",
+    "net[30].append(nn.Identity())": "30.2.training",
+    "net[30][1].inner = nn.Identity()": "30.1.inner.training",
+}
+
+
+@pytest.mark.parametrize("code", CHANGES)
+def test_a_later_reading_notices_a_change_as_a_first_one_does(code):
+    net = network()
+    before = State({"": net}).again()
+    exec(code)
+    later = State({"": net})
+    changed = [name_of(path) for path in differences(before.marks, later.marks)]
+    if "kept" in code or "teachers" in code:
+        assert CHANGES[code] in changed
+    else:
+        assert changed == CHANGES[code].split()
+    state._memos.clear()
+    modules._layouts.clear()
+    first = State({"": net})
+    assert not differences(later.marks, first.marks)
+    assert later.modules == dict(net.named_modules())
+    assert later.structure == structure_of(net)
+    assert all(later.objects[path] is value for path, value in first.objects.items())
+
+
+@pytest.mark.parametrize("code", [x for x in CHANGES if "merged" in x or "scores" in x])
+def test_a_list_is_put_back_from_a_later_reading(code):
+    net = network()
+    before = State({"": net}).again()
+    exec(code)
+    assert before.restore() == []
+    assert not before.changes()
+    assert (net[30].merged, net[5].scores[2000]) == ([], 2000)
+
+
+def test_what_has_not_changed_is_neither_walked_nor_hashed_again(monkeypatch):
+    net = network(layers=100)
+    del net[5].features
+    before = State({"": net})
+    net[99][1].p = np.float32(0.25)
+    hashed, marked = [], []
+    plain = flat.FlatAttributes._add
+    monkeypatch.setattr(flat.FlatAttributes, "_add", lambda *x: marked.append(1) or plain(*x))
+    monkeypatch.setattr(marks, "hash", lambda x: hashed.append(len(x)) or hash(x), raising=False)
+    monkeypatch.setattr(modules, "_is_whole_tree", None)
+    assert list(before.changes()) == [("99.1", "p")]
+    assert len(marked) <= 256
+    assert max(hashed) < 10
+
+
+def test_the_structure_changes_with_a_class_a_name_and_a_shape():
+    net = network()
+    structures = [structure_of(net)]
+    net[3][1].__class__ = nn.AlphaDropout
+    structures.append(structure_of(net))
+    net[3]._modules["other"] = net[3]._modules.pop("1")
+    structures.append(structure_of(net))
+    net[3][0].bias.data = torch.zeros(3)
+    structures.append(structure_of(net))
+    assert len(set(structures)) == 4
+
+
+def test_readings_keep_neither_a_model_nor_its_tensors_alive():
+    net = network()
+    net[7].owners = [net] * 300
+    kept = State({"": net}).again().marks
+    tensors = [weakref.ref(x) for x in (net[5].features[0], net[4].frozen.untyped_storage())]
+    net[5].features.clear()
+    del net[4].frozen
+    assert [reference() for reference in tensors] == [None, None]
+    reference = weakref.ref(net)
+    del net
+    gc.collect()
+    assert kept
+    assert reference() is None
