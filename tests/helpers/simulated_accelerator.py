@@ -43,7 +43,7 @@ from typing import Any
 
 import torch
 from simulated_costs import RTX_4090, RealClock, count_launches, kernel_seconds, shares_launches
-from simulated_numerics import in_tf32, reordered
+from simulated_numerics import in_tf32, reordered, summed_in_float32
 from simulated_queue import Event, Queue, Stream
 from torch import nn
 
@@ -296,7 +296,10 @@ class SimulatedAccelerator:
         if not self.is_exact:
             factors = reordered(traits.name, factors, self.model.order)
         with self._drawing() if traits.draws else contextlib.nullcontext():
-            output = _HOSTS.get(operation, operation)(*factors, **kwargs)
+            kernel = _HOSTS.get(operation, operation)
+            if not self.is_exact and traits.name.startswith("convolution_"):
+                kernel = partial(summed_in_float32, kernel)
+            output = kernel(*factors, **kwargs)
         for seen, value in own.values():
             if seen.shape != value.shape:  # what was given as `out` has been made larger
                 self._move(seen, value)

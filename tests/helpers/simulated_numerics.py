@@ -53,6 +53,19 @@ def in_tf32(name: str, args: tuple) -> tuple:
     )
 
 
+def summed_in_float32(kernel: Callable[..., Any], *args: Any) -> Any:
+    """As tensor cores treat half precision. The host's own convolution is 30 times slower in it."""
+    dtype = args[0].dtype
+    if dtype not in (torch.float16, torch.bfloat16):
+        return kernel(*args)
+    if any(isinstance(x, torch.Tensor) and x.dtype != dtype for x in args):
+        return kernel(*args)  # which refuses that
+    output = kernel(*(x.float() if isinstance(x, torch.Tensor) else x for x in args))
+    if isinstance(output, torch.Tensor):
+        return output.to(dtype)
+    return tuple(None if x is None else x.to(dtype) for x in output)
+
+
 class Autocast:
     """CUDA's autocast for a simulated device. The lists of operators are read from torch's header.
 
