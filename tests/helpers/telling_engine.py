@@ -48,8 +48,12 @@ class Joiner:
 
     def __enter__(self):
         builtins.train = self.train
+        return self
 
     def __exit__(self, *_):
+        pass
+
+    def stop_at(self, places, is_early):
         pass
 
     def train(self, value, until=None):

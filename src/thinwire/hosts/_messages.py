@@ -24,6 +24,8 @@ from typing import Annotated
 
 import msgspec
 
+from thinwire.share._joiner.place import Place
+
 MAX_PROCESSES = 16
 """Ranks on one host."""
 
@@ -178,6 +180,7 @@ class Help(_Message, kw_only=True, frozen=True):
         imports_only: Whether an early script is to wait after its opening imports.
         training: As in `Offer`.
         is_rank: Whether a launcher such as torchrun has started the script, as its only rank.
+        places: Where the first host's script trains, if the receiver has the same script.
     """
 
     name: _Line
@@ -189,6 +192,7 @@ class Help(_Message, kw_only=True, frozen=True):
     imports_only: bool = False
     training: _Count = 0
     is_rank: bool = False
+    places: list[Place] = []
 
 
 class Invite(_Message, kw_only=True, frozen=True):

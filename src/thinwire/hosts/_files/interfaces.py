@@ -8,6 +8,7 @@ import threading
 import traceback
 
 from thinwire.hosts._files.imports import Imports
+from thinwire.share._joiner.place import TRAINS
 
 _WITHOUT_FRAMES = {"PyQt5", "PyQt6", "PySide2", "PySide6", "wx", "dearpygui"}
 """Toolkits whose loop of events is compiled, and so doesn't show in a thread's stack."""
@@ -18,7 +19,6 @@ INTERFACES = _WITHOUT_FRAMES | {
 }
 """The packages with which a program waits for its user."""
 
-_TRAINS = re.compile(r"backward|fit(_\w+)?|fine_tune|learn|step|train")
 _STARTS = re.compile(
     r"system|popen|startfile|(exec|spawn)[lv]p?e?|posix_spawnp?|create_subprocess_.+"
 )
@@ -28,7 +28,7 @@ def trains_itself(code: Imports) -> bool:
     """Whether this code calls a training, and has no visible way to be a GUI or start a program."""
     if not code.modules.keys().isdisjoint([*INTERFACES, "subprocess"]):
         return False
-    return any(map(_TRAINS.fullmatch, code.names)) and not any(map(_STARTS.fullmatch, code.names))
+    return any(map(TRAINS.fullmatch, code.names)) and not any(map(_STARTS.fullmatch, code.names))
 
 
 def running_interface() -> str:

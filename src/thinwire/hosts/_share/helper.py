@@ -30,6 +30,7 @@ from thinwire.run._unedited.children import keep_training_here
 from thinwire.run.program import Program, hide_launcher
 from thinwire.serve.invitation import Invitation
 from thinwire.serve.invited import Purpose
+from thinwire.share._joiner.place import Place
 
 ASSIGNMENT = "assignment"
 RELEASED = "released"
@@ -135,11 +136,12 @@ class _Helper:
         advice = ""
         try:
             program.check()
-            with Joiner(self._connect, say, self._leave):
+            with Joiner(self._connect, say, self._leave) as joiner:
                 if task.imports_only:
                     _import_ahead(program)
                     _load_optimizers()
                     self._await_release()
+                joiner.stop_at(self._places, is_early=not (self._notes / RELEASED).exists())
                 program.take_over()
         except BaseException as error:
             if os.getpid() != self._pid:
@@ -186,6 +188,11 @@ class _Helper:
         """Until the first host trains, and all files are here."""
         while not (self._notes / RELEASED).exists():
             time.sleep(0.02)
+
+    def _places(self) -> list[Place]:
+        self._await_release()
+        text = (self._notes / RELEASED).read_bytes()
+        return msgspec.json.decode(text, type=list[Place]) if text else []
 
     def _connect(self) -> ssl.SSLSocket:
         self._await_release()

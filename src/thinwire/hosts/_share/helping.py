@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from thinwire._base.files import write_whole
 from thinwire._base.printing import printable, say
 from thinwire._base.system.processes import ProcessTree
 from thinwire._base.system.signals import describe_exit
@@ -149,7 +150,7 @@ class _Helping:
         while order := self._entrance.enter(ready, Help, self._keep_script):
             self._script = self._script or self._start_script(order)
             if not order.is_early:
-                (self._script.notes / RELEASED).touch()
+                write_whole(self._script.notes / RELEASED, msgspec.json.encode(order.places))
                 break
         return order
 

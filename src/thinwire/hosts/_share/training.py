@@ -32,6 +32,7 @@ from thinwire.run.program import Program
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Kind
 from thinwire.serve.invited import Purpose
+from thinwire.share._joiner.place import Line, Place, find_places, line_of, script_frames
 from thinwire.share._settings import Sharing
 from thinwire.wire.keys import Keys
 
@@ -123,7 +124,8 @@ class Training:
         self._is_refused = False
         self._is_quiet = False
         self._starts_early = False
-        self._builds_model = False
+        self._built_at: list[Line] | None = None
+        self._places: list[Place] = []
         self._hooks = contextlib.ExitStack()
         self._over = threading.Event()
         self._farewell = Done()
@@ -144,8 +146,7 @@ class Training:
         self._first.__enter__()
         self._files.reads.start()
         self._starts_early = starts_early and not self._request.coded
-        if self._starts_early:
-            when_imported("torch", self._watch_models)
+        when_imported("torch", self._watch_models)
 
     def open(self, lobby: Lobby, number: int) -> None:
         """Admit joiners. `number` tells this training from the run's others."""
@@ -227,7 +228,7 @@ class Training:
 
     def _watch_models(self, torch: Any) -> None:
         def note(*_: object) -> None:
-            self._builds_model = True
+            self._built_at = list(map(line_of, script_frames()))
 
         hook = torch.nn.modules.module.register_module_parameter_registration_hook(note)
         self._hooks.callback(hook.remove)
@@ -235,6 +236,8 @@ class Training:
     def _on_training(self) -> None:
         self._hooks.close()
         self._files.reads.stop()
+        if self._program.tool is None:
+            self._places = find_places(self._built_at or [])
         try:
             self._refuse_interface()
             self._claim()
@@ -280,7 +283,7 @@ class Training:
             if self._files.listed.wait(_TURN):
                 return not self._over.is_set()
             channel.poll()
-            if may_start and self._builds_model and not has_imported_gui():
+            if may_start and self._built_at is not None and not has_imported_gui():
                 may_start = False
                 self._start_early(channel, hello, is_any_program=True)
         return False
@@ -322,6 +325,7 @@ class Training:
             imports_only=imports_only,
             training=self._number,
             is_rank=bool(self._number) and "RANK" in os.environ,
+            places=[] if hello.has_script else self._places,
         )
         channel.send(message)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
 from thinwire._base.patching import patch
+from thinwire.share._joiner.place import Barrier, Place
 from thinwire.share._joiner.terminal import Bars
 from thinwire.share._transport.link import Link
 
@@ -51,6 +52,16 @@ class Joiner:
 
     def __exit__(self, *_: object) -> None:
         self._hooks.close()
+
+    def stop_at(self, places: Callable[[], list[Place]], is_early: bool) -> None:
+        """Call this before the script's first line. See `Barrier`."""
+        barrier = Barrier(places, self._has_model, self._leave)
+        self._hooks.callback(barrier.close)
+        barrier.open(is_early)
+
+    def _has_model(self) -> bool:
+        modules = (vars(module) for module in list(self._built.values()))
+        return any(module.get("_parameters") for module in modules)
 
     @functools.cached_property
     def _session(self) -> Session:
