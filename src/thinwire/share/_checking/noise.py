@@ -21,7 +21,7 @@ from thinwire._base.torch_internals import (
     operator_name,
     storage_id,
 )
-from thinwire.share._checking.sketch import Sketch
+from thinwire.share._checking.sketch import FEW, Sketch
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dense_tensors, plain_data
 
@@ -34,6 +34,9 @@ _PERIOD = 4093
 _SUMS = 8.0
 """In float32, a long sum errs by several rounding steps. Narrower types add in float32 too."""
 
+_MAX_DRAWS = 4
+"""One draw may leave a single number nearly where it was, and would then allow it no noise."""
+
 
 class Jitter(TorchDispatchMode):
     """Moves each result that the gradient depends on by about one rounding error.
@@ -44,10 +47,10 @@ class Jitter(TorchDispatchMode):
 
     supports_higher_order_operators = True
 
-    def __init__(self, epsilon: float):
+    def __init__(self, epsilon: float, draw: int = 0):
         super().__init__()
         self.epsilon = epsilon
-        self._offset = 0
+        self._offset = draw * _PERIOD // _MAX_DRAWS
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -87,7 +90,7 @@ def _signs(device: torch.device, dtype: torch.dtype) -> torch.Tensor:
 
 
 class Judge:
-    """Compares passes with one reference. It measures the noise once, and only if it must.
+    """Compares passes with one reference. It measures the noise only if it must.
 
     Args:
         epsilon: The rounding error of the narrowest type that is known to be in use.
@@ -95,7 +98,7 @@ class Judge:
         repeat: Runs that pass again.
 
     Attributes:
-        is_weak: Whether the noise is so high that twice the gradient would pass.
+        is_weak: Whether the noise is so high that a factor of two in half the gradient would pass.
     """
 
     def __init__(
@@ -105,35 +108,51 @@ class Judge:
         self.is_weak = False
         self._usual = usual
         self._repeat = repeat
+        self._moved: list[Sequence[Sketch]] = []
 
     def mismatch(self, expected: Sequence[Sketch], terms: Sequence[Sequence[Sketch]]) -> str:
         """How the sum of some passes differs from the expected one. Empty if only by rounding."""
         for index, sketch in enumerate(expected):
             rows = [term[index].rows_for(sketch) for term in terms]
-            if not sketch.mismatch(rows, self.epsilon):
+            if not (problem := sketch.mismatch(rows, self.epsilon)):
                 continue
-            moved = self._moved[index].rows_for(sketch) - self._usual[index].rows_for(sketch)
-            noise = moved.double().norm(dim=1).nan_to_num(posinf=0.0)
-            if problem := sketch.mismatch(rows, self.epsilon, noise):
+            for count in range(1, 1 + (_MAX_DRAWS if min(sketch.counts) < FEW else 1)):
+                if len(self._moved) < count:
+                    self._draw()
+                if not (problem := self._beyond_noise(sketch, index, rows)):
+                    break
+            if problem:
                 return problem
-            self.is_weak |= not sketch.mismatch([2 * torch.stack(rows).sum(0)], self.epsilon, noise)
+            # The last layer's gradient has little noise, and says nothing about the others'.
+            factors = 1 + sketch.noisier_half(self._noise(sketch, index))[:, None]
+            doubled = factors * torch.stack(rows).sum(0)
+            self.is_weak |= not self._beyond_noise(sketch, index, [doubled])
         return ""
 
-    @functools.cached_property
-    def _moved(self) -> Sequence[Sketch]:
-        with Jitter(self.epsilon) as jitter:
-            sketches = self._repeat()
+    def _draw(self) -> None:
+        with Jitter(self.epsilon, len(self._moved)) as jitter:
+            self._moved.append(self._repeat())
         self.epsilon = jitter.epsilon
-        return sketches
+
+    def _noise(self, sketch: Sketch, index: int) -> torch.Tensor:
+        """For each of a sketch's rows, the farthest that any draw has moved it."""
+        moved = torch.stack([draw[index].rows_for(sketch) for draw in self._moved])
+        distances = (moved - self._usual[index].rows_for(sketch)).double().norm(dim=2)
+        return distances.nan_to_num(posinf=0.0).amax(0)
+
+    def _beyond_noise(self, sketch: Sketch, index: int, rows: list[torch.Tensor]) -> str:
+        usual, moved = (x[index].rows_for(sketch) for x in (self._usual, self._moved[0]))
+        problem = sketch.mismatch(rows, self.epsilon, self._noise(sketch, index))
+        return problem or sketch.mismatch_in_size(torch.stack(rows).sum(0), usual, moved)
 
 
 def epsilon_of_result(func: Any, result: torch.Tensor) -> float:
     """The rounding error of an operator's result."""
     epsilon = _EPSILONS.get(result.dtype, 0.0)
-    if result.is_cuda and epsilon < _TF32:
-        name = operator_name(func)
-        return _TF32 if "conv" in name or "rnn" in name or _multiplies_in_tf32() else epsilon
-    return epsilon
+    if epsilon >= _TF32 or result.is_cpu:
+        return epsilon
+    name = operator_name(func)
+    return _TF32 if _uses_tf32(result.device, "conv" in name, "rnn" in name) else epsilon
 
 
 def epsilon_of_model(state: State, dtypes: Iterable[torch.dtype | None] = ()) -> float:
@@ -141,14 +160,19 @@ def epsilon_of_model(state: State, dtypes: Iterable[torch.dtype | None] = ()) ->
     weights = [x for x in state.tensors.values() if isinstance(x, nn.Parameter)] + state.params
     used = [torch.float32, *dtypes, *(weight.dtype for weight in weights)]
     epsilon = max(_EPSILONS.get(dtype or torch.float32, 0.0) for dtype in used)
-    has_cudnn = any(weight.ndim > 2 for weight in weights) or any(
-        isinstance(module, nn.RNNBase) for module in state.modules.values()
+    has_conv = any(weight.ndim > 2 for weight in weights)
+    has_rnn = any(isinstance(module, nn.RNNBase) for module in state.modules.values())
+    return max(epsilon, _TF32) if _uses_tf32(state.device, has_conv, has_rnn) else epsilon
+
+
+def _uses_tf32(device: torch.device, has_conv: bool, has_rnn: bool) -> bool:
+    """cuDNN does by default, and matrix products only where the script has allowed it.
+
+    Other makers' cards count as NVIDIA's, since too narrow a limit would refuse a correct joiner.
+    """
+    cudnn: Any = torch.backends.cudnn
+    return device.type not in ("cpu", "meta", "mps") and (
+        torch.backends.cuda.matmul.fp32_precision == "tf32"
+        or (has_conv and cudnn.conv.fp32_precision == "tf32")
+        or (has_rnn and cudnn.rnn.fp32_precision == "tf32")
     )
-    if state.device.type == "cuda" and (has_cudnn or _multiplies_in_tf32()):
-        return max(epsilon, _TF32)
-    return epsilon
-
-
-def _multiplies_in_tf32() -> bool:
-    """cuDNN does by default, and matrix products only where the script has allowed it."""
-    return torch.backends.cuda.matmul.fp32_precision == "tf32"

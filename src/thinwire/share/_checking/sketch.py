@@ -31,6 +31,13 @@ _FLOOR = 0.02
 _NOISE_FACTOR = 3.0
 """How many times its own noise a tensor may be off."""
 
+_SIZE_LIMIT = math.log(1.5)
+_OFF_IN_SIZE = 0.1
+"""The part of the tensors whose size may be off by more than that factor."""
+
+FEW = 16
+"""With fewer values, a tensor's size and its noise are much a matter of chance."""
+
 _LINES = 4096
 
 
@@ -82,9 +89,7 @@ class Sketch:
         sizes = expected.norm(dim=1)
         if len(terms) > 1:
             sizes = sizes.maximum(stacked.norm(dim=2).amax(0))
-        roots = expected.new_tensor(self.counts).sqrt()
-        typical = (sizes / roots)[sizes > 0].quantile(0.5) if sizes.any() else 0.0
-        sizes = sizes + _FLOOR * typical * roots + 1e-30
+        sizes = sizes + self._floors(sizes)
         usual = tolerance(epsilon) * sizes
         allowed = usual if noise is None else usual.maximum(_NOISE_FACTOR * noise)
         distances = errors.norm(dim=1)
@@ -100,6 +105,40 @@ class Sketch:
         return (
             f"all values are about {1 + factor:.4g} times as large" if abs(factor) > limit else ""
         )
+
+    def mismatch_in_size(self, rows: torch.Tensor, usual: torch.Tensor, moved: torch.Tensor) -> str:
+        """How the sizes of another sketch's rows differ from these. Empty if only by rounding.
+
+        Rounding may turn a gradient into another direction altogether, so that no distance tells
+        anything. Its size stays within a third even then, unless it has only a few values.
+
+        Args:
+            rows: The other sketch's.
+            usual: Those of one pass.
+            moved: Those of the same pass with other rounding errors.
+        """
+        sizes = torch.stack([x.cpu().double().norm(dim=1) for x in (self.rows, rows, usual, moved)])
+        logs = (sizes + self._floors(sizes[0])).log()
+        changes = logs[1] - logs[0]
+        noise = (logs[3] - logs[2]).abs().nan_to_num(posinf=0.0)
+        is_judged = (sizes.new_tensor(self.counts) >= FEW) & (sizes[:2].amax(0) > 0)
+        is_off = is_judged & (changes.abs() > (_NOISE_FACTOR * noise).clamp(min=_SIZE_LIMIT))
+        if is_off.sum() <= _OFF_IN_SIZE * is_judged.sum():
+            return ""
+        worst = int((changes.abs() * is_off).argmax())
+        return f"{self.names[worst]} is {math.exp(changes[worst]):.2g} times as large"
+
+    def noisier_half(self, noise: torch.Tensor) -> torch.Tensor:
+        """A mask of the rows that noise moves most for their size, with half of all values."""
+        sizes = self.rows.cpu().double().norm(dim=1)
+        order = (noise / (sizes + self._floors(sizes))).argsort(descending=True)
+        counts = sizes.new_tensor(self.counts)[order]
+        return (counts.cumsum(0) - counts < counts.sum() / 2)[order.argsort()]
+
+    def _floors(self, sizes: torch.Tensor) -> torch.Tensor:
+        roots = sizes.new_tensor(self.counts).sqrt()
+        typical = (sizes / roots)[sizes > 0].quantile(0.5) if sizes.any() else 0.0
+        return _FLOOR * typical * roots + 1e-30
 
 
 class SketchBuilder:
