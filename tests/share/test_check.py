@@ -572,6 +572,8 @@ def test_flex_attention_is_shared(share):
 def test_a_librarys_self_test_is_no_training(share, test):
     share(f"""
         LIBRARY = "__name__ = 'json'; torch.nn.Linear(2, 2)(torch.ones(4, 2)).sum().backward()"
+        from thinwire.hosts._share.helper import _load_optimizers
+        HOST == "bob" and _load_optimizers()  # as a joiner does that waits for the first host
         {test}
         loop(Net())
     """).is_pythons(part=0.3)

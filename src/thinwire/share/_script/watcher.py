@@ -116,8 +116,10 @@ class Watcher:
         return self._on_backward(lambda: plain(*args, **kwargs), named)
 
     def _note_optimizer(self, plain: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        self._self_tests_left = 0
         plain(*args, **kwargs)
+        # A waiting joiner makes one that trains nothing, only for its imports.
+        if any(x.requires_grad for group in args[0].param_groups for x in group["params"]):
+            self._self_tests_left = 0
 
     def _is_self_test(self) -> bool:
         if self._self_tests_left and self._has_called:
