@@ -83,7 +83,8 @@ def test_a_join_avoids_the_first_hosts_card_and_an_idle_one_gets_a_line(
 @pytest.mark.slow
 @pytest.mark.distributed
 @needs_card
-def test_two_cards_give_the_weights_and_the_files_of_python(project):
+def test_two_cards_give_the_weights_and_the_files_of_python(project, monkeypatch):
+    monkeypatch.setenv("SIMULATED_CARDS", "RTX 4090,RTX 3060")  # which add in different orders
     refusal = "import os, sys\nassert not os.path.exists(sys.argv[1])\n"
     folder = project({"train.py": refusal + two_cards.SCRIPT, "launcher.py": two_cards.LAUNCHER})
     subprocess.run([sys.executable, "train.py", "alone", "12", "0"], check=True)
@@ -96,6 +97,29 @@ def test_two_cards_give_the_weights_and_the_files_of_python(project):
     torch.testing.assert_close(torch.load("shared/model.pt"), torch.load("alone/model.pt"))
     assert (folder / "shared/log.txt").read_text() == "card 1"
     assert sorted(os.listdir()) == ["alone", "launcher.py", "record", "shared", "train.py"]
+
+
+WITH_OTHER_GPUS = """
+import torch
+torch._C._has_mps = True
+torch._C._mps_is_available = torch.xpu._is_compiled = lambda: True
+torch.xpu._cached_device_count = 1
+train([gpu.is_available() for gpu in (torch.backends.mps, torch.mps, torch.xpu)])
+print("first host:", torch.backends.mps.is_available())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_who_has_chosen_the_cpu_sees_no_gpu_of_apple_or_intel(pc):
+    a, b, c = pc("a"), pc("b"), pc("c")
+    a.write({"t.py": WITH_OTHER_GPUS})
+    invitation = a.share("--devices", "cpu", "--hosts", 3, "t.py")
+    b.join(invitation, "--device", "cpu")
+    c.join(invitation)
+    a.ends_with(0, "b brings [False, False, False]")
+    assert "c brings [True, True, True]" in a.output
+    assert "first host: False" in a.output
 
 
 LINGERS = """

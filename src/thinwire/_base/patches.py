@@ -275,6 +275,9 @@ register(
     Row("transformers.Trainer", "log", "to log on the first host what a joiner's batches log"),
     Row("subprocess.Popen", "__init__", _ELSEWHERE),
     Row("os", "system execv execve", _ELSEWHERE),
+    Row("torch.backends.mps", "is_available", "to hide Apple's GPU where `cpu` was chosen"),
+    Row("torch.mps", "device_count", "to hide Apple's GPU where `cpu` was chosen"),
+    Row("torch.xpu", "device_count", "to hide Intel's GPU where `cpu` was chosen"),
 )
 register(
     "Under `thinwire share --coded`",

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from thinwire._base.cores import threads_per_process
+from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
 from thinwire._base.system.files import claim, state_folder
 from thinwire._base.system.kind import is_apple_silicon
 from thinwire.errors import InputError
@@ -30,6 +32,12 @@ VISIBLE = ("CUDA_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 
 _NO_CARD = {VISIBLE[0]: "-1"}  # Windows drops an empty variable
 
+_NO_GPU = {
+    "torch.backends.mps.is_available": False,
+    "torch.mps.device_count": 0,
+    "torch.xpu.device_count": 0,
+}
+"""What torch says where there is no GPU of Apple's or Intel's. Its other answers follow these."""
 
 _CARD = re.compile(r"(?:cuda|xpu|mps)(?::(\d+))?")
 
@@ -160,6 +168,17 @@ def one_card(device: str | None) -> Iterator[dict[str, str]]:
                 chosen = [card]
                 break
         yield dict.fromkeys(VISIBLE, chosen[0]) if chosen else {}
+
+
+def hide_gpus_if_on_cpu() -> None:
+    """In a script's process, do for Apple's and Intel's GPUs what its variables do for CUDA."""
+
+    def hide(_: object) -> None:
+        for name, answer in _NO_GPU.items():
+            patch(name, lambda _, answer=answer: answer)
+
+    if _NO_CARD.items() <= os.environ.items():
+        when_imported("torch", hide)
 
 
 def _kind_of(model: str) -> str:

@@ -20,6 +20,7 @@ from thinwire._base.observing import one_line
 from thinwire._base.printing import say
 from thinwire._base.system.processes import use_idle_terminal
 from thinwire.errors import RendezvousError
+from thinwire.hosts._cards import hide_gpus_if_on_cpu
 from thinwire.hosts._channel import PATIENCE, EndedError
 from thinwire.hosts._files.imports import opening_of
 from thinwire.hosts._meeting.entering import reconnect
@@ -118,6 +119,7 @@ class _Helper:
 
     def run(self) -> NoReturn:
         task = self._task
+        hide_gpus_if_on_cpu()
         if task.is_local:
             leave_files_alone(self._notes, task.hidden)
         if task.coded:

@@ -21,7 +21,7 @@ import msgspec
 from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire._version import __version__
-from thinwire.hosts._cards import VISIBLE, Device, claim_card, visible_card
+from thinwire.hosts._cards import VISIBLE, Device, claim_card, hide_gpus_if_on_cpu, visible_card
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._messages import Hello
@@ -79,6 +79,7 @@ class LocalDevices:
         if self._devices:
             variables = self._devices[0].variables
             os.environ.update(variables)
+            hide_gpus_if_on_cpu()
             fix_variables({name: variables[name] for name in VISIBLE if name in variables})
             self._claim([device.card for device in self._devices if device.card is not None])
         elif (card := visible_card(0)) != "-1":
