@@ -44,6 +44,9 @@ OPTIONS = {
 }
 SEEDS = (1, 2, 3)
 TOLERANCE = 1e-4
+NUDGED = tuple(f"nudged-{seed}" for seed in range(6))
+"""Runs of `python` from one rounding error away. Only some may switch a ReLU or a maximum."""
+
 STAMP = re.compile(r"(?<=tfevents).*|\d{4}-\d\d-\d\d[-\d_]*|\d{10}\.\d+")
 """The dates and process ids in names, which differ between any two runs."""
 
@@ -78,7 +81,7 @@ class Script:
         self._command = shlex.split(f"{case['command']} {longer}".replace("{seed}", str(seed)))
 
     def result(self, run: str) -> dict[str, Any]:
-        """The exit code, seconds and written files of the run "python", "nudged" or "share"."""
+        """The exit code, seconds and written files of "python", "share" or a nudged run."""
         kept = self.out / f"{run}.json"
         if not kept.exists():
             kept.write_text(json.dumps(self._run(run)), "utf-8")
@@ -143,7 +146,7 @@ class Script:
         if self._mode == "same":
             env |= {"PROBE_STILL": "1"}
             env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{self.out / run}.pt"}
-            env |= {"PROBE_NUDGE": "1"} if run == "nudged" else {}
+            env |= {"PROBE_NUDGE": str(NUDGED.index(run))} if run in NUDGED else {}
         return env
 
     @contextlib.contextmanager
@@ -240,10 +243,11 @@ def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
     ours, theirs = (sorted(STAMP.sub("*", name) for name in x["files"]) for x in (shared, plain))
     files = f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
     distance = script.distance("share")
-    nudged = ""
-    if distance > TOLERANCE and script.result("nudged")["code"] == 0:
-        nudged = f"{script.distance('nudged'):.1e}"
-    return [files, joiners_part(script), f"{distance:.1e}", nudged]
+    nudged: list[float] = []
+    for run in NUDGED if distance > TOLERANCE else ():
+        if 2 * max(nudged, default=0.0) < distance and script.result(run)["code"] == 0:
+            nudged.append(script.distance(run))
+    return [files, joiners_part(script), f"{distance:.1e}", ", ".join(f"{x:.1e}" for x in nudged)]
 
 
 def main() -> None:
@@ -280,7 +284,7 @@ def main() -> None:
             for seed, folder in folders.items()
         ]
         for script in seeded if args.again else ():
-            for run in ("python", "nudged", "share") if args.mode == "python" else ("share",):
+            for run in ("python", *NUDGED, "share") if args.mode == "python" else ("share",):
                 (script.out / f"{run}.json").unlink(missing_ok=True)
         print(f"| {name} |", " | ".join(cells_of(seeded, args.mode)), "|", flush=True)
 

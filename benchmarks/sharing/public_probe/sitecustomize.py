@@ -7,7 +7,7 @@ turns on one thing:
     PROBE_STILL     if set, the models have no noise
     PROBE_STEPS     the file that gets the time of each step
     PROBE_WEIGHTS   the file that gets each trained tensor's first and last values
-    PROBE_NUDGE     if set, each weight begins one rounding error away
+    PROBE_NUDGE     the seed by which each weight begins one rounding error away
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def note_weights(torch: Any, file: str) -> None:
     """Keep each weight as it is at its model's first training pass, and write all at the exit."""
     firsts: dict[Any, Any] = {}
     seen: dict[int, Any] = {}
-    generator = torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(int(os.environ.get("PROBE_NUDGE", 0)))
 
     def before_forward(module: Any, _: Any) -> None:
         if id(module) in seen or not torch.is_grad_enabled():
