@@ -207,7 +207,7 @@ def main() -> None:
             for x in outcomes.values()
         ]
         print("|", " | ".join([*names, *cells]), "|", flush=True)
-        num_wrong += sum(not is_right(*pair) for pair in outcomes.items())
+        num_wrong += sum(not is_right(case, outcomes[case]) for case in CASES)
         num_weak += any(outcome["is_weak"] for outcome in outcomes.values())
     print(f"\nwrong verdicts: {num_wrong}; settings with a weak check: {num_weak}")
     sys.exit(num_wrong > 0 or num_weak > MAX_WEAK)
