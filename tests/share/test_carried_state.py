@@ -103,6 +103,7 @@ def test_a_noisy_validation_whose_generator_is_restored_is_no_replay(lab, tmp_pa
             net.eval()(x)
         for _ in range(8):
             net.train()(x).sum().backward()
+            net.zero_grad()
     """
     assert lab.run(tmp_path, script).part() > 0.2
 

@@ -126,8 +126,79 @@ def test_a_run_that_nobody_has_joined_tells_the_most_that_an_equal_pc_gains(alon
     assert verdict.endswith("only checked once a PC joins")
 
 
+ACCUMULATING = """
+optimizer = torch.optim.SGD(net.parameters(), 0.05, 0.9)
+for number, x in enumerate(torch.randn(200, ROWS, 8), 1):
+    net(x, x[:, :4].argmax(1))["loss"].backward()
+    if number % WINDOW == 0:
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+
+
+def test_the_outlook_of_single_rows_that_accumulate_is_that_of_whole_calls(alone):
+    [verdict] = alone("Spend.pace = 0.5", ACCUMULATING.replace("ROWS", "1").replace("WINDOW", "4"))
+    assert "at most 1.71× as fast" in verdict
+    assert verdict.endswith("would take whole calls in turn")
+
+
+LAYERED = """
+class Net(nn.ModuleList):
+    def forward(self, x, labels):
+        for layer in self:
+            x = x + Spend.apply(layer(x).tanh())
+        return {"loss": F.cross_entropy(x, labels)}
+net = Net(nn.Sequential() for _ in range(12))
+for layer in net:
+    layer.add_module(NAME, nn.Linear(8, 8))
+track(net)
+"""
+
+
+@pytest.mark.parametrize(
+    ("window", "slowness", "part", "gain"),
+    [
+        (4, 1, 1 / 2, 1.6),
+        (4, 2, 1 / 4, 1.2),
+        (8, 0.5, 5 / 8, 2.1),
+        (1, 1, 1 / 2, 1.75),
+        (1, 2, 1 / 3, 1.2),
+    ],
+)
+def test_whole_calls_go_by_the_hosts_speeds(share, window, slowness, part, gain):
+    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", str(window)).replace("200", "320")
+    result = share(LAYERED.replace("NAME", "'lora'") + loop, slowness)
+    assert result.part() == pytest.approx(part, rel=0.15)
+    assert result.gain > gain
+    assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.03)
+    assert ("one step late" in result.output) == (window == 1)
+    assert window == 1 or result.error < 1e-4
+
+
+@pytest.mark.parametrize(("floor", "gain"), [(0, 1.65), (11, 1.42)], ids=["rows", "whole calls"])
+def test_between_two_exact_ways_the_faster_one_stays(share, floor, gain):
+    """Two calls a step gain at most 1.5. With a floor, half a batch takes as long as the whole."""
+    spend = f"""
+Spend.forward = staticmethod(lambda _, x: spend(0.01 * max(len(x), {floor})) or x.clone())
+Spend.backward = staticmethod(lambda _, x: spend(0.02 * max(len(x), {floor})) or x)
+"""
+    loop = ACCUMULATING.replace("ROWS", "12").replace("WINDOW", "2").replace("200", "600")
+    result = share(spend + loop)
+    result.is_pythons()
+    assert result.gain > gain
+
+
+@pytest.mark.parametrize("window", [1, 4])
+@pytest.mark.parametrize(("slowness", "rate"), [(50, CABLE), (1, 500)], ids=["PC", "link"])
+def test_a_joiner_that_is_useless_for_whole_calls_costs_next_to_nothing(
+    share, window, slowness, rate
+):
+    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", str(window))
+    assert share(LAYERED.replace("NAME", "'lora'") + loop, slowness, rate).gain > 0.95
+
+
 OBSTACLES = {
-    "its batch has one row": LOOP.replace("24, 8", "1, 8"),
+    "one row. A batch of 2 or more would help. With --delay": LOOP.replace("24, 8", "1, 8"),
     "one row. With gradient_acc": TRAINER.replace("=12", "=1").replace("_steps=2,", "_steps=1,"),
     "a batch of 16 or more": "net = Net(*net, nn.BatchNorm1d(4))" + LOOP.replace("24, 8", "12, 8"),
     "no tensor that could be cut": "Net.forward = lambda n: {'loss': n[0].bias.sum()}"

@@ -554,6 +554,7 @@ def test_each_piece_has_its_own_masks(share):
         for step in range(8):
             (z := net(torch.ones(6, 1))).sum().backward()
             masks |= set(map(tuple, (z == 0).tolist()))
+            net.zero_grad()
         assert len(masks) == 48
     """
     assert share(script, parts=(1, 1, 1)).part("carol") > 0.2

@@ -259,10 +259,12 @@ register(
 )
 register(
     "Under `thinwire share`",
-    Row("torch.nn.Module", "__call__", "to divide a model's call by rows"),
+    Row("torch.nn.Module", "__call__", "to divide a model's call by rows, or to hand it over"),
+    Row("torch.nn.Parameter", "grad _grad", "to wait for the gradients of whole calls"),
     Row("torch", "batch_norm", "to give batch norm the statistics of all machines' rows"),
     Row("torch.autograd", "backward grad", "to see which calls a loss comes from"),
     Row("torch.optim.Optimizer", "__init__", "to tell a library's self-test from the training"),
+    Row("torch.optim.Optimizer", "__init__", "to keep a late gradient from a new optimizer"),
     Row(
         "torch.Tensor",
         "item __bool__ __int__ __float__ __index__",

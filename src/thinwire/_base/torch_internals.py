@@ -12,7 +12,7 @@ import operator
 import pkgutil
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -107,6 +107,11 @@ copy_each: _Lists = find("_foreach_copy_") or (lambda xs, ys: list(map(torch.Ten
 add_each: _Lists = find("_foreach_add_") or (lambda xs, ys: list(map(torch.Tensor.add_, xs, ys)))
 """Write to each tensor of the first list from its partner in the second, in few kernels."""
 
+sum_each: Callable[..., list[torch.Tensor]] = find("_foreach_add") or (
+    lambda xs, ys, alpha: [torch.add(x, y, alpha=alpha) for x, y in zip(xs, ys, strict=True)]
+)
+"""New tensors `x + alpha * y` for two lists, in few kernels."""
+
 OWN_CLIPPING = "clipping sees only this rank's gradient unless tw.exchange() is called before it"
 
 version: Callable[[torch.Tensor], int] = (
@@ -183,6 +188,14 @@ def never_compile_frame(function: Any) -> None:
     """Have `torch.compile` begin at the functions that this one calls."""
     frames = sys.modules.get("torch._dynamo.eval_frame")
     getattr(frames, "skip_code", bool)(function.__code__)
+
+
+def never_compile(function: Any) -> None:
+    """Keep `torch.compile` out of a function and of all that it calls, unless it is inlined."""
+    frames = find("_C._dynamo.eval_frame")
+    with contextlib.suppress(AttributeError):
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 def has_compiled() -> bool:
@@ -295,6 +308,21 @@ def storage_id(tensor: torch.Tensor) -> int:
     """Equal for tensors that share a storage, also without data."""
     require("UntypedStorage._cdata", _COUNT)
     return tensor.untyped_storage()._cdata
+
+
+def storage_users(tensor: torch.Tensor) -> int:
+    """Grows by one with each tensor that has this one's storage."""
+    return require("_C._storage_Use_Count", "share whole calls")(storage_id(tensor))
+
+
+def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
+    """Set what `version` gives, and what autograd compares with that of a forward pass."""
+    setter = require("_C._autograd._unsafe_set_version_counter", "share whole calls")
+    setter(tuple(tensors), tuple(versions))
+
+
+no_torch_function: Any = vars(nn.Parameter)["__torch_function__"]
+"""As a class's `__torch_function__`, this has its tensors compute as plain ones."""
 
 
 def without_subclasses() -> Any:

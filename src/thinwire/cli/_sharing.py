@@ -61,9 +61,10 @@ def share(
         bool,
         typer.Option(
             "--delay",
-            help="In a Trainer, let joiners compute with the weights of the step before, so that "
-            "they don't wait for a slow link. Default: only for LoRA, where the link needs it "
-            "and --bits is not given.",
+            help="In a loop with one call a step, let the PCs take the calls in turn, and count "
+            "each gradient one step late. In a Trainer, let joiners compute with the weights of "
+            "the step before. Default: only for LoRA, where nothing exact is faster and --bits is "
+            "not given.",
         ),
     ] = False,
     local_norm: Annotated[

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from thinwire._base.observing import one_line
+
 
 class UndividableError(Exception):
     """Why work stays on the first host, and what would help."""
@@ -9,6 +11,17 @@ class UndividableError(Exception):
     def __init__(self, reason: str, advice: str = ""):
         super().__init__(reason)
         self.advice = advice
+
+
+class SmallBatchError(UndividableError):
+    """A batch has too few rows to be cut."""
+
+
+def describe_obstacle(error: Exception, with_advice: bool = True) -> str:
+    """Why an error leaves work to the first host."""
+    if not isinstance(error, UndividableError):
+        return f"dividing it fails with {one_line(error)[:300]}"
+    return f"{error}. {error.advice}" if error.advice and with_advice else str(error)
 
 
 class InconclusiveError(Exception):

@@ -93,6 +93,8 @@ class FirstHost:
     def _watch(self, _: object) -> None:
         if self._is_over:
             return
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+
         from thinwire.share._outlook import Outlook
         from thinwire.share._pool.pool import Pool
         from thinwire.share._router import Calls
@@ -103,11 +105,14 @@ class FirstHost:
         pool.journal.began = self._began
         self.pool = pool
         calls = Calls(pool, lambda: watcher.paused())
-        outlook = self._outlook = Outlook(pool)
+        outlook = self._outlook = Outlook(pool, calls.prospect_of)
         on_call = outlook.around_call(calls.on_call)
         watcher = Watcher(on_call, outlook.around_backward(calls.on_backward), calls.on_other_call)
         self._hooks.callback(watcher.close)
         self._hooks.enter_context(patch("torch.GradScaler.scale", calls.on_scale))
+        self._hooks.enter_context(patch("torch.optim.Optimizer.__init__", calls.on_new_optimizer))
+        self._hooks.enter_context(register_optimizer_step_post_hook(calls.on_step))
+        self._hooks.callback(calls.close)
 
         def train(plain: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
             run = functools.partial(plain, trainer, *args, **kwargs)

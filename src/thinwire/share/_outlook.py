@@ -7,6 +7,7 @@ named. A card isn't waited for: its times are read from events a few steps later
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from torch import nn
 from thinwire._base.patching import Patch, patch
 from thinwire.share import _time
 from thinwire.share._dealing.precision import Load, trains_adapters
+from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_window
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.devices import Moment, finished
@@ -30,6 +32,7 @@ from thinwire.share._script.trainers import ACCUMULATE, trainer_state
 from thinwire.share._script.trees import tensors_of
 from thinwire.share._script.watcher import OnBackward, OnCall
 from thinwire.share._transport.codec import size_of
+from thinwire.share._ways import Prospect
 from thinwire.units import format_rate, format_size, format_time
 
 _WARM_UP = 2
@@ -47,20 +50,25 @@ _MESSAGES = 0.003
 
 _WORTH_IT = 1.05
 
+_BY_ROWS = "Whether a batch's rows are independent is only checked once a PC joins"
+_IN_TURN = "The PCs would take whole calls in turn"
 
-def best_gain(seconds: float, load: Load, rate: float) -> float:
+
+def best_gain(seconds: float, load: Load, rate: float, part: float = 0.5) -> float:
     """How many times as fast an equal PC can make a step of `seconds`, at `rate` bytes per second.
+
+    `part` is how much of the passes' time it saves at best.
 
     >>> round(best_gain(1.0, Load(count=1000, piece=0.4, step=0.8), 125e6), 2)
     1.66
     """
     wait = load.wait(load.choose(rate), rate)
     # A smaller part makes up for half of a joiner's wait, except in lockstep.
-    saved = load.step / 2 - _MESSAGES - (wait / 2 if load.piece else wait)
+    saved = part * load.step - _MESSAGES - (wait / 2 if load.piece else wait)
     return seconds / (seconds - max(0.0, saved))
 
 
-def describe_gain(seconds: float, load: Load) -> str:
+def describe_gain(seconds: float, load: Load, part: float = 0.5, way: str = _BY_ROWS) -> str:
     """The verdict on a step of `seconds`, of which `load` could be divided."""
     passes = (
         f"the forward and backward passes that could be shared take {100 * load.step / seconds:.0f}"
@@ -69,18 +77,17 @@ def describe_gain(seconds: float, load: Load) -> str:
     exact = format_size(size_of(load.count, 32))
     rounded = format_size(size_of(load.count, 4))
     traffic = f"A step would send {exact} each way, or {rounded} in 4 bits"
-    cable, wifi = (best_gain(seconds, load, rate) for rate in _RATES)
+    cable, wifi = (best_gain(seconds, load, rate, part) for rate in _RATES)
     if cable >= _WORTH_IT:
         return (
             f"a second PC may help: {passes}. {traffic}. An equal PC could make the training at "
             f"most {cable:.2f}× as fast over {format_rate(_RATES[0])}, and {wifi:.2f}× over "
-            f"{format_rate(_RATES[1])}. Whether a batch's rows are independent is only checked "
-            "once a PC joins"
+            f"{format_rate(_RATES[1])}. {way}"
         )
     reason = f"{traffic}, which takes too long even over {format_rate(_RATES[0])}"
-    if load.step / 2 < seconds * (1 - 1 / _WORTH_IT):
+    if part * load.step < seconds * (1 - 1 / _WORTH_IT):
         reason = "The rest, such as loading data and the optimizer, stays on this PC"
-    elif best_gain(seconds, load, float("inf")) < _WORTH_IT:
+    elif best_gain(seconds, load, float("inf"), part) < _WORTH_IT:
         reason = "Half of that is hardly more than an exchange costs. A larger batch would help"
     return f"a second PC won't help: {passes}. {reason}"
 
@@ -94,6 +101,7 @@ class _Model:
         obstacle: Why it can't be divided, with any advice.
         small_batch: The same for its batches, until one is large enough.
         effect: An attribute that its call sets to a tensor.
+        prospect: How whole calls would share it. A Trainer's model has none.
         seconds: The time of its calls in the timed passes.
     """
 
@@ -106,6 +114,7 @@ class _Model:
     obstacle: str = ""
     small_batch: str | None = None
     effect: str = ""
+    prospect: Prospect = field(default_factory=Prospect)
     seconds: float = 0.0
 
     def note_batch(self, problem: str) -> None:
@@ -139,7 +148,8 @@ class _QueuedPass:
 class Outlook:
     """Stands between a script and the strategies until it has told its verdict, or a PC joins."""
 
-    def __init__(self, pool: Pool):
+    def __init__(self, pool: Pool, prospect_of: Callable[[nn.Module], Prospect]):
+        self._prospect_of = prospect_of
         self._pool = pool
         self._is_over = bool(pool.settings.local_joiners)  # they are on their way
         self._models: dict[int, _Model] = {}
@@ -214,6 +224,7 @@ class Outlook:
         model.note_batch(_too_few(_rows_of(inputs), model.has_norms))
         with self._timing(next(nn.Module.parameters(module)).device, model):
             yield
+        model.prospect = self._prospect_of(module)
         if state is not None:
             with self._inspecting(model):
                 changed = (x for x in state.changes() if torch.is_tensor(state.get(x)))
@@ -312,15 +323,35 @@ class Outlook:
             step=step,
             of_adapters=main.of_adapters,
         )
-        yield describe_gain(max(seconds, step, 1e-9), load)
-        for model in [model for model in free if model.effect][:1]:
+        seconds = max(seconds, step, 1e-9)
+        if main.small_batch:
+            forward = sum(x.seconds for x in models) / (sum(x.computing for x in self._passes) or 1)
+            yield _describe_turns(seconds, load, main.prospect, forward)
+        else:
+            yield describe_gain(seconds, load)
+        for model in [x for x in free if x.effect and not x.prospect.serves][:1]:
             yield (
                 f"{model.name}'s call also sets {model.effect}. If that depends on the rows, a "
                 "second PC can't help it. Returning the value instead would help"
             )
 
     def _obstacle_of(self, model: _Model) -> str:
-        return model.obstacle or model.small_batch or self._pool.kept_alone.get(model.name, "")
+        if model.small_batch and not (model.obstacle or model.prospect.serves):
+            return ". ".join(filter(None, [model.small_batch, model.prospect.remark]))
+        return model.obstacle or self._pool.kept_alone.get(model.name, "")
+
+
+def _describe_turns(seconds: float, load: Load, prospect: Prospect, forward: float) -> str:
+    """`describe_gain` for whole calls, of whose time the forward pass takes the part `forward`."""
+    hosts = (CallTimes(forward, max(1 - forward, 0.01)),) * 2
+    count = min(prospect.window, HORIZON)
+    if count > 1:
+        part = 1 - deal_window(count, hosts, defers=True)[1] / count
+    else:
+        part = 1 - deal_cycle(hosts, defers=True)[1]
+    window = dataclasses.replace(load, piece=load.step, step=prospect.window * load.step)
+    way = _IN_TURN if count > 1 else f"{_IN_TURN}, and each gradient would count one step late"
+    return describe_gain(prospect.window * seconds, window, part, way)
 
 
 def _between(start: Moment, end: Moment) -> float:

@@ -81,6 +81,14 @@ class Journal:
             self._stride *= 2
         self.points.append(point)
 
+    def take_over(self, name: str) -> None:
+        """The first host has repeated one of a joiner's whole calls, which was counted before."""
+        for point in reversed(self.points):
+            if point.parts.get(name, 0.0) >= 1:
+                point.parts[name] -= 1
+                point.parts[self.first] = point.parts.get(self.first, 0.0) + 1
+                return
+
     def note(self, text: str) -> None:
         """Keep a line that was printed."""
         if len(self.notes) < _MAX_NOTES:

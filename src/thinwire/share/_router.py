@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,35 +20,43 @@ from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.strategy import CallByRows, Pause, RowSplitter
 from thinwire.share._calls.record import Edge, Recording
 from thinwire.share._calls.replay import Replays
-from thinwire.share._calls.task import Inputs, autocast_type
+from thinwire.share._calls.task import Inputs, sources_of
 from thinwire.share._dealing.timeline import Pass
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.pool import Pool
-from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.adapters import weights_of
 from thinwire.share._script.devices import Moment, finished
+from thinwire.share._script.reads import Reads
 from thinwire.share._script.rows import cost_of
-from thinwire.share._script.state import State, structure_of
-from thinwire.share._script.trees import outline, tensors_of
+from thinwire.share._script.state import State
+from thinwire.share._script.trees import tensors_of
+from thinwire.share._ways import Prospect, Way, Ways
+from thinwire.share._whole_calls.inputs import is_looked_at, plain_leaves
+from thinwire.share._whole_calls.turns import Taken
 
 _WARM_UP = 4
 """Passes that are watched before a rest ends, and in every `_LOOK_EVERY` for new workloads."""
 
 _LOOK_EVERY = 128
-_MAX_WORKLOADS = 64
+
+_FIRST_PASSES = 16
+"""Passes whose windows are counted also without a joiner, for the run's outlook."""
 
 _EVALUATION_GAP = 5
 """A model that is called without gradients more often than this is a teacher or a target."""
 
+_INNER = "the loss uses a value from inside its call that it doesn't return"
+_RETURN_IT = "Returning the value would help"
+_INSPECTED = "the script reads the gradient of one of its outputs"
+
 
 @dataclass(eq=False)
-class _Trace:
-    """A call, as a backward pass finds it in the graph.
+class _Rows:
+    """What a backward pass needs of a call that may be cut.
 
     Attributes:
-        splitter: Weak, since a kept loss must not keep a deleted model's weights alive.
         seconds: The host's time in its forward pass. On a card, that only tells its share.
-        sources: The edges of the graph that lead to its inputs.
         recording: Set until the backward pass, if the call is a check's reference.
         entries: In a backward pass, the edges by which it enters the call, with their outputs.
     """
@@ -59,8 +67,6 @@ class _Trace:
     start: Moment
     seconds: float
     device: torch.device
-    sources: list[tuple[Any, int]]
-    outputs: list[weakref.ref[torch.Tensor]]
     recording: Recording | None
     entries: dict[Edge, list[int]] = field(default_factory=dict)
 
@@ -73,6 +79,47 @@ class _Trace:
         self.recording = None
         self.entries = {}
 
+
+@dataclass(eq=False)
+class _Trace:
+    """A call, as a backward pass finds it in the graph. It has either `rows` or `taken`.
+
+    Attributes:
+        ways: Weak, since a kept loss must not keep a deleted model's weights alive.
+        sources: The edges of the graph that lead to its inputs.
+        inputs: Those that need a gradient, and their `plain_leaves`. None if there are others.
+    """
+
+    ways: weakref.ref[Ways]
+    sources: list[tuple[Any, int]]
+    inputs: list[weakref.ref[torch.Tensor]] | None
+    is_training: bool
+    outputs: list[weakref.ref[torch.Tensor]] = field(default_factory=list)
+    rows: _Rows | None = None
+    taken: Taken | None = None
+
+    @staticmethod
+    def of(ways: Ways, module: nn.Module, inputs: Inputs) -> _Trace:
+        """Before the call, which may write to its inputs."""
+        sources = sources_of(inputs)
+        leaves = plain_leaves(sources)
+        plain = None if leaves is None else list(map(weakref.ref, [*sources, *leaves]))
+        return _Trace(weakref.ref(ways), _edges(sources), plain, module.training)
+
+    @property
+    def plain_inputs(self) -> list[torch.Tensor]:
+        """Those of `inputs` that the script still has."""
+        return [x for x in (reference() for reference in self.inputs or ()) if x is not None]
+
+    def mark(self, outputs: list[torch.Tensor], nodes: range) -> None:
+        """After the call, whose graph has the nodes of these numbers."""
+        self.outputs = [weakref.ref(tensor) for tensor in outputs if tensor.grad_fn is not None]
+        for index, tensor in enumerate(outputs):
+            # Writing into a view goes back to its base.
+            for node, slot in _edges((tensor, view_base(tensor))):
+                if node_number(node) in nodes:
+                    node.metadata.setdefault(("thinwire", slot), (self, []))[1].append(index)
+
     def is_inspected(self, wanted: list[torch.Tensor]) -> bool:
         """Whether the script asks for the gradient of one of several outputs."""
         alive = [x for x in (reference() for reference in self.outputs) if x is not None]
@@ -81,19 +128,39 @@ class _Trace:
         )
 
 
+@dataclass(frozen=True)
+class _Recent:
+    """A call, by the numbers of its graph's nodes."""
+
+    nodes: range
+    ways: weakref.ref[Ways]
+    splitter: weakref.ref[RowSplitter] | None
+    is_divided: bool
+
+
 class Calls:
-    """Gets a `Watcher`'s calls and backward passes."""
+    """Gets a `Watcher`'s calls and backward passes, and the steps of all optimizers."""
 
     def __init__(self, pool: Pool, pause: Pause):
         self._pool = pool
         self._pause = pause
         self._replays = Replays(pool.clock)
+        self._reads = Reads()
         self._is_asleep = False
         self._divided: weakref.WeakSet[_Trace] = weakref.WeakSet()
-        self._models: dict[int, tuple[Replicas, dict[Hashable, RowSplitter]] | None] = {}
-        self._recent: deque[tuple[range, weakref.ref[RowSplitter], bool]] = deque(maxlen=64)
+        self._models: dict[int, Ways | None] = {}
+        self._last: Callable[[], Ways | None] = lambda: None
+        self._unwatched: weakref.WeakSet[Ways] = weakref.WeakSet()
+        self._recent: deque[_Recent] = deque(maxlen=64)
         self._evaluated: dict[int, int] = {}
         self._scaled: tuple[Any, torch.Tensor] | None = None
+
+    def close(self) -> None:
+        """At the script's end, which may have come by an error of the card."""
+        self._reads.close()
+        for ways in self._all_ways():
+            with contextlib.suppress(Exception):
+                ways.turns.close()
 
     def on_call(
         self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
@@ -102,12 +169,27 @@ class Calls:
         inputs = (args, kwargs)
         if not module.training:
             self._note_evaluation(module)
-        splitter = self._splitter(module, inputs)
-        if splitter is None or splitter.workload.is_refused:
+        ways = self._ways_of(module)
+        if (last := self._last()) is not ways:
+            self._last = weakref.ref(ways) if ways else lambda: None
+            if last is not None:
+                last.turns.leave()
+        if ways is not None and self._is_asleep:
+            self._unwatched.add(ways)
+        if ways is None or self._is_asleep:
             return model(*args, **kwargs)
         device = next(nn.Module.parameters(module)).device
-        with self._replays.watching(splitter.workload, device):
-            return self._call(splitter, module, model, inputs, device)
+        trace = _Trace.of(ways, module, inputs)
+        way = Way.ROWS if trace.inputs is None else ways.choose()
+        splitter = self._splitter(ways, module, inputs) if way is Way.ROWS else None
+        if splitter is not None and not splitter.workload.is_refused:
+            ways.turns.leave()
+            with self._replays.watching(splitter.workload, device):
+                return self._call_by_rows(ways, trace, splitter, module, model, inputs, device)
+        if ways.turns.workload.is_refused and not ways.turns.owed:
+            return model(*args, **kwargs)
+        with self._replays.watching(ways.turns.workload, device):
+            return self._call_in_turn(ways, trace, way, module, model, inputs)
 
     def on_other_call(
         self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
@@ -116,14 +198,36 @@ class Calls:
         weight = next(nn.Module.parameters(module), None)
         if weight is not None:
             self._note_evaluation(module)
+        if ways := self._models.get(id(module)):
+            ways.turns.owed.finish_own()
         # A loss or a transform has no weights. Lightning's first validation restores generators.
         if self._is_asleep or weight is None or not module.training:
             return model(*args, **kwargs)
         with self._replays.watching(None, weight.device):
             return model(*args, **kwargs)
 
-    def _call(
+    def prospect_of(self, module: nn.Module) -> Prospect:
+        """See `Prospect`."""
+        ways = self._models.get(id(module))
+        return ways.prospect if ways else Prospect()
+
+    def on_new_optimizer(self, plain: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """Wraps `Optimizer.__init__`."""
+        plain(*args, **kwargs)
+        for ways in self._all_ways():
+            if ways.turns.loop.holds(args[0]):
+                ways.turns.drop_late("the script has made a new optimizer")
+
+    def on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """A hook after each optimizer's step."""
+        if not torch.compiler.is_compiling() and self._pool.has_begun:
+            for ways in self._all_ways():
+                ways.turns.note_step(optimizer)
+
+    def _call_by_rows(
         self,
+        ways: Ways,
+        trace: _Trace,
         splitter: RowSplitter,
         module: nn.Module,
         model: Any,
@@ -133,12 +237,11 @@ class Calls:
         pool = self._pool
         tally = Tally({pool.name: cost_of(inputs)})
         call = CallByRows(splitter, model, inputs, tally)
-        sources = _edges(inputs)
         start = pool.timeline.moment(device)
         first_node = next_node_number()
         divided = None
         if splitter.outputs.used and splitter.workload.is_wanted:
-            divided = self._divide(call, module)
+            divided = self._divide(ways, call, module)
         if not (divided or tally.is_sent):  # a failed attempt counts against dividing
             start = pool.timeline.moment(device)
         output, tensors = divided or (whole := call.run_whole(device), tensors_of(whole))
@@ -146,25 +249,35 @@ class Calls:
         nodes = range(first_node, next_node_number())
         if call.recording:
             call.recording.note_outputs(tensors, nodes)
-        trace = _Trace(
+        trace.rows = _Rows(
             splitter=weakref.ref(splitter),
             module=weakref.ref(module),
             tally=tally,
             start=start,
             seconds=seconds,
             device=device,
-            sources=sources,
-            outputs=[weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None],
             recording=call.recording,
         )
         if divided:
             self._divided.add(trace)
-        self._recent.append((nodes, trace.splitter, bool(divided)))
-        for index, tensor in enumerate(tensors):
-            # Writing into a view goes back to its base.
-            for node, slot in _edges((tensor, view_base(tensor))):
-                if node_number(node) in nodes:
-                    node.metadata.setdefault(("thinwire", slot), (trace, []))[1].append(index)
+        self._recent.append(_Recent(nodes, trace.ways, trace.rows.splitter, bool(divided)))
+        trace.mark(tensors, nodes)
+        return output
+
+    def _call_in_turn(
+        self, ways: Ways, trace: _Trace, way: Way, module: nn.Module, model: Any, inputs: Inputs
+    ) -> Any:
+        turns = ways.turns
+        is_delayed = way is Way.DELAYED
+        state = None
+        may_share = way is not Way.ROWS and turns.may_hand_over(module.training)
+        if may_share and turns.needs_state(is_delayed):
+            state = self._state_of(ways, module, turns.workload)
+        first_node = next_node_number()
+        output, tensors, trace.taken = turns.call(model, inputs, state, is_delayed)
+        nodes = range(first_node, next_node_number())
+        self._recent.append(_Recent(nodes, trace.ways, None, False))
+        trace.mark(tensors, nodes)
         return output
 
     def _note_evaluation(self, module: nn.Module) -> None:
@@ -172,8 +285,11 @@ class Calls:
         if id(module) not in self._evaluated:
             weakref.finalize(module, self._evaluated.pop, id(module), None)
         last = self._evaluated.get(id(module), 0)
-        self._pool.num_evaluations += passes >= last + _EVALUATION_GAP
         self._evaluated[id(module)] = passes
+        if passes >= last + _EVALUATION_GAP:
+            self._pool.num_evaluations += 1
+            for ways in self._all_ways():
+                ways.turns.leave()
 
     def on_scale(self, plain: Callable[..., Any], scaler: Any, outputs: Any) -> Any:
         """Wraps `GradScaler.scale`."""
@@ -190,7 +306,8 @@ class Calls:
         is_first = not pool.has_begun
         if roots:
             pool.begin(roots[0].device)
-        traces = self._reached(roots, bool(arguments.get("create_graph"))) if self._recent else {}
+        is_double = bool(arguments.get("create_graph"))
+        traces, inner = self._reached(roots, is_double) if self._recent else ({}, [])
         if pool.poll() and not self._models and pool.clock.passes > 2:
             pool.say_once(
                 f"the script trains on {pool.name} alone: it calls no nn.Module outside compiled "
@@ -198,14 +315,16 @@ class Calls:
             )
         works: dict[str, float] = defaultdict(float)
         ended = None
+        for ways in inner:
+            ways.turns.loop.hinder(UndividableError(_INNER, _RETURN_IT))
         if traces:
             pool.scaler = scaler
-            result, ended = self._run_through(traces, run, arguments)
+            result, ended = self._run(traces, inner, run, arguments, works)
         else:
             result = run()
-        for trace in traces:
-            for name, work in trace.tally.works.items():
-                works[name] += work
+        for ways in self._unwatched if pool.peers or pool.clock.passes < _FIRST_PASSES else ():
+            ways.turns.count_pass()
+        self._unwatched.clear()
         if ended and is_first:  # which is slow for other reasons
             ended = dataclasses.replace(ended, kind=None)
         has_loss = loss is not None and loss.numel() == 1 and loss.is_floating_point()
@@ -213,103 +332,159 @@ class Calls:
             loss.reshape(()).to(torch.float32, copy=True) if loss is not None and has_loss else None
         )
         pool.end_pass(works, loss, ended)
+        for ways in self._all_ways():
+            ways.explain()
         self._is_asleep = self._may_sleep()
         if self._is_asleep:
             self._recent.clear()
         return result
 
-    def _run_through(
-        self, traces: dict[_Trace, RowSplitter], run: Callable[[], Any], arguments: dict[str, Any]
-    ) -> tuple[Any, Pass]:
-        """Run a backward pass that reaches these calls. Returns its result, and the pass."""
-        clock = self._pool.clock
-        forward = sum(trace.seconds for trace in traces)
-        shares = {x: x.seconds / forward if forward else 1 / len(traces) for x in traces}
-        is_checked = any(trace.recording for trace in traces)
+    def _run(
+        self,
+        traces: dict[_Trace, Ways],
+        inner: list[Ways],
+        run: Callable[[], Any],
+        arguments: dict[str, Any],
+        works: dict[str, float],
+    ) -> tuple[Any, Pass | None]:
+        """Run a backward pass that reaches these calls, and add each host's work to `works`."""
         wanted = None if arguments.get("inputs") is None else tensors_of(arguments["inputs"])
         keeps_graph = bool(arguments.get("retain_graph") or arguments.get("create_graph"))
-        device = next(iter(traces)).device
+        obstacle = _why_not_waiting(list(traces), bool(inner), wanted, keeps_graph)
+        in_turn = {trace.taken: ways.turns for trace, ways in traces.items() if trace.taken}
+        by_rows = {x: y for x in traces if x.rows and (y := x.rows.splitter())}
+        for taken, turns in in_turn.items():
+            turns.before_backward(taken, obstacle, keeps_graph)
+        ended = None
+        with contextlib.ExitStack() as watches:
+            for taken in in_turn:
+                watches.enter_context(taken.backward.running())
+            if by_rows:
+                result, ended = self._run_by_rows(by_rows, run, wanted, keeps_graph, works)
+            else:
+                result = run()
+        for ways, trace in {ways: trace for trace, ways in traces.items()}.items():
+            ways.turns.note_pass(obstacle, trace.is_training, fills=wanted is None)
+            if obstacle is None:
+                ways.turns.watch_inputs([x for x in trace.plain_inputs if x.is_leaf])
+        for taken, turns in in_turn.items():
+            host, alone = turns.after_backward(taken)
+            works[host] += taken.work
+            ended = alone if len(traces) == 1 else ended
+        return result, ended
+
+    def _run_by_rows(
+        self,
+        traces: dict[_Trace, RowSplitter],
+        run: Callable[[], Any],
+        wanted: list[torch.Tensor] | None,
+        keeps_graph: bool,
+        works: dict[str, float],
+    ) -> tuple[Any, Pass]:
+        """The part of `_run` for calls that may be cut. Returns its result, and the pass."""
+        clock = self._pool.clock
+        calls = {trace.rows: splitter for trace, splitter in traces.items() if trace.rows}
+        forward = sum(call.seconds for call in calls)
+        shares = {x: x.seconds / forward if forward else 1 / len(calls) for x in calls}
+        is_checked = any(call.recording for call in calls)
+        device = next(iter(calls)).device
         with contextlib.ExitStack() as stack:
             kinds: dict[RowSplitter, int | None] = {}
-            for trace, splitter in traces.items():
-                stack.callback(trace.end_pass)
+            for trace, (call, splitter) in zip(traces, calls.items(), strict=True):
+                stack.callback(call.end_pass)
                 if trace.is_inspected(wanted or []):
-                    reason = "the script reads the gradient of one of its outputs"
-                    splitter.workload.refuse(UndividableError(reason))
-                if trace.recording and not splitter.workload.is_refused:
-                    trace.recording.watch(trace.entries)
+                    splitter.workload.refuse(UndividableError(_INSPECTED))
+                if call.recording and not splitter.workload.is_refused:
+                    call.recording.watch(call.entries)
                 if trace in self._divided and splitter not in kinds:
-                    kinds[splitter] = _kind_of(trace, splitter, wanted, stack)
-                trace.tally.kind = kinds.get(splitter)
-                trace.tally.keeps_graph = keeps_graph
-                trace.tally.fills_grad = wanted is None
+                    kinds[splitter] = _kind_of(call, splitter, wanted, stack)
+                call.tally.kind = kinds.get(splitter)
+                call.tally.keeps_graph = keeps_graph
+                call.tally.fills_grad = wanted is None
             began = _time.now() - clock.overhead
             result = run()
-            for trace, splitter in traces.items():
-                if trace.recording and not splitter.workload.is_refused:
+            for call, splitter in calls.items():
+                if call.recording and not splitter.workload.is_refused:
                     seconds = forward + finished(device) - clock.overhead - began
-                    trace.recording.finish(wanted, shares[trace] * seconds)
+                    call.recording.finish(wanted, shares[call] * seconds)
+        for call in calls:
+            for name, work in call.tally.works.items():
+                works[name] += work
         whole = [
-            (splitter.workload, sum(trace.tally.works.values()), shares[trace])
-            for trace, splitter in traces.items()
-            if not trace.tally.is_sent
+            (splitter.workload, sum(call.tally.works.values()), shares[call])
+            for call, splitter in calls.items()
+            if not call.tally.is_sent
         ]
         for workload, *_ in whole:
             workload.count_whole()
         references = [(weakref.ref(workload), *rest) for workload, *rest in whole]
         return result, Pass(
-            kind=frozenset(splitter.workload.serial for splitter in traces.values()),
-            work=sum(sum(trace.tally.works.values()) for trace in traces),
-            start=min((trace.start for trace in traces), key=lambda moment: moment.time),
+            kind=frozenset(splitter.workload.serial for splitter in calls.values()),
+            work=sum(sum(call.tally.works.values()) for call in calls),
+            start=min((call.start for call in calls), key=lambda moment: moment.time),
             end=self._pool.timeline.moment(device),
-            is_divided=len(whole) < len(traces),
+            is_divided=len(whole) < len(calls),
             is_checked=is_checked,
             on_timed=functools.partial(_note_whole, references),
+            on_divided=next(iter(calls.values())).workload.paces.append,
         )
+
+    def _all_ways(self) -> list[Ways]:
+        return [ways for ways in [*self._models.values()] if ways]
 
     def _may_sleep(self) -> bool:
         """Watching a pass takes about a millisecond, so it pauses while nothing can be divided."""
         pool = self._pool
+        if any(ways.turns.owed for ways in self._all_ways()):
+            return False
         if not pool.peers:
             return True
         # A divided call whose graph is alive may still get a backward pass.
         if pool.fixed or self._divided or pool.clock.passes % _LOOK_EVERY < _WARM_UP:
             return False
-        splitters = [x for known in [*self._models.values()] if known for x in known[1].values()]
-        return min((x.workload.rest for x in splitters if x.outputs.used), default=0) > _WARM_UP
+        rests = (ways.rest for ways in self._all_ways())
+        return min((rest for rest in rests if rest is not None), default=0) > _WARM_UP
 
-    def _splitter(self, module: nn.Module, inputs: Inputs) -> RowSplitter | None:
-        """None while nothing can be divided, and for a model that can't be read."""
-        pool = self._pool
-        try:
-            if id(module) not in self._models:
-                weakref.finalize(module, self._models.pop, id(module), None)
-                self._models[id(module)] = Replicas(pool, State({"": module})), {}
-                self._is_asleep = False
-            known = self._models[id(module)]
-            if known is None or self._is_asleep:
-                return None
-            replicas, splitters = known
-            modes = tuple(part.training for part in nn.Module.modules(module))
-            key = outline(inputs), modes, autocast_type(next(nn.Module.parameters(module)).device)
-            if key not in splitters and len(splitters) < _MAX_WORKLOADS:
-                splitters[key] = RowSplitter(Workload(pool, replicas), self._pause)
-            elif key not in splitters:
-                reason = "the kinds of its inputs change from call to call"
-                pool.keep_alone(replicas.name, UndividableError(reason, "Tensors alone would help"))
-            return splitters.get(key)
-        except Exception as error:
+    def _ways_of(self, module: nn.Module) -> Ways | None:
+        """None for a model that can't be read."""
+        if id(module) not in self._models:
+            weakref.finalize(module, self._models.pop, id(module), None)
             self._models[id(module)] = None
-            pool.keep_alone(type(module).__name__, error)
+            try:
+                state = State({"": module})
+                self._models[id(module)] = Ways(self._pool, state, self._reads, self._pause)
+            except Exception as error:
+                self._pool.keep_alone(type(module).__name__, error)
+            self._is_asleep = False
+        return self._models[id(module)]
+
+    def _splitter(self, ways: Ways, module: nn.Module, inputs: Inputs) -> RowSplitter | None:
+        try:
+            return ways.splitter(module, inputs)
+        except Exception as error:
+            ways.note_obstacle(Way.ROWS, error.with_traceback(None))
             return None
 
-    def _divide(self, call: CallByRows, module: nn.Module) -> tuple[Any, list[torch.Tensor]] | None:
-        workload = call.splitter.workload
+    def _state_of(self, ways: Ways, module: nn.Module, workload: Workload) -> State | None:
+        """None if the model can't be read, or has become another one."""
         try:
             state = State({"": module})
-            if structure_of(module) != workload.replicas.structure:
-                self._models[id(module)] = Replicas(self._pool, state), {}
-                return None
+            if state.structure == ways.replicas.structure:
+                return state
+            ways.turns.drop_late("the script has changed the model's layers")
+            ways.turns.leave()
+            self._models[id(module)] = Ways(self._pool, state, self._reads, self._pause)
+        except Exception as error:
+            workload.refuse(error)
+        return None
+
+    def _divide(
+        self, ways: Ways, call: CallByRows, module: nn.Module
+    ) -> tuple[Any, list[torch.Tensor]] | None:
+        workload = call.splitter.workload
+        if (state := self._state_of(ways, module, workload)) is None:
+            return None
+        try:
             if not call.splitter.has_enough_rows(state, call.inputs):
                 return None
         except Exception as error:
@@ -317,35 +492,69 @@ class Calls:
             return None
         return workload.run(call, state)
 
-    def _reached(self, roots: list[torch.Tensor], is_double: bool) -> dict[_Trace, RowSplitter]:
-        """The calls that a backward pass goes through. It must enter each by its outputs."""
-        traces: dict[_Trace, RowSplitter] = {}
+    def _reached(
+        self, roots: list[torch.Tensor], is_double: bool
+    ) -> tuple[dict[_Trace, Ways], list[Ways]]:
+        """The calls that a backward pass goes through, and the models that it enters elsewhere."""
+        traces: dict[_Trace, Ways] = {}
+        inner: dict[Ways, None] = {}
         for (node, slot), mark in _walk(roots):
             if mark is None:
-                self._refuse_inner(node_number(node))
-            elif splitter := mark[0].splitter():
-                traces[mark[0]] = splitter
-                mark[0].entries[node, slot] = mark[1]
-                if not splitter.outputs.used.issuperset(mark[1]):
+                inner.update(dict.fromkeys(self._refuse_inner(node_number(node))))
+                continue
+            trace, indices = mark
+            if ways := trace.ways():
+                traces[trace] = ways
+            if trace.rows and (splitter := trace.rows.splitter()):
+                trace.rows.entries[node, slot] = indices
+                if not splitter.outputs.used.issuperset(indices):
                     splitter.workload.checks.ask_for_trials()
-                    splitter.outputs.used.update(mark[1])
+                    splitter.outputs.used.update(indices)
                 if is_double and not splitter.workload.is_refused:
                     splitter.workload.refuse(
                         UndividableError("the script differentiates its gradient")
                     )
                 elif not splitter.workload.is_refused:
                     splitter.workload.replicas.offer()
-        return traces
+        return traces, list(inner)
 
-    def _refuse_inner(self, number: int) -> None:
-        for nodes, reference, was_divided in reversed(self._recent):
-            if number in nodes and (splitter := reference()) and not splitter.workload.is_refused:
-                reason = "the loss uses a value from inside its call that it doesn't return"
-                if was_divided:
-                    reason += ". That is new, and this one step has that value from some rows only"
-                splitter.workload.refuse(UndividableError(reason, "Returning the value would help"))
-            if number >= nodes.start:
+    def _refuse_inner(self, number: int) -> Iterator[Ways]:
+        """The model, if any, inside whose call this node was made."""
+        for call in reversed(self._recent):
+            if number in call.nodes and (ways := call.ways()):
+                yield ways
+                splitter = call.splitter and call.splitter()
+                if splitter and not splitter.workload.is_refused:
+                    reason = _INNER
+                    if call.is_divided:
+                        reason += (
+                            ". That is new, and this one step has that value from some rows only"
+                        )
+                    splitter.workload.refuse(UndividableError(reason, _RETURN_IT))
+            if number >= call.nodes.start:
                 return
+
+
+def _why_not_waiting(
+    traces: list[_Trace], has_inner: bool, wanted: list[torch.Tensor] | None, keeps_graph: bool
+) -> UndividableError | None:
+    """Why a backward pass through these calls can't leave its gradients for later."""
+    if has_inner:
+        return UndividableError(_INNER, _RETURN_IT)
+    if len({trace.ways() for trace in traces}) > 1:
+        return UndividableError(
+            "its loss comes from several models that train",
+            "Training one of them would help, as --network_train_unet_only does in kohya's scripts",
+        )
+    if len(traces) > 1:
+        return UndividableError("its loss comes from several calls")
+    if traces[0].inputs is None or is_looked_at(traces[0].plain_inputs):
+        return UndividableError("the script needs the gradient of one of its inputs")
+    if wanted is not None:
+        return UndividableError("the script asks autograd for gradients", "backward() would help")
+    if keeps_graph:
+        return UndividableError("the script keeps the graph for a second backward pass")
+    return UndividableError(_INSPECTED) if traces[0].is_inspected([]) else None
 
 
 def _note_whole(calls: list[tuple[Any, ...]], seconds: float) -> None:
@@ -356,14 +565,14 @@ def _note_whole(calls: list[tuple[Any, ...]], seconds: float) -> None:
 
 
 def _kind_of(
-    trace: _Trace,
+    call: _Rows,
     splitter: RowSplitter,
     wanted: list[torch.Tensor] | None,
     stack: contextlib.ExitStack,
 ) -> int | None:
     """See `Tally.kind`. The stack ends with the backward pass."""
-    module = trace.module()
-    params = [] if module is None else list(nn.Module.parameters(module))
+    module = call.module()
+    params = [] if module is None else list(weights_of(module))
     if wanted and params and set(map(id, wanted)).isdisjoint(map(id, params)):
         return None
     stack.callback(splitter.kinds.end, params)

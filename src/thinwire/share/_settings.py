@@ -19,7 +19,8 @@ class Sharing:
         hosts: The number of machines to wait for, this one included.
         parts: Each machine's fixed part, this one's first. None deals by measured speed.
         bits: The bits of each weight and gradient that travels. None takes what the link hides.
-        delay: Whether joiners always compute with the weights of the step before.
+        delay: Whether a loop with one call a step gets each gradient one step late, and a Trainer's
+            joiners always compute with the weights of the step before.
         local_norm: Whether batch norm sees only each machine's own rows.
         out: The folder for the report. None makes one in `runs`.
         program: What the report calls the script.
@@ -40,10 +41,6 @@ class Sharing:
             raise InputError(f"--hosts {self.hosts}: count this machine too, so give 1 or more")
         if self.bits not in (None, *BITS):
             raise InputError(f"--bits {self.bits}; allowed: {', '.join(map(str, BITS))}")
-        if self.delay and (self.bits or 0) > 8:
-            raise InputError(
-                f"--delay is for slow links, so give --bits 8, 4 or 2, not {self.bits}"
-            )
         if self.parts and self.hosts not in (1, len(self.parts)):
             raise InputError(
                 f"--parts has {len(self.parts)} numbers for --hosts {self.hosts}; give one number "

@@ -12,19 +12,17 @@ import torch
 
 from thinwire.share._by_rows.division import CallPlan, Division
 from thinwire.share._by_rows.trials import CallTrials, joined_inputs
-from thinwire.share._calls.probe import input_gradients_of, probe, sketch_inputs, sketch_outputs
-from thinwire.share._calls.task import CallTask, GradOutputs, backward, forward
-from thinwire.share._checking.deterministic import running_statistics, sketch_gradients
-from thinwire.share._checking.noise import epsilon_of_model
+from thinwire.share._calls.probe import probe, sketch_inputs, sketch_outputs
+from thinwire.share._calls.repeat import begin_repetition
+from thinwire.share._calls.task import CallTask, GradOutputs, forward
+from thinwire.share._checking.deterministic import running_statistics
 from thinwire.share._checking.terms import Result, Terms
 from thinwire.share._joiner.check import fitting_rows, pieces_of
 from thinwire.share._joiner.worker import Worker
-from thinwire.share._script.devices import finished
-from thinwire.share._script.gradients import gradients_aside, without_hooks
-from thinwire.share._script.random import Generators, generator_digests
+from thinwire.share._script.random import Generators
 from thinwire.share._script.rows import Cut
 from thinwire.share._script.state import State
-from thinwire.share._script.trees import detached, tensors_of
+from thinwire.share._script.trees import detached
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,36 +67,8 @@ class CheckedCall:
         if cut and (terms.is_deterministic or cut.count(inputs) > terms.max_rows):
             division = Division(cut, inputs, pieces_of(cut.count(inputs), terms.max_rows))
             return functools.partial(self._repeat_held_still, worker, cut, division)
-        inputs = detached(inputs)
-        self.generators.imitate()
-        digests = generator_digests(worker.device)
-        began = finished(worker.device)
-        try:
-            with torch.compiler.set_stance("force_eager"):
-                outputs = tensors_of(forward(worker.model, self.task, inputs, worker.device))
-            seconds = finished(worker.device) - began
-        finally:
-            worker.state.restore()
-        has_noise = digests != generator_digests(worker.device)
-
-        def finish(grad_outputs: GradOutputs) -> Result:
-            dtypes = {self.task.autocast, *(output.dtype for output in outputs)}
-            of_outputs = sketch_outputs(outputs)
-            if any(
-                i >= len(outputs) or x.shape != outputs[i].shape for i, x in grad_outputs.items()
-            ):
-                grad_outputs = {}  # the comparison names the output
-            with gradients_aside(worker.params), without_hooks(worker.params):
-                began = finished(worker.device)
-                with torch.compiler.set_stance("force_eager"):
-                    backward(outputs, grad_outputs)
-                total = seconds + finished(worker.device) - began
-                gradients = sketch_gradients(worker.state)
-            worker.state.restore()
-            sketches = [gradients, of_outputs, sketch_inputs(input_gradients_of(inputs))]
-            return Result(sketches, total, epsilon_of_model(worker.state, dtypes), has_noise)
-
-        return finish
+        task = dataclasses.replace(self.task, inputs=inputs)
+        return begin_repetition(worker, task, self.generators)
 
     def _trials(self, worker: Worker, state: State) -> CallTrials:
         task = dataclasses.replace(self.task, inputs=worker.fitted(self.task.inputs))

@@ -6,8 +6,6 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import weakref
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +20,7 @@ from thinwire.share._by_rows.check import CheckedCall
 from thinwire.share._by_rows.division import CallPlan, Division, Outputs
 from thinwire.share._by_rows.norm_exchange import JoinerLostError, OutOfStepError
 from thinwire.share._calls.batch_norm import why_local
-from thinwire.share._calls.deferred import Deferred
+from thinwire.share._calls.deferred import Deferred, Withheld
 from thinwire.share._calls.kinds import PassKinds
 from thinwire.share._calls.probe import probe, random_grad_outputs
 from thinwire.share._calls.record import Recording
@@ -30,7 +28,7 @@ from thinwire.share._calls.task import CallTask, Inputs, autocast_type
 from thinwire.share._checking.deterministic import running_statistics
 from thinwire.share._checking.terms import Result
 from thinwire.share._dealing.dealer import MIN_GAIN, Speed, deal_rows, duration, for_lockstep
-from thinwire.share._errors import DoubtError, NotFiniteError, RepeatError
+from thinwire.share._errors import DoubtError, NotFiniteError, RepeatError, SmallBatchError
 from thinwire.share._pool.checks import Check
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
@@ -54,7 +52,7 @@ class RowSplitter:
         self._pause = pause
         self._counts: list[int] = []
         self._num_small = 0
-        self._deferred: deque[list[weakref.ref[Deferred]]] = deque()
+        self._withheld = Withheld()
 
     def adopt(self, values: Any) -> None:
         """Take a joiner's plan."""
@@ -80,12 +78,10 @@ class RowSplitter:
             return True
         self._num_small += 1
         if self._num_small == 2:  # one may be an epoch's last
-            pool = self.workload.pool
             why = f"Batch norm needs {NORM_ROWS} rows on each machine, so a" if state.norms else "A"
-            pool.say_once(
-                f"{self.workload.replicas.name} trains on {pool.name} alone: its batch is too "
-                f"small to divide. {why} batch of {needed} or more would help"
-            )
+            advice = f"{why} batch of {needed} or more would help"
+            error = SmallBatchError("its batch is too small to divide", advice)
+            self.workload.on_alone(error, False)
         return False
 
     def deal(self, rows: int, work: float, speeds: list[Speed]) -> list[int]:
@@ -115,11 +111,7 @@ class RowSplitter:
             )
             for index in call.withheld
         }
-        # Outputs that the script collects would each keep a copy of the weights alive.
-        self._deferred.append(list(map(weakref.ref, deferred.values())))
-        for reference in self._deferred.popleft() if len(self._deferred) > 4 else []:
-            if (collected := reference()) is not None:
-                collected.whole()
+        self._withheld.add(deferred.values())
         return [deferred.get(index, tensor) for index, tensor in enumerate(joined)]
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -44,6 +46,20 @@ class Deferred(torch.Tensor):
 
     def __reduce_ex__(self, proto: Any) -> Any:
         return self.whole().__reduce_ex__(proto)
+
+
+class Withheld:
+    """The last calls' outputs that haven't travelled."""
+
+    def __init__(self) -> None:
+        self._calls: deque[list[weakref.ref[Deferred]]] = deque()
+
+    def add(self, outputs: Iterable[Deferred]) -> None:
+        """Note one call's. Outputs that the script collects would each keep weights alive."""
+        self._calls.append(list(map(weakref.ref, outputs)))
+        for reference in self._calls.popleft() if len(self._calls) > 4 else []:
+            if (collected := reference()) is not None:
+                collected.whole()
 
 
 class _Fill(torch.autograd.Function):

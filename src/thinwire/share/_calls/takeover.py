@@ -20,6 +20,7 @@ from thinwire.share._calls.batch_norm import (
 from thinwire.share._calls.task import CallTask, GradOutputs, Inputs, backward, forward, sources_of
 from thinwire.share._script.following import save_statistics
 from thinwire.share._script.gradients import gradients_aside, without_hooks
+from thinwire.share._script.marks import Path
 from thinwire.share._script.random import seeded
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import detached, map_tensors, tensors_of
@@ -36,12 +37,14 @@ class Takeover:
     Attributes:
         state: The model's, before the call.
         tape: That of the forward pass, if it was in lockstep.
+        effects: The paths of tensors that the call sets, and that count as further outputs.
     """
 
     model: Callable[..., Any]
     state: State
     task: CallTask
     tape: Tape = field(default_factory=dict)
+    effects: Sequence[Path] = ()
 
     def outputs(self, inspect: Callable[[], None] = lambda: None) -> list[torch.Tensor]:
         """The forward pass. `inspect` sees the model before the pass is undone."""
@@ -58,6 +61,11 @@ class Takeover:
         with self._as_joiner(), gradients_aside(params), without_hooks(params):
             backward(self._forward(inputs), grad_outputs)
             return [leaf.grad for leaf in leaves]
+
+    def accumulate(self, grad_outputs: GradOutputs) -> None:
+        """The backward pass of a whole call, which adds to `.grad`."""
+        with self._as_joiner():
+            backward(self._forward(self.task.inputs), grad_outputs)
 
     def stand_in(self, grad_outputs: GradOutputs, tape: Tape) -> StandIn:
         """Begin the backward pass in lockstep, whose tape this is."""
@@ -79,7 +87,8 @@ class Takeover:
             return torch.autograd.grad(used, leaves, given, create_graph=True, allow_unused=True)
 
     def _forward(self, inputs: Inputs) -> list[torch.Tensor]:
-        return tensors_of(forward(self.model, self.task, inputs, self.state.device))
+        outputs = tensors_of(forward(self.model, self.task, inputs, self.state.device))
+        return outputs + [self.state.get(path) for path in self.effects]
 
     def _taped(self, link: Any = None) -> contextlib.AbstractContextManager[None]:
         if not self.task.in_lockstep:
@@ -93,6 +102,8 @@ class Takeover:
         self.state.restore()
         try:
             with seeded(self.task.seed, now.device, self.task.choices):
+                if self.task.generators:
+                    self.task.generators.restore()
                 yield
         finally:
             undo_statistics()

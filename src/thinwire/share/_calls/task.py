@@ -19,7 +19,7 @@ from thinwire.share._script.devices import finished
 from thinwire.share._script.following import flat_statistics
 from thinwire.share._script.gradients import without_hooks
 from thinwire.share._script.marks import Path
-from thinwire.share._script.random import seeded
+from thinwire.share._script.random import Generators, seeded
 from thinwire.share._script.trees import PLAIN, detached, leaves_of, tensors_of
 from thinwire.share._transport.messages import Done, Turn
 
@@ -36,6 +36,7 @@ class CallTask:
     Attributes:
         autocast: The type to which the script casts, if it does.
         choices: See `seeded`.
+        generators: For a whole call, the first host's before it. They take the seed's place.
         withheld: The outputs that don't travel.
         effects: What the call is known to change, alike for any rows.
         in_lockstep: Whether batch norm sees the rows of all hosts.
@@ -45,6 +46,7 @@ class CallTask:
     autocast: torch.dtype | None
     seed: int = 0
     choices: Any = None
+    generators: Generators | None = None
     withheld: Sequence[int] = ()
     effects: Sequence[Path] = ()
     in_lockstep: bool = False

@@ -29,7 +29,9 @@ class Pass:
     Attributes:
         kind: Equal for passes that can be compared. None if this one is not to be.
         is_checked: Whether a check has recorded it, which waits for a card.
+        count: The backward passes that it stands for. Those of whole calls overlap.
         on_timed: Gets the pass's own seconds, once they are known.
+        on_divided: Gets a divided pass's seconds from step to step, for each unit of work.
     """
 
     kind: Hashable
@@ -38,7 +40,9 @@ class Pass:
     end: Moment
     is_divided: bool
     is_checked: bool
-    on_timed: Callable[[float], None]
+    count: int = 1
+    on_timed: Callable[[float], None] = lambda _: None
+    on_divided: Callable[[float], None] = lambda _: None
 
 
 class Timeline:
@@ -63,7 +67,7 @@ class Timeline:
             self._time(*self._queued.popleft())
 
     def _time(self, number: int, ended: Pass) -> None:
-        last = self._last[1] if self._last and self._last[0] == number - 1 else None
+        last = self._last[1] if self._last and self._last[0] == number - ended.count else None
         self._last = number, ended
         if ended.kind is None:
             return
@@ -85,6 +89,7 @@ class Timeline:
         usual = [statistics.median_low(side) for side in zip(*gaps, strict=True)] or [0.0, 0.0]
         seconds = max(map(operator.add, own, usual))
         if ended.is_divided:
+            ended.on_divided(seconds / ended.work)
             self._clock.divided(ended.kind, ended.work, seconds)
         else:
             self._clock.undivided(ended.kind, ended.work, seconds, is_steady)

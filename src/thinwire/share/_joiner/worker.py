@@ -58,6 +58,7 @@ class Worker:
         state: The first host's, as far as it has been followed.
         params: The trained parameters, in the first host's order.
         exchange: That of the present request.
+        kept: The number of whole calls whose gradients haven't left yet, and their sum.
         tasks: By the number of its first request, each task that may be resumed.
     """
 
@@ -67,6 +68,7 @@ class Worker:
         self.model = model
         self.trainer = trainer
         self.tasks: dict[int, Stages] = {}
+        self.kept: tuple[int, list[torch.Tensor | None]] = 0, []
         self.read_state()
         self.device = self.state.device
         self.params: list[torch.Tensor] = []
@@ -147,6 +149,11 @@ class Worker:
         if theirs == ours:
             return inputs
         return detached(map_tensors(lambda x: x.to(ours) if x.dtype == theirs else x, inputs))
+
+    def unfitted(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """The reverse of `fitted`, for outputs that have no history."""
+        theirs = self._reference.spans[0].dtype
+        return [x.to(theirs) if x.dtype == self.params[0].dtype else x for x in tensors]
 
     def since(self, began: float) -> float:
         """The seconds of computing in the present request, without its waits."""
@@ -249,6 +256,7 @@ class Worker:
             self._reference = Reference(spans, self.params)
             self._gradients.clear()
             self._given.clear()
+            self.kept = 0, []
             self._may_overlap = None
             if self._reference.is_large and self.device.type == "cpu":
                 load_kernels()  # in a check, for which no step waits

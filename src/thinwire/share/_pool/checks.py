@@ -73,7 +73,7 @@ class Check:
         self.adopt: Callable[[Any], None] = lambda _: None
         self._replicas = replicas
         self.clock = replicas.pool.clock
-        self._tested = tested
+        self.tested = tested
         self._precision = precision
         self._began_at = self.clock.passes
         self._device = torch.device("cpu")
@@ -91,7 +91,7 @@ class Check:
         replicas.send(state, {}, self._precision)
         errors = replicas.weight_errors(state)
         tasks = {}
-        for replica in self._tested:
+        for replica in self.tested:
             terms = dataclasses.replace(self.terms, max_rows=replica.max_rows, weight_errors=errors)
             tasks[replica] = CheckTask(subject, terms), 0
         requests = replicas.send(state, tasks, self._precision)

@@ -10,11 +10,10 @@ from typing import Any
 
 import torch
 
-from thinwire._base.observing import one_line
 from thinwire.share import _time
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._dealing.timeline import Pass, Timeline
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import describe_obstacle
 from thinwire.share._pool.progress import Progress
 from thinwire.share._report import Journal
 from thinwire.share._script.devices import describe_device
@@ -155,11 +154,14 @@ class Pool:
                 f"larger batch would help, and {LOCAL_STEPS}"
             )
 
-    def keep_alone(self, model: str, error: Exception) -> None:
-        """Say why a model's work can't be divided."""
-        reason = f"dividing it fails with {one_line(error)[:300]}"
-        if isinstance(error, UndividableError):
-            reason = f"{error}. {error.advice}" if error.advice else str(error)
+    def keep_alone(
+        self, model: str, error: Exception, for_now: bool = False, more: str = ""
+    ) -> None:
+        """Say why a model's work isn't divided. `more` is a sentence on another way."""
+        reason = ". ".join(filter(None, [describe_obstacle(error), more]))
+        if for_now:
+            text = f"{model} trains on {self.name} alone for now: {reason}"
+            return self.say_once(text, ("slow", model))
         text = f"{model} trains on {self.name} alone: {reason}"
         self._refusals[text] = None
         self.kept_alone[model] = reason

@@ -9,8 +9,10 @@ A Trainer's step is a *workload*. So is a call with the same kinds of inputs and
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from thinwire.share._checking.signs import Graphs
@@ -38,17 +40,26 @@ from thinwire.share._script.trees import plain_data
 from thinwire.share._transport.peer import Request
 from thinwire.units import format_time
 
+OnAlone = Callable[[Exception, bool], None]
+
 
 class Workload:
     """See above.
 
+    Args:
+        on_alone: Gets why passes stay undivided, and whether that is only for now. By default
+            the user is told at once.
+
     Attributes:
+        paces: The last divided steps' seconds for each unit of work.
         serial: Stands for it without keeping it alive. An id would be given out again.
         num_divided: The passes that were sent out.
         precision: That of the present pass.
     """
 
-    def __init__(self, pool: Pool, replicas: Replicas):
+    def __init__(self, pool: Pool, replicas: Replicas, on_alone: OnAlone | None = None):
+        self.on_alone = on_alone or functools.partial(pool.keep_alone, replicas.name)
+        self.paces: deque[float] = deque(maxlen=16)
         self.serial = object()
         self.pool = pool
         self.replicas = replicas
@@ -83,7 +94,7 @@ class Workload:
     def refuse(self, error: Exception) -> None:
         """Leave this workload to the first host, and say why."""
         self.is_refused = True
-        self.pool.keep_alone(self.replicas.name, error)
+        self.on_alone(error, False)
 
     def run(self, strategy: Strategy[Any, Output], state: State) -> Output | None:
         """Divide a pass if that is right and pays. None leaves it to the caller. Blocks."""
@@ -156,20 +167,21 @@ class Workload:
 
     def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
         """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
+        return self.is_worth(duration(speeds, works), speeds, whole) and any(works[1:])
+
+    def is_worth(self, seconds: float, speeds: Sequence[Speed], whole: float) -> bool:
+        """As `pays`, for a plan that takes so many seconds."""
         alone = speeds[0].seconds(whole)
-        if self.pool.fixed or duration(speeds, works) < (1 - MIN_GAIN) * alone:
-            return any(works[1:])
+        if self.pool.fixed or seconds < (1 - MIN_GAIN) * alone:
+            return True
         best = min(speeds[1:], key=lambda speed: speed.seconds(whole / 2))
         limit = f"the others take {best.pace / speeds[0].pace:.2g} times as long for the same rows"
         if best.delay > alone / 4:
             limit = f"an exchange adds {format_time(best.delay)}. {LOCAL_STEPS}"
         self._idle()
         if self._idle_for > 4:  # once may be a busy moment, or an epoch's small last batch
-            self.pool.say_once(
-                f"{self.replicas.name} trains on {self.pool.name} alone for now: its pass takes "
-                f"{format_time(alone)}, and {limit}",
-                ("slow", self.replicas.name),
-            )
+            reason = f"its pass takes {format_time(alone)}, and {limit}"
+            self.on_alone(UndividableError(reason), True)
         return False
 
     def sends_ahead(self, state: State) -> bool:
@@ -233,7 +245,7 @@ class Workload:
         self._idle()
         if self._idle_for > 8:
             reason = "its gradient is zero or not finite in the checks, which go on"
-            self.pool.keep_alone(self.replicas.name, UndividableError(reason))
+            self.on_alone(UndividableError(reason), False)
 
     def _note_surprise(self, error: Exception) -> None:
         """A divided pass has failed, and is repeated whole. That may not happen often."""
@@ -271,10 +283,10 @@ class Workload:
         precision = load.choose_for_all(rates, self.precision if self.num_divided else None)
         if settings.bits:
             precision = Precision(settings.bits)
-        if settings.delay and self.replicas.in_trainer:
+        if settings.delay and self.replicas.in_trainer and (settings.bits or 0) > 8:
+            self.pool.say_once("in a Trainer, --delay has an effect only with 8 bits or fewer")
+        elif settings.delay and self.replicas.in_trainer:
             precision = Precision(min(8, precision.bits), is_delayed=True)
-        elif settings.delay:
-            self.pool.say_once("--delay has no effect outside Transformers' Trainer")
         self.precision = precision
 
     def _idle(self) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -46,6 +48,29 @@ def is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(x in text for x in signs)
 
 
+def spare_memory(device: torch.device) -> int:
+    """The bytes that a card has free when this process is at its peak; 0 where it doesn't tell."""
+    try:
+        module = torch.get_device_module(device)
+        within_reach = module.mem_get_info(device)[0] + module.memory_reserved(device)
+        if fraction := getattr(module, "get_per_process_memory_fraction", None):
+            total = module.get_device_properties(device).total_memory
+            within_reach = min(within_reach, int(fraction(device) * total))
+        return within_reach - module.max_memory_allocated(device)
+    except (AttributeError, RuntimeError):
+        return 0
+
+
+def memory_counters(device: torch.device) -> tuple[int, float]:
+    """The bytes that tensors hold on a card, and all that were ever allocated. 0 if unknown."""
+    try:
+        module = torch.get_device_module(device)
+        statistics = getattr(module, "memory_stats", lambda _: {})(device)
+        return module.memory_allocated(device), statistics.get("allocated_bytes.all.allocated", 0)
+    except (AttributeError, RuntimeError):
+        return 0, 0
+
+
 def is_capturing(device: torch.device) -> bool:
     """Whether a graph is being captured on this device, so that nothing may wait for it."""
     if device.type in ("cpu", "meta"):
@@ -83,3 +108,37 @@ class Moment:
             on_card = earlier._event.elapsed_time(self._event) / 1000
         excluded = self._excluded - earlier._excluded
         return max(0.0, self.time - earlier.time - excluded), max(0.0, on_card - excluded)
+
+
+class Stopwatch:
+    """Adds up stretches of a device's work. It waits for nothing.
+
+    Args:
+        now: Gives the present moment.
+    """
+
+    def __init__(self, now: Callable[[], Moment]):
+        self._now = now
+        self._stretches: list[tuple[Moment, Moment]] = []
+        self._is_stopped = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Around one stretch."""
+        start = self._now()
+        yield
+        self._stretches.append((start, self._now()))
+
+    def stop(self) -> None:
+        """No stretch follows."""
+        self._is_stopped = True
+
+    @property
+    def is_known(self) -> bool:
+        """Whether it is stopped, and the card has come that far."""
+        return self._is_stopped and all(end.is_reached for _, end in self._stretches[-1:])
+
+    @property
+    def seconds(self) -> float:
+        """The time of all stretches, on the host or on the card, whichever is longer."""
+        return sum(max(end.since(start)) for start, end in self._stretches)

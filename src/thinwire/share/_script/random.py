@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from thinwire.share._errors import MalformedError
 from thinwire.share._kernels import kernels
 from thinwire.share._script.trees import tensors_of
 
@@ -47,12 +48,48 @@ class Generators:
         if self._card is not None:
             torch.get_device_module(self._device).set_rng_state(self._card, self._device)
 
-    def imitate(self) -> None:
-        """On a joiner, take the first host's states. A card of another kind keeps its own."""
+    def imitate(self, seed: int | None = None) -> Generators:
+        """On a joiner, take the first host's states. Returns this.
+
+        A device of another kind can't draw the same numbers. It gets the seed, if there is one.
+        """
         self._host = self._host.cpu()
-        is_alike = self._card is not None and self._kind == self._device.type
+        is_alike = self._kind == self._device.type
         self._card = self._card.cpu() if self._card is not None and is_alike else None
         self.restore()
+        if seed is not None and not is_alike:
+            _seed_torch(seed, self._device)
+        return self
+
+    def moves(self) -> dict[str, Any]:
+        """As plain values, the states that have moved since `imitate` and suit the first host."""
+        now = Generators(self._device)
+        moves: dict[str, Any] = {}
+        if now._python != self._python:
+            moves["python"] = now._python
+        if _plain(now._numpy) != _plain(self._numpy):
+            moves["numpy"] = _plain(now._numpy)
+        pairs = {"host": (self._host, now._host), "card": (self._card, now._card)}
+        for name, (before, later) in pairs.items() if self._kind == self._device.type else ():
+            if before is not None and later is not None and not torch.equal(before, later):
+                moves[name] = later.numpy().tobytes()
+        return moves
+
+    def advance(self, moves: dict[str, Any]) -> None:
+        """Go on from where a joiner's `moves` have left the generators."""
+        try:
+            if "python" in moves:
+                kind, words, gaussian = moves["python"]
+                random.setstate((kind, tuple(words), gaussian))
+            if "numpy" in moves:
+                np.random.set_state(tuple(moves["numpy"]))
+            if "host" in moves:
+                torch.set_rng_state(_from_bytes(moves["host"]))
+            if "card" in moves and self._card is not None:
+                module = torch.get_device_module(self._device)
+                module.set_rng_state(_from_bytes(moves["card"]), self._device)
+        except (TypeError, ValueError, LookupError, OverflowError, RuntimeError):
+            raise MalformedError("a malformed state of a generator") from None
 
     def count_draws(self) -> int | None:
         """The numbers that torch's generator for the CPU has given since. None if it was seeded."""
@@ -99,8 +136,22 @@ def generator_digests(device: torch.device) -> list[int]:
 
 def python_generators() -> Any:
     """The states of Python's and numpy's global generators, as plain values."""
-    state: Any = np.random.get_state()
-    return random.getstate(), (state[0], state[1].tolist(), *state[2:])
+    return random.getstate(), _plain(np.random.get_state())
+
+
+def _plain(state: Any) -> tuple[Any, ...]:
+    return state[0], state[1].tolist(), *state[2:]
+
+
+def _from_bytes(state: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(memoryview(state)), dtype=torch.uint8)
+
+
+def _seed_torch(seed: int, device: torch.device) -> None:
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        module: Any = torch.get_device_module(device)
+        getattr(module, "manual_seed", torch.manual_seed)(seed)
 
 
 @contextlib.contextmanager
@@ -115,10 +166,7 @@ def seeded(seed: int, device: torch.device, choices: Any = None) -> Iterator[Non
     if choices is not None:
         random.setstate(choices[0])
         np.random.set_state(choices[1])
-    torch.default_generator.manual_seed(seed)
-    if device.type != "cpu":
-        module: Any = torch.get_device_module(device)
-        getattr(module, "manual_seed", torch.manual_seed)(seed)
+    _seed_torch(seed, device)
     try:
         yield
     finally:

@@ -25,6 +25,7 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES, BatchNorm
+from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.flat import FlatAttributes
 from thinwire.share._script.globals import (
     class_attributes,
@@ -123,7 +124,8 @@ class State:
         self._last = _memos.get(roots[""]) or _Memo()
         self._memo = _Memo(Digests(self._last.digests))
         trees = [self._visit(x, prefix) for prefix, x in roots.items() if isinstance(x, nn.Module)]
-        self._tree = trees[0]  # the model's
+        self._tree = trees[0] = with_adapters(trees[0])  # the model's
+        self._visited.update(self._tree.modules)
         for tree in trees:
             self.modules.update(zip(tree.names, tree.modules, strict=True))
         # First, since a module that is only reached by an attribute may share these parameters.
@@ -359,6 +361,8 @@ class State:
                 self._add_modules(tree)
                 for cls in dict.fromkeys(map(type, tree.modules)):
                     self._add_class(cls)
+        elif isinstance(value, weakref.ref) and isinstance(value(), nn.Module):
+            self._add(path, value())  # an adapter's way to the network that turns it on and off
         elif isinstance(value, _FUNCTIONS):
             self._mark(path, value, Code(code_name(value)))
             self._add_function(name_of(path), value)
@@ -465,7 +469,7 @@ class State:
 
 def structure_of(model: nn.Module) -> str:
     """A digest of the modules' names and classes, and of the parameters' names and shapes."""
-    return _structure_of(read_modules(unwrapped(model)))
+    return _structure_of(with_adapters(read_modules(unwrapped(model))))
 
 
 def _structure_of(tree: Modules) -> str:

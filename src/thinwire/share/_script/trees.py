@@ -22,12 +22,17 @@ def map_leaves(function: Callable[[Any], Any], tree: Any, depth: int = 0) -> Any
 
     A leaf is a tensor, a list of plain values, or anything that holds nothing.
     """
-    children = _children(tree) if depth < _MAX_DEPTH else None
+    children = children_of(tree) if depth < _MAX_DEPTH else None
     if children is None:
         return function(tree)
     mapped = {key: map_leaves(function, child, depth + 1) for key, child in children.items()}
     if all(mapped[key] is child for key, child in children.items()):
         return tree
+    return with_children(tree, mapped)
+
+
+def with_children(tree: Any, mapped: dict[Any, Any]) -> Any:
+    """A copy of a container, with these values for its `children_of`."""
     if isinstance(tree, list | tuple):
         return getattr(tree, "_make", type(tree))(list(mapped.values()))
     duplicate = copy.copy(tree)
@@ -69,7 +74,7 @@ def outline(tree: Any, depth: int = 0) -> Any:
     """What stays equal from batch to batch: containers, types, dimensions and switches."""
     if isinstance(tree, torch.Tensor):
         return tree.ndim, tree.dtype, tree.requires_grad
-    children = _children(tree) if depth < _MAX_DEPTH else None
+    children = children_of(tree) if depth < _MAX_DEPTH else None
     if children is None:
         if isinstance(tree, float):  # the factor of a loss
             return float, tree == 0
@@ -77,7 +82,8 @@ def outline(tree: Any, depth: int = 0) -> Any:
     return tuple((key, outline(child, depth + 1)) for key, child in children.items())
 
 
-def _children(tree: Any) -> dict[Any, Any] | None:
+def children_of(tree: Any) -> dict[Any, Any] | None:
+    """What a container holds, by key. None for a leaf."""
     if isinstance(tree, dict):
         return dict(tree.items())
     if isinstance(tree, list) and all(isinstance(item, PLAIN) for item in tree):

@@ -16,6 +16,7 @@ from torch import nn
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import is_transformed, never_compile_frame
+from thinwire.share._script.adapters import weights_of
 from thinwire.share._script.devices import is_capturing
 from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.trees import tensors_of
@@ -69,7 +70,7 @@ class Watcher:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """RowSplitter nothing for a while."""
+        """Route nothing for a while."""
         before = self._paused
         self._paused = True
         try:
@@ -135,7 +136,7 @@ class Watcher:
 
 
 def _trained_parameter(module: nn.Module) -> nn.Parameter | None:
-    return next((param for param in nn.Module.parameters(module) if param.requires_grad), None)
+    return next((param for param in weights_of(module) if param.requires_grad), None)
 
 
 @functools.cache

@@ -48,6 +48,7 @@ class Request:
         sent_before: The bytes that the link had sent when it began.
         sums: Those of batch norm that have yet to be read.
         cut: In a check, the cut that the joiner tries now.
+        is_background: Whether the script goes on meanwhile, so that a task may queue behind it.
         abandoned: Whether the first host no longer waits for the result.
         on_late: Called if the answer comes after that. Only set if the joiner was too slow.
     """
@@ -62,6 +63,7 @@ class Request:
     packets: dict[int, Packet] = field(default_factory=dict)
     sums: deque[tuple[Turn, torch.Tensor]] = field(default_factory=deque)
     cut: int | None = None
+    is_background: bool = False
     abandoned: bool = False
     on_late: Callable[[Request], object] | None = None
 
@@ -83,6 +85,7 @@ class Peer:
         self.gone = ""
         self.released: deque[int] = deque()
         self.down_rate = math.inf
+        self.last_request: Request | None = None
         self._numbers = itertools.count(1)
         self._open: dict[int, Request] = {}
 
@@ -93,8 +96,9 @@ class Peer:
 
     @property
     def is_free(self) -> bool:
-        """Whether it could begin a task now."""
-        return not (self._open or self.is_silent)
+        """Whether it could begin a task now, or after the backward passes of its whole calls."""
+        is_idle = all(x.is_background and not x.abandoned for x in self._open.values())
+        return is_idle and not self.is_silent
 
     @property
     def is_late(self) -> bool:
@@ -126,7 +130,7 @@ class Peer:
         message.request = next(self._numbers)
         frame = pack(message, tensors)
         request = Request(message.request, size + HEAD, _time.now(), self.link.bytes_sent)
-        self._open[request.number] = request
+        self._open[request.number] = self.last_request = request
         self.link.limit = max(self.link.limit, request.room)
         self.link.post(*frame)
         return request

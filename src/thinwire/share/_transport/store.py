@@ -9,6 +9,7 @@ from collections.abc import Hashable
 import torch
 
 from thinwire._base.system.memory import memory_facts
+from thinwire.share._script.devices import spare_memory
 from thinwire.wire.staging import HostCopy, to_device
 
 _MARGIN = 4
@@ -75,11 +76,11 @@ class Store:
     def review(self) -> None:
         """See whether the cards still have room. If not, each vector leaves at its next `put`."""
         for device, has_room in self._has_room.items():
-            self._has_room[device] = has_room and _spare_memory(device) >= self._size
+            self._has_room[device] = has_room and spare_memory(device) >= self._size
 
     def _fits(self, device: torch.device) -> bool:
         if device not in self._has_room:
-            self._has_room[device] = _spare_memory(device) >= _MARGIN * self._size
+            self._has_room[device] = spare_memory(device) >= _MARGIN * self._size
         return self._has_room[device]
 
     def _buffer_for(self, vector: torch.Tensor) -> torch.Tensor:
@@ -91,16 +92,3 @@ class Store:
     @functools.cached_property
     def _may_pin(self) -> bool:
         return memory_facts()[1] >= _MARGIN * self._size
-
-
-def _spare_memory(device: torch.device) -> int:
-    """The bytes that a card has free when this process is at its peak; 0 where it doesn't tell."""
-    try:
-        module = torch.get_device_module(device)
-        within_reach = module.mem_get_info(device)[0] + module.memory_reserved(device)
-        if fraction := getattr(module, "get_per_process_memory_fraction", None):
-            total = module.get_device_properties(device).total_memory
-            within_reach = min(within_reach, int(fraction(device) * total))
-        return within_reach - module.max_memory_allocated(device)
-    except (AttributeError, RuntimeError):
-        return 0

@@ -1,0 +1,133 @@
+"""What the script does around one model's calls, which decides whether their gradients may wait."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import weakref
+from collections import deque
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from thinwire._base.torch_internals import accumulation_hooks, gradient_hooks, version
+from thinwire.share._errors import UndividableError
+from thinwire.share._script.reads import has_kept_gradients
+
+_LONGEST_FIRST_WINDOW = 64
+"""Passes without a read after which the script is taken never to read a `.grad`."""
+
+_MAX_SKIPPED = 4
+"""Steps in a row that a GradScaler or the script may skip."""
+
+
+class Loop:
+    """A *window* is the backward passes between two uses of a `.grad`.
+
+    Attributes:
+        ids: Those of the trained parameters.
+        position: The passes of the present window so far.
+        obstacle: What a recent pass has done that a waiting gradient doesn't allow.
+        optimizers: Those that hold some of the parameters.
+    """
+
+    def __init__(self, params: Sequence[torch.Tensor]):
+        self.params = list(params)
+        self.ids = set(map(id, params))
+        self.position = 0
+        self.obstacle: UndividableError | None = None
+        self.optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+        self._windows: deque[int] = deque(maxlen=3)
+        self._steps: deque[int] = deque(maxlen=3)
+        self._since_step = 0
+        self._versions = 0
+        self._num_plain = 0
+        self._num_needed = 1.0
+        self._last_pass = -1
+        self._has_company = False
+
+    @property
+    def length(self) -> int:
+        """The passes that the present window is expected to have. 0 until one has ended."""
+        return statistics.median_high(self._windows) if self._windows else 0
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether gradients of several calls add up, as far as is known."""
+        if not self._windows:
+            return 0 < self.position < _LONGEST_FIRST_WINDOW
+        return self.length > 1
+
+    def steps_each_pass(self, needs_optimizer: bool) -> bool:
+        """Whether each gradient makes one step, so that it can make the next one instead.
+
+        Sharpness-aware training reads two gradients for a step, and a GAN has another model's pass.
+        """
+        if self._has_company or set(self._windows) != {1}:
+            return False
+        if not self._steps:
+            return not needs_optimizer
+        return min(self._steps) == 1 and self._since_step <= _MAX_SKIPPED
+
+    def follow(self, params: Sequence[torch.Tensor]) -> None:
+        """Take these for the trained parameters."""
+        self.params = list(params)
+        self.ids = set(map(id, params))
+
+    def note_pass(self, number: int) -> None:
+        """After a backward pass, which is the run's pass of this number."""
+        self.position += 1
+        self._since_step += 1
+        self._versions = sum(map(version, self.params))
+        self._has_company = 0 <= self._last_pass < number - 1
+        self._last_pass = number
+
+    def note_obstacle(self, obstacle: UndividableError | None) -> None:
+        """Note what a pass has done that a waiting gradient doesn't allow, if anything."""
+        if obstacle:
+            self.hinder(obstacle)
+        elif self.obstacle:
+            self._num_plain += 1
+            self.obstacle = None if self._num_plain >= self._num_needed else self.obstacle
+
+    def hinder(self, obstacle: UndividableError, for_good: bool = False) -> None:
+        """Each time that an obstacle comes back, it is remembered for longer."""
+        self._num_needed *= math.inf if for_good else 1 if self.obstacle else 4
+        self._num_plain = 0
+        self.obstacle = obstacle
+
+    def end_window(self) -> bool:
+        """At a read. Returns whether the weights have changed since the last pass."""
+        self._windows.append(self.position)
+        self.position = 0
+        return self._versions != sum(map(version, self.params))
+
+    def holds(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Whether an optimizer has one of the parameters. It is then remembered."""
+        groups = getattr(optimizer, "param_groups", ())
+        if optimizer in self.optimizers or any(
+            id(param) in self.ids for group in groups for param in group["params"]
+        ):
+            self.optimizers.add(optimizer)
+            return True
+        return False
+
+    def note_step(self) -> None:
+        """One of `optimizers` has stepped."""
+        if self._since_step:
+            self._steps.append(self._since_step)
+        self._since_step = 0
+
+
+def why_not_waiting(params: Sequence[torch.Tensor]) -> UndividableError | None:
+    """How the script would see these gradients before they are complete, if it would."""
+    if any(gradient_hooks(param) or accumulation_hooks(param) for param in params):
+        return UndividableError("a hook reads each call's gradient")
+    if not all(issubclass(type(param), nn.Parameter) for param in params):
+        return UndividableError("its trained weights are tensors of a library's own class")
+    if has_kept_gradients(params):
+        return UndividableError(
+            "the script keeps a reference to a gradient", "Reading `.grad` anew would help"
+        )
+    return None

@@ -1,0 +1,184 @@
+"""The first host's own backward pass, which runs only while the script waits for a joiner.
+
+It has a thread so that it can pause, and the script's thread stands still while it runs. Autograd's
+threads for cards take no part, since each card has only one, which a pause would hold.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch.autograd.graph import get_gradient_edge
+
+from thinwire.share._calls.task import GradOutputs, backward
+from thinwire.share._script.devices import Moment, Stopwatch
+from thinwire.share._script.gradients import gradients_aside
+from thinwire.share._script.marks import differences
+from thinwire.share._script.state import State
+from thinwire.share._transport.stream import accumulate
+from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_with, trained_as
+
+_PAUSES = 32
+"""The places at which a pass may pause. A card has at most two stretches between them queued."""
+
+Until = Callable[[], object]
+
+
+class Thread:
+    """One for all passes of a model, since cuDNN remembers its choices by thread."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        threading.Thread(target=_serve, args=(self._jobs,), name="backward", daemon=True).start()
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def start(self, job: Callable[[], None]) -> None:
+        """Run a job."""
+        self._jobs.put(job)
+
+
+def _serve(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    while job := jobs.get():
+        job()
+        del job
+
+
+class OwnBackward:
+    """A `Debt`. Each stretch of it sees the weights and attributes that `backward()` has seen.
+
+    Args:
+        outputs: The call's real ones, with their graph.
+        weights: Those of the forward pass, which had these `versions`.
+        watch: Gets the time of each stretch.
+    """
+
+    def __init__(
+        self,
+        call: HandedCall,
+        outputs: list[torch.Tensor],
+        grad_outputs: GradOutputs,
+        weights: Weights,
+        versions: Sequence[int],
+        thread: Thread,
+        watch: Stopwatch,
+    ):
+        self.params = call.state.params
+        self.has_begun = False
+        self.is_done = False
+        self._call = call
+        self._outputs = outputs
+        self._grad_outputs = {index: x.clone() for index, x in grad_outputs.items()}
+        self._weights = weights
+        self._versions = versions
+        self._thread = thread
+        self._watch = watch
+        self._state = call.state.again()
+        self._gradients: list[torch.Tensor | None] = [None] * len(self.params)
+        self._has_failed = False
+        self._until: Until | None = None
+        self._go = threading.Semaphore(0)
+        self._back = threading.Semaphore(0)
+        self._ident = 0
+        self._queued: Moment | None = None
+
+    def advance(self, until: Until | None, now: State | None = None) -> None:
+        """Compute until that is true, or to the end. `now` saves reading the model's state."""
+        if self.is_done or (until and until()):
+            return
+        with self._as_handed_over(now or self._state.again()), self._watch.running():
+            self._until = until
+            if self.has_begun:
+                self._go.release()
+            else:
+                self.has_begun = True
+                default = torch.get_default_device()
+                self._thread.start(lambda: self._compute(default))
+            try:
+                self._back.acquire()
+            except BaseException:  # Ctrl-C, whose handler may save the real weights
+                self._until = lambda: True
+                self._back.acquire()
+                raise
+        if self.is_done:
+            self._outputs = []
+            self._watch.stop()
+
+    def pay(self) -> None:
+        """See `Debt`."""
+        self.advance(None)
+        if self._has_failed:  # as when the script has since written to a buffer that it needs
+            with self._call.repeated() as here:
+                return here.accumulate(self._grad_outputs)
+        add_gradients(self.params, self._gradients)
+
+    @contextlib.contextmanager
+    def _as_handed_over(self, now: State) -> Iterator[None]:
+        changed = differences(self._state.marks, now.marks)
+        with (
+            torch.inference_mode(False),
+            trained_as(self._call.state),
+            computing_with(self.params, self._weights, self._versions),
+            gradients_aside(self.params),
+        ):
+            for param, gradient in zip(self.params, self._gradients, strict=True):
+                param.grad = gradient
+            self._state.restore(changed)
+            try:
+                yield
+            finally:
+                now.restore(changed)
+                self._gradients = [param.grad for param in self.params]
+
+    def _compute(self, default: torch.device) -> None:
+        self._ident = threading.get_ident()
+        device = self._state.device
+        try:
+            with contextlib.ExitStack() as stack:
+                if default.type != "cpu":
+                    stack.enter_context(default)
+                if device.type not in ("cpu", "mps"):
+                    torch.get_device_module(device).set_device(device)
+                nodes = [get_gradient_edge(x).node for x in _spread(self.params)]
+                for node in nodes:
+                    stack.enter_context(node.register_prehook(self._pause))
+                stack.enter_context(torch.autograd.set_multithreading_enabled(False))
+                backward(self._outputs, self._grad_outputs)
+        except BaseException:  # the repetition raises it in the script's thread, if it must
+            self._has_failed = True
+        self.is_done = True
+        self._back.release()
+
+    def _pause(self, _: Any) -> None:
+        if threading.get_ident() != self._ident or (until := self._until) is None:
+            return
+        # Whatever the script queues next would wait for all that this pass has queued.
+        earlier = self._queued
+        self._queued = Moment(self._state.device, 0.0)
+        while earlier is not None and not earlier.is_reached and not until():
+            time.sleep(0.0005)
+        if until():
+            self._back.release()
+            self._go.acquire()
+
+
+def add_gradients(params: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None]) -> None:
+    """Add to `.grad`. A gradient that finds none there becomes it, without a copy."""
+    others = []
+    for index, (param, gradient) in enumerate(zip(params, gradients, strict=True)):
+        if gradient is not None and param.grad is None:
+            param.grad = gradient.to(param)
+        elif gradient is not None:
+            others.append((index, gradient.to(param)))
+    accumulate(params, iter(others))
+
+
+def _spread(params: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+    """An odd step reaches both weights and biases, and both halves of an adapter."""
+    return params[:: len(params) // _PAUSES | 1]

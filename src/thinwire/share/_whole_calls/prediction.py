@@ -1,0 +1,94 @@
+"""Where the weights will be when a late gradient counts.
+
+With w the weights, d and d' their last two changes, and β the optimizer's momentum, the gradient is
+computed at w + d + β (d - d'). That takes the newest gradient once more. Muon's update has no such
+form, so it gets w + d. Without momentum, predicting does harm.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from thinwire._base.torch_internals import copy_each, sum_each
+from thinwire.share._script.trees import plain_data
+
+_SAMPLED = 32
+"""The parameters whose first values show whether weights have been loaded."""
+
+
+class Prediction:
+    """Follows some parameters from the step at which the delay begins."""
+
+    def __init__(self, params: Sequence[torch.Tensor]):
+        self.params = list(params)
+        self._before = [plain_data(param).clone() for param in params]
+        self._change: list[torch.Tensor] | None = None
+        self._sample = self._take_sample()
+        self._stepped: torch.Tensor | None = None
+        self._stride = 0.0
+
+    def note_step(self) -> None:
+        """After an optimizer's step."""
+        self._stepped = self._take_sample()
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether an optimizer has stepped since `has_jumped` was last asked."""
+        return self._stepped is not None
+
+    def has_jumped(self) -> bool:
+        """Whether the script has moved the weights further than steps do, since the last step.
+
+        A clamp after each step, as that of CLIP's temperature, undoes a part of a step at most.
+        """
+        stepped = self._stepped
+        before = self._sample
+        self._stepped = None
+        self._sample = self._take_sample()
+        if stepped is None:
+            return False
+        stride, beyond = torch.stack([stepped.dist(before), self._sample.dist(stepped)]).tolist()
+        self._stride = max(stride, self._stride / 2)
+        return beyond > 2 * self._stride
+
+    def ahead(self, optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
+        """New tensors with the weights after the next step. Call it once for each step."""
+        weights = list(map(plain_data, self.params))
+        change = sum_each(weights, self._before, alpha=-1.0)
+        earlier = self._change or change
+        copy_each(self._before, weights)
+        self._change = change
+        factors = {
+            id(param): _factors(optimizer, group)
+            for optimizer in optimizers
+            for group in optimizer.param_groups
+            for param in group["params"]
+        }
+        alike: dict[tuple[float, float], list[int]] = defaultdict(list)
+        for index, param in enumerate(self.params):
+            alike[factors.get(id(param), (0.0, 0.0))].append(index)
+        for (a, b), indices in alike.items():
+            w, d, last = ([xs[i] for i in indices] for xs in (weights, change, earlier))
+            predicted = sum_each(sum_each(w, d, alpha=a), last, alpha=b)
+            for index, weight in zip(indices, predicted, strict=True):
+                weights[index] = weight
+        return weights
+
+    def _take_sample(self) -> torch.Tensor:
+        params = self.params[:: len(self.params) // _SAMPLED + 1]
+        corners = [plain_data(param).reshape(-1)[:64].real for param in params]
+        return torch.cat([corner.to(corners[0].device, torch.float32) for corner in corners])
+
+
+def _factors(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> tuple[float, float]:
+    """Those of the last change, and of the one before."""
+    betas = group.get("betas") or [group.get("momentum") or group.get("beta1")]
+    momentum = float(betas[0] or 0.0)
+    if not momentum:
+        return 0.0, 0.0
+    is_muon = "muon" in type(optimizer).__name__.lower() and "betas" not in group
+    return (1.0, 0.0) if is_muon else (1 + momentum, -momentum)

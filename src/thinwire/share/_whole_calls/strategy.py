@@ -1,0 +1,339 @@
+"""One call in the hosts' turns, from the script's call until its `backward()` has returned."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+import torch
+
+from thinwire._base.torch_internals import copy_each, version
+from thinwire.seeds import seed_for
+from thinwire.share._calls.deferred import Deferred, Withheld
+from thinwire.share._calls.probe import sketch_inputs, sketch_outputs
+from thinwire.share._calls.task import (
+    CallTask,
+    GradOutputs,
+    Inputs,
+    autocast_type,
+    backward,
+    sources_of,
+)
+from thinwire.share._checking.deterministic import running_statistics
+from thinwire.share._checking.noise import epsilon_of_model
+from thinwire.share._checking.sketch import Sketch, SketchBuilder, gradient_name
+from thinwire.share._checking.terms import Plan, Result
+from thinwire.share._errors import MalformedError, RepeatError, UndividableError
+from thinwire.share._pool.checks import Check
+from thinwire.share._pool.replicas import Replica
+from thinwire.share._pool.workload import Workload
+from thinwire.share._script.devices import Stopwatch, finished
+from thinwire.share._script.gradients import tap
+from thinwire.share._script.marks import Path
+from thinwire.share._script.random import Generators
+from thinwire.share._script.rows import cost_of
+from thinwire.share._script.state import State
+from thinwire.share._script.trees import detached, dump, plain_data, tensors_of, with_tensors
+from thinwire.share._whole_calls.check import CheckedWholeCall, probe_all
+from thinwire.share._whole_calls.effects import apply_effects, norms_of, set_norms
+from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_with
+from thinwire.share._whole_calls.order import Turn
+from thinwire.share._whole_calls.outputs import Forms, Place, places_of
+from thinwire.share._whole_calls.owed import Owed
+from thinwire.share._whole_calls.remote import RemoteCall
+from thinwire.share._whole_calls.task import Returned, WholeCall
+
+
+@dataclass
+class Known:
+    """What the first host's checked calls, and the joiners' trials, have shown of a model's calls.
+
+    Attributes:
+        effects: The paths that a call has changed.
+        unwanted: The places of the outputs that the script has neither differentiated nor read.
+        wanted: The places of the others.
+        size: The bytes of a call's outputs and effects, for `work`.
+        reached: The positions of the parameters that a call has given a gradient.
+        has_other_noise: Whether some joiner can't draw the first host's random numbers.
+    """
+
+    plan: Plan = field(default_factory=Plan)
+    forms: Forms = field(default_factory=Forms)
+    effects: list[Path] = field(default_factory=list)
+    unwanted: set[Place] = field(default_factory=set)
+    wanted: set[Place] = field(default_factory=set)
+    size: int = 0
+    work: float = 1.0
+    reached: set[int] = field(default_factory=set)
+    has_other_noise: bool = False
+    withheld: Withheld = field(default_factory=Withheld)
+
+    def adopt(self, values: Any) -> None:
+        """Take a joiner's plan."""
+        self.plan = dataclasses.replace(msgspec.convert(values, Plan), cut=None)
+
+
+@dataclass
+class _Checked:
+    """What a check keeps of the forward pass."""
+
+    check: Check
+    sketch: Sketch
+    places: list[Place]
+    dtypes: set[torch.dtype | None]
+
+
+class CallInTurn:
+    """A `Strategy` for one call. It gives the script's output, and the tensors in the graph.
+
+    Args:
+        model: Calls the model plainly.
+        choose: Gives the turn among the joiners that have passed, for a call of so much work.
+        pause: A context in which the script's calls aren't watched.
+
+    Attributes:
+        turn: None if the call wasn't dealt.
+        handed: Set unless the script has the call's real outputs.
+        outputs: The real ones of a call on the first host that is handed over.
+        weights: Those of such a call, unless they are the script's own.
+    """
+
+    includes_backward = False
+
+    def __init__(
+        self,
+        workload: Workload,
+        known: Known,
+        owed: Owed,
+        model: Callable[..., Any],
+        inputs: Inputs,
+        choose: Callable[[State, Sequence[Replica], float], Turn | None],
+        pause: Callable[[], contextlib.AbstractContextManager[None]],
+    ):
+        self.work = cost_of(inputs)
+        self.turn: Turn | None = None
+        self.remote: RemoteCall | None = None
+        self.handed: HandedCall | None = None
+        self.outputs: list[torch.Tensor] = []
+        self.weights: Weights | None = None
+        self.versions: list[int] = []
+        self.is_checked = False
+        self._workload = workload
+        self._known = known
+        self._owed = owed
+        self._model = model
+        self._inputs = inputs
+        self._choose = choose
+        self._pause = pause
+        self._check: Check | None = None
+        self._checked: _Checked | None = None
+
+    @property
+    def plan(self) -> Plan:
+        """See `Strategy`."""
+        return self._known.plan
+
+    def check(self, state: State, check: Check) -> None:
+        """See `Strategy`."""
+        if all(replica.max_rows < math.inf for replica in check.tested):
+            raise UndividableError("a whole call doesn't fit the memory of the other machine")
+        task = CallTask(inputs=self._inputs, autocast=autocast_type(state.device))
+        subject = CheckedWholeCall(task=task, plan=self.plan, generators=Generators(state.device))
+        rows = next((len(tensor) for tensor in tensors_of(self._inputs) if tensor.ndim), 1)
+        check.begin(state, subject, rows, self.work, self._known.adopt)
+        self.is_checked = True
+        if not check.terms.is_deterministic:
+            self._check = check
+            check.recorded_by(self)
+            return
+        self._known.has_other_noise = True
+        self._owed.finish_own(state)
+        with running_statistics(state) as still:
+            extra = probe_all(self._model, still, task, self._workload.pool.scale)
+        check.give(extra.grad_outputs)
+        check.finish(Result(extra.sketches(), extra.seconds, extra.still.epsilon))
+
+    def deal(self, state: State, replicas: Sequence[Replica]) -> Replica | None:
+        """See `Strategy`."""
+        self.turn = self._choose(state, replicas, self.work)
+        return self.turn and self.turn.replica
+
+    def compute(self, state: State, deal: Replica) -> tuple[Any, list[torch.Tensor]]:
+        """See `Strategy`."""
+        known = self._known
+        workload = self._workload
+        device = state.device
+        generators = Generators(device)
+        task = WholeCall(
+            inputs=dump(self._inputs, device),
+            autocast=autocast_type(device),
+            generators=generators,
+            seed=seed_for(torch.initial_seed(), "share", next(workload.pool.piece_numbers)),
+            effects=list(known.effects),
+            withheld=known.unwanted - known.wanted,
+            counts=norms_of(state)[1].cpu(),
+            # The outputs may grow with a length's square.
+            room=int(4 * known.size * max(1.0, self.work / known.work) ** 2) + (1 << 20),
+        )
+        has_noise = known.has_other_noise and known.plan.has_noise
+        remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
+        returned, tensors = remote.result(lambda until: self._owed.own.advance(until, state))
+        try:
+            output = self._take(state, remote.handed, task, returned, tensors)
+        except MalformedError as error:
+            deal.peer.dismiss(error)
+            raise RepeatError from None
+        self.remote = remote
+        self.handed = remote.handed
+        return output
+
+    def compute_here(
+        self, state: State | None, predicted: Weights | None, watch: Stopwatch
+    ) -> tuple[Any, list[torch.Tensor]]:
+        """The call on the first host. The `predicted` weights are in the parameters already."""
+        waits = self.turn is not None and self.turn.waits and self.turn.replica is None
+        if state is None or not (waits or self._check or predicted):
+            with watch.running():
+                output = self._model(*self._inputs[0], **self._inputs[1])
+            return output, tensors_of(output)
+        params = state.params
+        real = list(map(plain_data, params))
+        copies = [weight.clone() for weight in real] if waits and not predicted else None
+        # The script may use its inputs' memory again before the backward pass has run.
+        sources = sources_of(self._inputs)
+        inputs = detached(self._inputs) if waits or sources else self._inputs
+        autocast = autocast_type(state.device)
+        task = CallTask(inputs=inputs, autocast=autocast, generators=Generators(state.device))
+        torch.clear_autocast_cache()  # or the call would share its casts with an earlier one
+        with computing_with(params, copies), watch.running():
+            output = self._model(*inputs[0], **inputs[1])
+        torch.clear_autocast_cache()
+        if copies:
+            copy_each(real, copies)  # in case the call has written to them
+        weights = self.weights = predicted or copies
+        self.versions = list(map(version, params))
+        self.outputs = tensors_of(output)
+        self.handed = HandedCall(self._model, state, lambda: task, lambda: weights)
+        if self._check:
+            with self._check.recording():
+                self._note_checked(self._check, state, output, autocast)
+        needing = [index for index, tensor in enumerate(self.outputs) if tensor.requires_grad]
+        tensors = self.handed.attach(self.outputs, needing, sources)
+        return with_tensors(output, tensors), tensors
+
+    def backward_here(
+        self, grad_outputs: GradOutputs, watch: Stopwatch, forward: Stopwatch
+    ) -> None:
+        """Run the backward pass that was handed over, and add to `.grad`."""
+        assert self.handed is not None
+        state = self.handed.state
+        checked = self._checked
+        with computing_with(state.params, self.weights, self.versions), watch.running():
+            if checked is None or not checked.check.is_recording():
+                return backward(self.outputs, grad_outputs)
+            names = [gradient_name(path) for path in state.trained]
+            sums = SketchBuilder({x: y.numel() for x, y in zip(names, state.params, strict=True)})
+
+            def look(name: str, gradient: torch.Tensor) -> None:
+                with checked.check.recording():
+                    sums.add(name, gradient)
+
+            with checked.check.recording():
+                checked.check.give(grad_outputs)
+            with contextlib.ExitStack() as hooks:
+                for name, param in zip(names, state.params, strict=True):
+                    hooks.enter_context(tap(param, functools.partial(look, name)))
+                backward(self.outputs, grad_outputs)
+        with checked.check.recording():
+            finished(state.device)
+            known = self._known
+            known.wanted.update(checked.places[index] for index in grad_outputs)
+            known.reached = set(map(names.index, sums.reached))
+            sketches = [sums.sketch(), checked.sketch, sketch_inputs({})]
+            epsilon = epsilon_of_model(state, checked.dtypes)
+            if checked.check.is_recording():
+                checked.check.finish(Result(sketches, forward.seconds + watch.seconds, epsilon))
+
+    def close(self) -> None:
+        """After a backward pass. A check that hasn't been finished by now is cancelled."""
+        if self._check and self._check.is_recording():
+            self._check.cancel()
+
+    def _note_checked(
+        self, check: Check, state: State, output: Any, autocast: torch.dtype | None
+    ) -> None:
+        known = self._known
+        known.forms.learn(output)
+        changed = list(state.changes())
+        known.effects += [path for path in changed if path not in known.effects]
+        places = list(places_of(output))
+        floats = (x for x, y in zip(places, self.outputs, strict=True) if y.is_floating_point())
+        known.unwanted.update(floats)
+        tensors = [*self.outputs, *tensors_of([state.get(path) for path in changed])]
+        known.size = sum(tensor.nbytes for tensor in [*tensors, *norms_of(state)])
+        known.work = self.work
+        self._workload.speeds.traffic = sum(x.nbytes for x in tensors_of(self._inputs)) / self.work
+        dtypes = {autocast, *(tensor.dtype for tensor in self.outputs)}
+        self._checked = _Checked(check, sketch_outputs(self.outputs), places, dtypes)
+
+    def _take(
+        self,
+        state: State,
+        handed: HandedCall,
+        task: WholeCall,
+        returned: Returned,
+        received: Sequence[torch.Tensor],
+    ) -> tuple[Any, list[torch.Tensor]]:
+        """Make a joiner's outputs and effects the script's."""
+        forms = self._known.forms
+        count = returned.num_outputs
+        values = []
+        for layout, tensor in zip(returned.layouts, received, strict=False):
+            value = tensor.to(state.device if layout.is_beside_model else "cpu", copy=True)
+            if layout.is_withheld:
+                value = value.new_full((), torch.nan).expand(layout.shape)
+            values.append(value)
+        needing = [index for index, layout in enumerate(returned.layouts) if layout.requires_grad]
+        attached = handed.attach(values, needing, sources_of(self._inputs))
+        places = list(places_of(forms.build(returned.form, attached[:count])))
+        tensors = list(attached)
+        replayed = _Replayed(handed, self._known, self._owed, self._pause)
+        for index, (layout, place) in enumerate(zip(returned.layouts, places, strict=False)):
+            if layout.is_withheld:
+                compute = functools.partial(replayed.output, index, place)
+                tensors[index] = Deferred.of(attached[index], compute)
+        self._known.withheld.add([x for x in tensors if isinstance(x, Deferred)])
+        effects = forms.build(returned.effects, attached[count:])
+        handed.effects = apply_effects(state, effects, task.effects)
+        set_norms(state, *received[-2:])
+        task.generators.advance(returned.generators)
+        return forms.build(returned.form, tensors[:count]), attached
+
+
+class _Replayed:
+    """The outputs that haven't travelled. The first host computes them if the script reads one."""
+
+    def __init__(self, handed: HandedCall, known: Known, owed: Owed, pause: Callable[[], Any]):
+        self._handed = handed
+        self._wanted = known.wanted
+        self._owed = weakref.ref(owed)
+        self._pause = pause
+
+    def output(self, index: int, place: Place) -> torch.Tensor:
+        self._wanted.add(place)
+        return self._outputs[index]
+
+    @functools.cached_property
+    def _outputs(self) -> list[torch.Tensor]:
+        with self._pause():
+            if (owed := self._owed()) is not None:
+                owed.own.advance(None)
+            with self._handed.repeated() as here:
+                return here.outputs()
