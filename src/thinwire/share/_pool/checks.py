@@ -348,8 +348,7 @@ class Checks:
         devices = pool.journal.devices
         pool.awaited.add(replica.peer)
         pool.say_once(f"{name} ({devices[name]}) has passed the check", replica.peer.serial)
-        kinds = {devices[host].split(",")[0] for host in (name, pool.name)}
-        if verdict.epsilon != expected.epsilon or len(kinds) > 1:
+        if verdict.epsilon != expected.epsilon or pool.has_other_device(replica.peer):
             pool.say_once(f"unlike on one PC, {name}'s part has another device's precision")
         if verdict.is_weak:
             pool.say_once(

@@ -127,6 +127,10 @@ class Pool:
         """Whether a pass waits for this joiner's admission and checks."""
         return self.fixed and peer in self.awaited and not (peer.is_late or peer.is_silent)
 
+    def has_other_device(self, peer: Peer) -> bool:
+        """Whether a joiner has another kind of device, or another model of card."""
+        return len({self.journal.devices[x].split(",")[0] for x in (peer.name, self.name)}) > 1
+
     def part_of(self, peer: Peer) -> float:
         """A joiner's number in `--parts`: by the order of joining, or that of one that has left."""
         parts = self.settings.parts or ()

@@ -182,7 +182,8 @@ class CallInTurn:
             # The outputs may grow with a length's square.
             room=int(4 * known.size * max(1.0, self.work / known.work) ** 2) + (1 << 20),
         )
-        has_noise = known.has_other_noise and known.plan.has_noise
+        is_other = known.has_other_noise or workload.pool.has_other_device(deal.peer)
+        has_noise = is_other and known.plan.has_noise
         remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
         returned, tensors = remote.result(lambda until: self._owed.own.advance(until, state))
         try:
