@@ -233,7 +233,9 @@ def _settled(variables: Any, names: tuple[str, ...]) -> frozenset[str]:
     pairs = (f"{name}={value}" for name, value in variables.items() if name.startswith(names))
     # `run --hosts` draws one hash seed for all its ranks. Warm ones have the server's in common.
     unsettled = (*UNSETTLED, "PYTHONHASHSEED=") if "THINWIRE_SEED" in variables else UNSETTLED
-    return frozenset(pair for pair in pairs if not pair.startswith(unsettled))
+    # `share --devices cpu,cpu` sets this too, but MKL follows OpenMP's variable anyway.
+    implied = f"MKL_NUM_THREADS={variables.get('OMP_NUM_THREADS')}"
+    return frozenset(pair for pair in pairs if not pair.startswith(unsettled)) - {implied}
 
 
 def _added_folders(variables: Any) -> list[str]:
@@ -299,7 +301,7 @@ def _do_first_uses() -> None:
     collectives = [("torch.distributed", COLLECTIVES + x) for x in ("", " destroy_process_group")]
     for module, names in (*WRITERS.items(), *collectives):
         patch_everywhere(module, names.split(), print)()
-    for template in _environment().list_templates(["html"]):
+    for template in _environment().list_templates():
         _environment().get_template(template)
 
 

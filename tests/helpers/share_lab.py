@@ -271,7 +271,7 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     with contextlib.redirect_stdout(sys.stderr):
         exec(sys.argv[1])
-    for module in ("_router", "_trainer.steps", "_joiner.requests", "_script.watcher"):
+    for module in ("_router", "_trainer.steps", "_joiner.requests", "_script.watcher", "_outlook"):
         __import__(f"thinwire.share.{module}")
     # On a busy machine, the clock would add takeovers that a scenario doesn't ask for.
     from thinwire.share._pool import pending
