@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import locale
 import os
 import signal
 import subprocess
@@ -101,3 +102,12 @@ def test_torch_is_there_and_settings_of_the_interpreter_are_kept():
         env = {**os.environ, "PYTHONOPTIMIZE": level} if level else None
         said = subprocess.run([sys.executable, "-c", ask], env=env, capture_output=True, text=True)
         assert said.stdout.strip() == known
+
+
+@pytest.mark.parametrize(("threads", "is_warm"), [("1", True), ("7", False)])
+def test_a_local_joiner_is_warm_if_its_variables_change_nothing(threads: str, is_warm: bool):
+    if os.environ.get("OMP_NUM_THREADS") != "1" or locale.getencoding() != "UTF-8":
+        pytest.skip("needs the variables of `make test`, and UTF-8")
+    env = {**os.environ, "MKL_NUM_THREADS": threads, "PYTHONUTF8": "1"}
+    ask = "import sys; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", ask], env=env).returncode == is_warm

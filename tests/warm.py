@@ -27,6 +27,7 @@ import gc
 import importlib
 import io
 import json
+import locale
 import os
 import pkgutil
 import runpy
@@ -233,9 +234,11 @@ def _settled(variables: Any, names: tuple[str, ...]) -> frozenset[str]:
     pairs = (f"{name}={value}" for name, value in variables.items() if name.startswith(names))
     # `run --hosts` draws one hash seed for all its ranks. Warm ones have the server's in common.
     unsettled = (*UNSETTLED, "PYTHONHASHSEED=") if "THINWIRE_SEED" in variables else UNSETTLED
-    # `share --devices cpu,cpu` sets this too, but MKL follows OpenMP's variable anyway.
-    implied = f"MKL_NUM_THREADS={variables.get('OMP_NUM_THREADS')}"
-    return frozenset(pair for pair in pairs if not pair.startswith(unsettled)) - {implied}
+    # `share --devices` sets these two, where they only repeat what holds anyway.
+    implied = {f"MKL_NUM_THREADS={variables.get('OMP_NUM_THREADS')}"}
+    if locale.getencoding() == "UTF-8":
+        implied.add("PYTHONUTF8=1")
+    return frozenset(pair for pair in pairs if not pair.startswith(unsettled)) - implied
 
 
 def _added_folders(variables: Any) -> list[str]:
