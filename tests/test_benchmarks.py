@@ -51,7 +51,9 @@ def test_every_script_that_a_page_or_a_docstring_names_exists():
     for folder in ("benchmarks", "docs", "examples", "src", "tools"):
         files += [*(HOUSE / folder).rglob("*.md"), *(HOUSE / folder).rglob("*.py")]
     text = "".join(file.read_text(encoding="utf-8") for file in files)
-    named = set(re.findall(r"\bbenchmarks/([\w/]+\.(?:py|jsonl))", text))
+    # A path at the start of a string may be a script's output, which is yet to be written.
+    named = set(re.findall(r'(?<!")\bbenchmarks/([\w/]+\.(?:py|jsonl))', text))
+    named |= set(re.findall(r'"benchmarks/([\w/]+\.py)', text))
     named |= set(re.findall(r"`([\w/]+\.py)", (FOLDER / "RESULTS.md").read_text(encoding="utf-8")))
     assert "links/wire.py" in named
     assert sorted(name for name in named if not (FOLDER / name).exists()) == []
