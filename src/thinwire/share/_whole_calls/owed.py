@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -11,6 +12,13 @@ from thinwire.share._script.gradients import gradients_aside
 from thinwire.share._script.state import State
 from thinwire.share._whole_calls.own import OwnBackward, Until, add_gradients
 from thinwire.share._whole_calls.remote import RemoteCall, RemoteSum
+
+
+@contextlib.contextmanager
+def _outside_evaluation() -> Iterator[None]:
+    """A gradient that is made in an evaluation's inference mode could never be added to."""
+    with torch.inference_mode(False), torch.no_grad():
+        yield
 
 
 class Debt(Protocol):
@@ -30,7 +38,7 @@ class Collected:
 
     def __init__(self, debt: Debt):
         self.params = debt.params
-        with gradients_aside(self.params):
+        with _outside_evaluation(), gradients_aside(self.params):
             debt.pay()
             self.gradients = [param.grad for param in self.params]
 
@@ -110,7 +118,8 @@ class Owed:
         self.own.advance(None, now)
         for debt in [debt for debt in self._due if isinstance(debt, OwnBackward)]:
             self._due.remove(debt)
-            debt.pay()
+            with _outside_evaluation():
+                debt.pay()
         if isinstance(self.late, OwnBackward):
             self.late = Collected(self.late)
 
@@ -121,7 +130,8 @@ class Owed:
                 debt.ask()
         self._due.sort(key=lambda debt: isinstance(debt, RemoteSum))
         while self._due:
-            self._due.pop(0).pay()
+            with _outside_evaluation():
+                self._due.pop(0).pay()
         self.own.advance(lambda: True)  # which only lets go of a pass that has ended
 
     def collect(self) -> None:

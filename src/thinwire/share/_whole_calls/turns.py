@@ -270,7 +270,7 @@ class Turns:
         if self.prediction is None:
             self._order.forget()
         if was_due:
-            with self._pause(), torch.inference_mode(False), torch.no_grad():
+            with self._pause():
                 self.owed.settle()
         if self._round:
             self._round.end = self._pool.timeline.moment(self.loop.params[0].device)
