@@ -45,7 +45,7 @@ _GOOD_ENOUGH = 0.85
 
 TRY_DELAY = (
     "With --delay, the machines would take whole calls in turn, and each gradient would count one "
-    "step late"
+    "step late. They take turns without it once the script accumulates gradients"
 )
 
 

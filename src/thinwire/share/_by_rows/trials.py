@@ -45,6 +45,7 @@ _ATTEMPTS = 3
 
 
 _ACROSS_ROWS = "Computing what compares rows, such as a contrastive loss, outside it would help"
+_RAGGED = "Its inputs differ in length, as boxes in one table, graphs and lists of images do"
 
 
 class CallTrials:
@@ -92,7 +93,12 @@ class CallTrials:
             f"cut by rows, it fails with {one_line(errors[0])[:200]}",
             "Each input needs one entry for each row, and the model must take any number of rows",
         )
-        raise next((x for x in errors if isinstance(x, UndividableError)), failure)
+        error = next((x for x in errors if isinstance(x, UndividableError)), failure)
+        pairs = zip(tensors_of(inputs), cuts[0].tensor_dims(inputs), strict=False)
+        is_ragged = any(dim is None for tensor, dim in pairs if tensor.ndim)
+        if is_ragged and (error is failure or error.advice == _ACROSS_ROWS):
+            error.advice = _RAGGED
+        raise error
 
     def spot_check(self, cut: Cut) -> None:
         """See `Subject`."""

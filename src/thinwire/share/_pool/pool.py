@@ -167,9 +167,10 @@ class Pool:
             text = f"{model} trains on {self.name} alone for now: {reason}"
             return self.say_once(text, ("slow", model))
         text = f"{model} trains on {self.name} alone: {reason}"
-        self._refusals[text] = None
         self.kept_alone[model] = reason
-        self.say_once(text)
+        if not any(earlier.startswith(text) for earlier in self._refusals):
+            self._refusals[text] = None
+            self.say_once(text)
 
     def say(self, text: str, but: Peer | None = None) -> None:
         """Print a line on all hosts but one, and keep it for the report."""
