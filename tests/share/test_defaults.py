@@ -127,7 +127,7 @@ def test_a_run_that_nobody_has_joined_tells_the_most_that_an_equal_pc_gains(alon
 
 
 ACCUMULATING = """
-optimizer = torch.optim.SGD(net.parameters(), 0.05, 0.9)
+optimizer = torch.optim.SGD(net.parameters(), 0.002, 0.9)  # a higher rate would amplify rounding
 for number, x in enumerate(torch.randn(200, ROWS, 8), 1):
     net(x, x[:, :4].argmax(1))["loss"].backward()
     if number % WINDOW == 0:
@@ -161,7 +161,7 @@ track(net)
         (4, 1, 1 / 2, 1.6),
         (4, 2, 1 / 4, 1.2),
         (8, 0.5, 5 / 8, 2.1),
-        (1, 1, 1 / 2, 1.75),
+        (1, 1, 1 / 2, 1.7),
         (1, 2, 1 / 3, 1.2),
     ],
 )

@@ -57,9 +57,9 @@ class Taken:
 
 @dataclass
 class _Round:
-    """The calls from a joiner's until the window's end, or under the delay until the next joiner's.
+    """The calls that overlap until the window's end, or under the delay until a joiner's next.
 
-    Their passes overlap, so only their time together can be compared with that of one PC.
+    Only their time together can be compared with that of one PC.
     """
 
     start: Moment
@@ -382,9 +382,10 @@ class Turns:
                 self._end_round()
         elif not self.loop.position:
             self._end_round()
+        if strategy.remote or (strategy.turn and strategy.turn.waits):
+            self._round = self._round or _Round(start, start)
         if not strategy.remote:
             return
-        self._round = self._round or _Round(start, start)
         name = self.workload.replicas.name
         if is_delayed:
             pool.say_once(
