@@ -642,7 +642,9 @@ def test_a_cpu_beside_two_cards_takes_calls_and_says_that_its_dropout_differs(sh
         class Model(Net):
             def forward(self, x):
                 return self.head(F.dropout(self.hidden(x), 0.01))
-        train(Model(), window=lambda _: 6, calls=96)
+        rows = torch.randn(96, 1, 8)  # now: the CPU's dropout leaves the card's generator alone
+        loss_of = lambda net, *_: (net(x := rows[train.call]) - x[:, :4]).square().mean()
+        train(Model(), loss_of, window=lambda _: 6, calls=96)
     """
     result = share(ON_CARD, script, parts=(1, 1, 1))
     assert min(result.part("bob"), result.part("carol")) > 0.2
