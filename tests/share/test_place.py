@@ -156,6 +156,14 @@ def test_a_joiner_that_trains_in_torch_is_not_stopped(join, text):
     assert join(text, uses_torch=True)[-1] == "stays"
 
 
+def test_an_import_is_not_traced(join, tmp_path):
+    (tmp_path / "heavy.py").write_text("import sys, library\nlibrary.host.log += [sys.gettrace()]")
+    log = join("if not is_first:\n    import heavy\nhost.build()\nhost.train()")
+    del sys.modules["heavy"]
+    assert log[0] is None
+    assert log[1].startswith("its script has come to")
+
+
 def test_an_error_in_the_statement_stays_that_error(join):
     with pytest.raises(ZeroDivisionError):
         join(

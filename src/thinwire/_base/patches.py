@@ -272,6 +272,7 @@ register(
     ),
     Row("torch.GradScaler", "scale", "to know the factor of a scaled loss"),
     Row("torch.nn.Module", "__init__ __setstate__", "to know the models that a joiner has built"),
+    Row("builtins", "__import__", "to import at full speed while a joiner's script is traced"),
     Row("rich.live.Live", "start", "to end a script's progress bars on a joiner", "skip"),
     Row("transformers.Trainer", "train get_batch_samples training_step", "to deal micro-batches"),
     Row("transformers.Trainer", "log", "to log on the first host what a joiner's batches log"),

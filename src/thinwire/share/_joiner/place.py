@@ -26,6 +26,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from thinwire._base.patching import Patch, patch
+
 TRAINS = re.compile(r"backward|fit(_\w+)?|fine_tune|learn|step|train")
 """The usual names of functions that train. They only decide how far a script may run ahead."""
 
@@ -148,18 +150,38 @@ class Barrier:
         self._places: list[Place] = []
         self._functions: set[str] = set()
         self._entered: list[Place] = []
+        self._imports = Patch()
 
     def open(self, is_early: bool) -> None:
         """An early script runs ahead of the first host, until it calls what may be a training."""
-        if sys.gettrace() is None and is_early:
+        if sys.gettrace() is not None:
+            return
+        if is_early:
             sys.settrace(self._hold)
-        elif sys.gettrace() is None:
+        else:
             self._watch()
+        if self._is_tracing():
+            self._imports = patch("builtins.__import__", self._import)
 
     def close(self) -> None:
         """Let the script run at full speed."""
-        if getattr(sys.gettrace(), "__self__", None) is self:
+        self._imports()
+        if self._is_tracing():
             sys.settrace(None)
+
+    def _is_tracing(self) -> bool:
+        return getattr(sys.gettrace(), "__self__", None) is self
+
+    def _import(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Imports are most of a joiner's start, and tracing would nearly double their time."""
+        if not self._is_tracing():
+            return plain(*args, **kwargs)
+        trace = sys.gettrace()
+        sys.settrace(None)
+        try:
+            return plain(*args, **kwargs)
+        finally:
+            sys.settrace(trace)
 
     def _hold(self, frame: FrameType, _event: str, _value: Any) -> None:
         code = frame.f_code
@@ -194,14 +216,16 @@ class Barrier:
                 return functools.partial(self._on_line, place)
         return None
 
-    def _on_line(self, place: Place, frame: FrameType, event: str, _value: Any) -> None:
+    def _on_line(self, place: Place, frame: FrameType, event: str, _value: Any) -> Any:
         number = frame.f_lineno or 0
-        if event == "line" and number < place.start.number:
-            return
         # A frame also "returns" with an error, which must reach the user as it is.
         returns = event == "return" and "RETURN" in dis.opname[frame.f_code.co_code[frame.f_lasti]]
-        if not (event == "line" or returns) or os.getpid() != self._process:
-            return
+        has_come = event == "line" and number >= place.start.number
+        if (has_come or returns) and os.getpid() == self._process:
+            self._judge(place, number, returns)
+        return frame.f_trace
+
+    def _judge(self, place: Place, number: int, returns: bool) -> None:
         if returns or number > place.end:
             if place in self._entered or (number > place.end and not self._has_model()):
                 self._refuse(place, "has passed", "without a training pass in torch")
