@@ -8,32 +8,38 @@ import functools
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import gradient_hooks, next_node_number, node_number, view_base
+from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.strategy import CallByRows, Pause, RowSplitter
-from thinwire.share._calls.record import Edge, Recording
 from thinwire.share._calls.replay import Replays
-from thinwire.share._calls.task import Inputs, sources_of
+from thinwire.share._calls.task import Inputs
 from thinwire.share._dealing.timeline import Pass
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.adapters import weights_of
-from thinwire.share._script.devices import Moment, finished
+from thinwire.share._script.devices import finished
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of
+from thinwire.share._traces import (
+    INNER,
+    INSPECTED,
+    RETURN_IT,
+    Recent,
+    RowsCall,
+    Trace,
+    walk,
+    why_it_cannot_wait,
+)
 from thinwire.share._ways import Prospect, Way, Ways
-from thinwire.share._whole_calls.inputs import is_looked_at, plain_leaves
-from thinwire.share._whole_calls.turns import Taken
 
 _WARM_UP = 4
 """Passes that are watched before a rest ends, and in every `_LOOK_EVERY` for new workloads."""
@@ -46,97 +52,6 @@ _FIRST_PASSES = 16
 _EVALUATION_GAP = 5
 """A model that is called without gradients more often than this is a teacher or a target."""
 
-_INNER = "the loss uses a value from inside its call that it doesn't return"
-_RETURN_IT = "Returning the value would help"
-_INSPECTED = "the script reads the gradient of one of its outputs"
-
-
-@dataclass(eq=False)
-class _Rows:
-    """What a backward pass needs of a call that may be cut.
-
-    Attributes:
-        seconds: The host's time in its forward pass. On a card, that only tells its share.
-        recording: Set until the backward pass, if the call is a check's reference.
-        entries: In a backward pass, the edges by which it enters the call, with their outputs.
-    """
-
-    splitter: weakref.ref[RowSplitter]
-    module: weakref.ref[nn.Module]
-    tally: Tally
-    start: Moment
-    seconds: float
-    device: torch.device
-    recording: Recording | None
-    entries: dict[Edge, list[int]] = field(default_factory=dict)
-
-    def end_pass(self) -> None:
-        """After a backward pass, however it has ended."""
-        self.tally.withdraw()
-        self.seconds = 0.0
-        if self.recording:
-            self.recording.close()
-        self.recording = None
-        self.entries = {}
-
-
-@dataclass(eq=False)
-class _Trace:
-    """A call, as a backward pass finds it in the graph. It has either `rows` or `taken`.
-
-    Attributes:
-        ways: Weak, since a kept loss must not keep a deleted model's weights alive.
-        sources: The edges of the graph that lead to its inputs.
-        inputs: Those that need a gradient, and their `plain_leaves`. None if there are others.
-    """
-
-    ways: weakref.ref[Ways]
-    sources: list[tuple[Any, int]]
-    inputs: list[weakref.ref[torch.Tensor]] | None
-    is_training: bool
-    outputs: list[weakref.ref[torch.Tensor]] = field(default_factory=list)
-    rows: _Rows | None = None
-    taken: Taken | None = None
-
-    @staticmethod
-    def of(ways: Ways, module: nn.Module, inputs: Inputs) -> _Trace:
-        """Before the call, which may write to its inputs."""
-        sources = sources_of(inputs)
-        leaves = plain_leaves(sources)
-        plain = None if leaves is None else list(map(weakref.ref, [*sources, *leaves]))
-        return _Trace(weakref.ref(ways), _edges(sources), plain, module.training)
-
-    @property
-    def plain_inputs(self) -> list[torch.Tensor]:
-        """Those of `inputs` that the script still has."""
-        return [x for x in (reference() for reference in self.inputs or ()) if x is not None]
-
-    def mark(self, outputs: list[torch.Tensor], nodes: range) -> None:
-        """After the call, whose graph has the nodes of these numbers."""
-        self.outputs = [weakref.ref(tensor) for tensor in outputs if tensor.grad_fn is not None]
-        for index, tensor in enumerate(outputs):
-            # Writing into a view goes back to its base.
-            for node, slot in _edges((tensor, view_base(tensor))):
-                if node_number(node) in nodes:
-                    node.metadata.setdefault(("thinwire", slot), (self, []))[1].append(index)
-
-    def is_inspected(self, wanted: list[torch.Tensor]) -> bool:
-        """Whether the script asks for the gradient of one of several outputs."""
-        alive = [x for x in (reference() for reference in self.outputs) if x is not None]
-        return len(self.outputs) > 1 and any(
-            gradient_hooks(x) or x.retains_grad or id(x) in map(id, wanted) for x in alive
-        )
-
-
-@dataclass(frozen=True)
-class _Recent:
-    """A call, by the numbers of its graph's nodes."""
-
-    nodes: range
-    ways: weakref.ref[Ways]
-    splitter: weakref.ref[RowSplitter] | None
-    is_divided: bool
-
 
 class Calls:
     """Gets a `Watcher`'s calls and backward passes, and the steps of all optimizers."""
@@ -147,11 +62,11 @@ class Calls:
         self._replays = Replays(pool.clock)
         self._reads = Reads()
         self._is_asleep = False
-        self._divided: weakref.WeakSet[_Trace] = weakref.WeakSet()
+        self._divided: weakref.WeakSet[Trace] = weakref.WeakSet()
         self._models: dict[int, Ways | None] = {}
         self._last: Callable[[], Ways | None] = lambda: None
         self._unwatched: weakref.WeakSet[Ways] = weakref.WeakSet()
-        self._recent: deque[_Recent] = deque(maxlen=64)
+        self._recent: deque[Recent] = deque(maxlen=64)
         self._evaluated: dict[int, int] = {}
         self._scaled: tuple[Any, torch.Tensor] | None = None
 
@@ -179,7 +94,7 @@ class Calls:
         if ways is None or self._is_asleep:
             return model(*args, **kwargs)
         device = next(nn.Module.parameters(module)).device
-        trace = _Trace.of(ways, module, inputs)
+        trace = Trace.of(ways, module, inputs)
         way = Way.ROWS if trace.inputs is None else ways.choose()
         splitter = self._splitter(ways, module, inputs) if way is Way.ROWS else None
         if splitter is not None and not splitter.workload.is_refused:
@@ -227,7 +142,7 @@ class Calls:
     def _call_by_rows(
         self,
         ways: Ways,
-        trace: _Trace,
+        trace: Trace,
         splitter: RowSplitter,
         module: nn.Module,
         model: Any,
@@ -249,7 +164,7 @@ class Calls:
         nodes = range(first_node, next_node_number())
         if call.recording:
             call.recording.note_outputs(tensors, nodes)
-        trace.rows = _Rows(
+        trace.rows = RowsCall(
             splitter=weakref.ref(splitter),
             module=weakref.ref(module),
             tally=tally,
@@ -260,12 +175,12 @@ class Calls:
         )
         if divided:
             self._divided.add(trace)
-        self._recent.append(_Recent(nodes, trace.ways, trace.rows.splitter, bool(divided)))
+        self._recent.append(Recent(nodes, trace.ways, trace.rows.splitter, bool(divided)))
         trace.mark(tensors, nodes)
         return output
 
     def _call_in_turn(
-        self, ways: Ways, trace: _Trace, way: Way, module: nn.Module, model: Any, inputs: Inputs
+        self, ways: Ways, trace: Trace, way: Way, module: nn.Module, model: Any, inputs: Inputs
     ) -> Any:
         turns = ways.turns
         is_delayed = way is Way.DELAYED
@@ -276,7 +191,7 @@ class Calls:
         first_node = next_node_number()
         output, tensors, trace.taken = turns.call(model, inputs, state, is_delayed)
         nodes = range(first_node, next_node_number())
-        self._recent.append(_Recent(nodes, trace.ways, None, False))
+        self._recent.append(Recent(nodes, trace.ways, None, False))
         trace.mark(tensors, nodes)
         return output
 
@@ -316,7 +231,7 @@ class Calls:
         works: dict[str, float] = defaultdict(float)
         ended = None
         for ways in inner:
-            ways.turns.loop.hinder(UndividableError(_INNER, _RETURN_IT))
+            ways.turns.loop.hinder(UndividableError(INNER, RETURN_IT))
         if traces:
             pool.scaler = scaler
             result, ended = self._run(traces, inner, run, arguments, works)
@@ -341,7 +256,7 @@ class Calls:
 
     def _run(
         self,
-        traces: dict[_Trace, Ways],
+        traces: dict[Trace, Ways],
         inner: list[Ways],
         run: Callable[[], Any],
         arguments: dict[str, Any],
@@ -350,7 +265,7 @@ class Calls:
         """Run a backward pass that reaches these calls, and add each host's work to `works`."""
         wanted = None if arguments.get("inputs") is None else tensors_of(arguments["inputs"])
         keeps_graph = bool(arguments.get("retain_graph") or arguments.get("create_graph"))
-        obstacle = _why_not_waiting(list(traces), bool(inner), wanted, keeps_graph)
+        obstacle = why_it_cannot_wait(list(traces), bool(inner), wanted, keeps_graph)
         in_turn = {trace.taken: ways.turns for trace, ways in traces.items() if trace.taken}
         by_rows = {x: y for x in traces if x.rows and (y := x.rows.splitter())}
         for taken, turns in in_turn.items():
@@ -375,7 +290,7 @@ class Calls:
 
     def _run_by_rows(
         self,
-        traces: dict[_Trace, RowSplitter],
+        traces: dict[Trace, RowSplitter],
         run: Callable[[], Any],
         wanted: list[torch.Tensor] | None,
         keeps_graph: bool,
@@ -393,7 +308,7 @@ class Calls:
             for trace, (call, splitter) in zip(traces, calls.items(), strict=True):
                 stack.callback(call.end_pass)
                 if trace.is_inspected(wanted or []):
-                    splitter.workload.refuse(UndividableError(_INSPECTED))
+                    splitter.workload.refuse(UndividableError(INSPECTED))
                 if call.recording and not splitter.workload.is_refused:
                     call.recording.watch(call.entries)
                 if trace in self._divided and splitter not in kinds:
@@ -494,11 +409,11 @@ class Calls:
 
     def _reached(
         self, roots: list[torch.Tensor], is_double: bool
-    ) -> tuple[dict[_Trace, Ways], list[Ways]]:
+    ) -> tuple[dict[Trace, Ways], list[Ways]]:
         """The calls that a backward pass goes through, and the models that it enters elsewhere."""
-        traces: dict[_Trace, Ways] = {}
+        traces: dict[Trace, Ways] = {}
         inner: dict[Ways, None] = {}
-        for (node, slot), mark in _walk(roots):
+        for (node, slot), mark in walk(roots):
             if mark is None:
                 inner.update(dict.fromkeys(self._refuse_inner(node_number(node))))
                 continue
@@ -525,36 +440,14 @@ class Calls:
                 yield ways
                 splitter = call.splitter and call.splitter()
                 if splitter and not splitter.workload.is_refused:
-                    reason = _INNER
+                    reason = INNER
                     if call.is_divided:
                         reason += (
                             ". That is new, and this one step has that value from some rows only"
                         )
-                    splitter.workload.refuse(UndividableError(reason, _RETURN_IT))
+                    splitter.workload.refuse(UndividableError(reason, RETURN_IT))
             if number >= call.nodes.start:
                 return
-
-
-def _why_not_waiting(
-    traces: list[_Trace], has_inner: bool, wanted: list[torch.Tensor] | None, keeps_graph: bool
-) -> UndividableError | None:
-    """Why a backward pass through these calls can't leave its gradients for later."""
-    if has_inner:
-        return UndividableError(_INNER, _RETURN_IT)
-    if len({trace.ways() for trace in traces}) > 1:
-        return UndividableError(
-            "its loss comes from several models that train",
-            "Training one of them would help, as --network_train_unet_only does in kohya's scripts",
-        )
-    if len(traces) > 1:
-        return UndividableError("its loss comes from several calls")
-    if traces[0].inputs is None or is_looked_at(traces[0].plain_inputs):
-        return UndividableError("the script needs the gradient of one of its inputs")
-    if wanted is not None:
-        return UndividableError("the script asks autograd for gradients", "backward() would help")
-    if keeps_graph:
-        return UndividableError("the script keeps the graph for a second backward pass")
-    return UndividableError(_INSPECTED) if traces[0].is_inspected([]) else None
 
 
 def _note_whole(calls: list[tuple[Any, ...]], seconds: float) -> None:
@@ -565,7 +458,7 @@ def _note_whole(calls: list[tuple[Any, ...]], seconds: float) -> None:
 
 
 def _kind_of(
-    call: _Rows,
+    call: RowsCall,
     splitter: RowSplitter,
     wanted: list[torch.Tensor] | None,
     stack: contextlib.ExitStack,
@@ -577,20 +470,3 @@ def _kind_of(
         return None
     stack.callback(splitter.kinds.end, params)
     return splitter.kinds.begin(params, splitter.workload.replicas.stream.version)
-
-
-def _edges(tree: Any) -> list[tuple[Any, int]]:
-    return [(x.grad_fn, x.output_nr) for x in tensors_of(tree) if x.grad_fn is not None]
-
-
-def _walk(roots: list[torch.Tensor]) -> Iterator[tuple[Edge, tuple[_Trace, list[int]] | None]]:
-    """The graph's edges, each with its mark if it is a call's output. The calls are skipped."""
-    pending = _edges(roots)
-    seen = set()
-    while pending:
-        node, slot = edge = pending.pop()
-        if node is not None and edge not in seen:
-            seen.add(edge)
-            mark = node.metadata.get(("thinwire", slot))
-            pending += mark[0].sources if mark else node.next_functions
-            yield edge, mark

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import statistics
 import sys
 from collections import deque
@@ -33,8 +32,10 @@ class Progress:
 
     def part_of(self, name: str) -> float:
         """A joiner's part of the last passes, since the first of them in which it had one."""
-        parts = itertools.dropwhile(lambda part: not part, (x.get(name, 0) for x in self._recent))
-        return statistics.fmean([*parts] or [0.0])
+        parts = [x.get(name, 0.0) for x in self._recent]
+        first = next((index for index, part in enumerate(parts) if part), 0)
+        # A whole call says nothing without the first host's before it.
+        return statistics.fmean(parts[max(0, first - (parts[first:][:1] == [1.0])) :] or [0.0])
 
     def describe(self) -> str:
         """How far the run is, and what it has gained."""

@@ -63,7 +63,7 @@ class _Watched(torch.Tensor):
     __torch_function__ = no_torch_function  # pyright: ignore[reportAssignmentType]
 
     @property
-    def grad(self) -> torch.Tensor | None:  # pyright: ignore[reportIncompatibleVariableOverride]
+    def grad(self) -> torch.Tensor | None:
         if torch.compiler.is_compiling():
             return _PLAIN.__get__(self)
         if on_read := _release(self)():
@@ -71,7 +71,7 @@ class _Watched(torch.Tensor):
         return self.grad
 
     @grad.setter
-    def grad(self, gradient: torch.Tensor | None) -> None:
+    def grad(self, gradient: torch.Tensor | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         _ = self.grad
         _PLAIN.__set__(self, gradient)
 
