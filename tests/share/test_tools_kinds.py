@@ -8,7 +8,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
 @pytest.fixture(scope="module")
 def lab():
-    yield (lab := Lab())
+    yield (lab := Lab("import lightning.fabric"))
     lab.close()
 
 
@@ -68,3 +68,42 @@ def test_a_warm_up_of_single_calls_is_explained_once_and_without_false_advice(sh
     assert "Its inputs differ in length" in line
     assert "once the script accumulates gradients" in line
     assert "contrastive" not in result.output
+
+
+CHUNKS = """
+class Chunks(Detector):
+    def forward(self, images):
+        return [self.finish(self.body(chunk)) for chunk in images.split(2)]
+    def finish(self, chunk):
+        return chunk
+
+def train_chunks(net, optimizer, backward):
+    for call in range(1, 41):
+        backward(torch.cat(net(torch.randn(5, 8))).square().mean())
+        if call % 4 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+"""
+
+
+def test_a_hook_that_the_call_puts_on_its_outputs_runs_on_any_host(share):
+    script = """
+        class Clamped(Chunks):
+            def finish(self, chunk):
+                chunk.register_hook(lambda gradient: gradient.clamp(-0.01, 0.01))
+                return chunk
+        net = track(Clamped())
+        train_chunks(net, torch.optim.SGD(net.parameters(), 0.1), torch.Tensor.backward)
+    """
+    share(CHUNKS, script).is_pythons(part=0.3, says="take whole calls of")
+
+
+def test_fabric_in_mixed_precision_allows_passes_outside_its_backward(share):
+    """litgpt trains like this."""
+    script = """
+        from lightning.fabric import Fabric
+        fabric = Fabric(accelerator="cpu", precision="bf16-mixed")
+        net = track(Chunks())
+        train_chunks(*fabric.setup(net, torch.optim.SGD(net.parameters(), 0.1)), fabric.backward)
+    """
+    share(CHUNKS, script).is_pythons(part=0.3, says="take whole calls of")

@@ -64,6 +64,8 @@ class Trace:
         ways: Weak, since a kept loss must not keep a deleted model's weights alive.
         sources: The edges of the graph that lead to its inputs.
         inputs: Those that need a gradient, and their `plain_leaves`. None if there are others.
+        own_hooks: The ids of those that the call itself has put on its outputs. They run wherever
+            its backward pass does.
     """
 
     ways: weakref.ref[Ways]
@@ -71,6 +73,7 @@ class Trace:
     inputs: list[weakref.ref[torch.Tensor]] | None
     is_training: bool
     outputs: list[weakref.ref[torch.Tensor]] = field(default_factory=list)
+    own_hooks: set[int] = field(default_factory=set)
     rows: RowsCall | None = None
     taken: Taken | None = None
 
@@ -90,6 +93,7 @@ class Trace:
     def mark(self, outputs: list[torch.Tensor], nodes: range) -> None:
         """After the call, whose graph has the nodes of these numbers."""
         self.outputs = [weakref.ref(tensor) for tensor in outputs if tensor.grad_fn is not None]
+        self.own_hooks = {key for tensor in outputs for key in gradient_hooks(tensor)}
         for index, tensor in enumerate(outputs):
             # Writing into a view goes back to its base.
             for node, slot in _edges((tensor, view_base(tensor))):
@@ -100,7 +104,8 @@ class Trace:
         """Whether the script asks for the gradient of one of several outputs."""
         alive = [x for x in (reference() for reference in self.outputs) if x is not None]
         return len(self.outputs) > 1 and any(
-            gradient_hooks(x) or x.retains_grad or id(x) in map(id, wanted) for x in alive
+            gradient_hooks(x).keys() - self.own_hooks or x.retains_grad or id(x) in map(id, wanted)
+            for x in alive
         )
 
 

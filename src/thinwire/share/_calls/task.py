@@ -17,7 +17,7 @@ from thinwire.share._joiner.exchange import Answer, EffectsError
 from thinwire.share._joiner.worker import Stages, Worker
 from thinwire.share._script.devices import finished
 from thinwire.share._script.following import flat_statistics
-from thinwire.share._script.gradients import without_hooks
+from thinwire.share._script.gradients import drop_guards, without_hooks
 from thinwire.share._script.marks import Path
 from thinwire.share._script.random import Generators, seeded
 from thinwire.share._script.trees import PLAIN, detached, leaves_of, tensors_of
@@ -144,7 +144,9 @@ def casting(device: torch.device, dtype: torch.dtype | None) -> Any:
 def forward(model: Callable[..., Any], task: CallTask, inputs: Inputs, device: torch.device) -> Any:
     """Call the model as the script has."""
     with torch.enable_grad(), casting(device, task.autocast):
-        return model(*inputs[0], **inputs[1])
+        output = model(*inputs[0], **inputs[1])
+    drop_guards(tensors_of(output))
+    return output
 
 
 def backward(

@@ -70,3 +70,15 @@ def tap(tensor: torch.Tensor, look: Callable[[torch.Tensor], None]) -> Removable
     hooks.clear()
     hooks.update([last, *earlier])
     return handle
+
+
+def drop_guards(outputs: Sequence[torch.Tensor]) -> None:
+    """Remove the hooks by which Lightning Fabric raises an error outside `fabric.backward()`.
+
+    They are for the script's backward passes, and would end those that thinwire runs later.
+    """
+    for hooks in map(gradient_hooks, outputs):
+        for key, hook in list(hooks.items()):
+            module = getattr(getattr(hook, "func", None), "__module__", None)
+            if module in ("lightning.fabric.wrappers", "lightning_fabric.wrappers"):
+                del hooks[key]

@@ -35,7 +35,7 @@ from thinwire.share._pool.checks import Check
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Stopwatch, finished
-from thinwire.share._script.gradients import tap
+from thinwire.share._script.gradients import drop_guards, tap
 from thinwire.share._script.marks import Path
 from thinwire.share._script.random import Generators
 from thinwire.share._script.rows import cost_of
@@ -221,6 +221,7 @@ class CallInTurn:
         weights = self.weights = predicted or copies
         self.versions = list(map(version, params))
         self.outputs = tensors_of(output)
+        drop_guards(self.outputs)
         self.handed = HandedCall(self._model, state, lambda: task, lambda: weights)
         if self._check:
             with self._check.recording():
