@@ -64,6 +64,7 @@ _FEATURE = "simulate an accelerator"
 
 _aten = torch.ops.aten
 _empty = torch.empty
+_ADD = _aten.add_.Tensor
 _SET = _aten.set_.source_Storage_storage_offset
 _VIEWS = ("aten::view", "aten::as_strided", "aten::_reshape_alias", _SET.name())
 """What only makes another tensor of the same memory: the host's kernels do that for any device."""
@@ -174,7 +175,7 @@ class SimulatedAccelerator:
         self._libraries = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
         self._libraries[0].fallback(self._call, "PrivateUse1")
         # Inside a dispatch mode, `torch.tensor(..., device=...)` doesn't find the fallback.
-        direct = {*_HOSTS, _aten.empty_strided.default, _aten._copy_from.default}
+        direct = {*_HOSTS, _aten.empty_strided.default, _aten._copy_from.default, _ADD}
         for operation in {*direct, _aten._to_copy.default, *_foreach_operations()}:
             self._libraries[1].impl(operation, partial(self._call, operation), "PrivateUse1")
 
@@ -243,6 +244,8 @@ class SimulatedAccelerator:
         if traits.is_view:
             return operation.redispatch(self._host_kernels, *args, **kwargs)
         self.refuse_if_broken()
+        if operation is _ADD and not kwargs and _are_alike(*args):
+            return self._accumulate(*args)
         if traits.name.startswith("_fused_"):
             _check_strides(args)
         if traits.name == "_copy_from":
@@ -263,6 +266,13 @@ class SimulatedAccelerator:
                 self._assertion = str(error)
                 self.refuse_if_broken()
             raise
+
+    def _accumulate(self, total: torch.Tensor, addend: torch.Tensor) -> torch.Tensor:
+        """A short cut for `total += addend`, which a backward pass does for each parameter."""
+        began = self.now()
+        host_view(total).add_(host_view(addend))
+        self._launch(1, 3 * total.nbytes / self.model.bandwidth, began=began)
+        return total
 
     def _compute(self, operation: Any, traits: _Traits, args: tuple, kwargs: dict) -> Any:
         began = self.now()
@@ -350,6 +360,8 @@ class SimulatedAccelerator:
         memory = x.untyped_storage()
         storage = self._storage_at(memory.data_ptr(), self.device, memory.nbytes())
         storage.memory = memory  # pyright: ignore[reportAttributeAccessIssue]  kept for as long
+        if not (x.is_inference() or x.is_conj() or x.is_neg()):
+            storage.bases = {x.dtype: x}  # pyright: ignore[reportAttributeAccessIssue]  for host_view
         # For deepcopy: torch's own would crash, since this device has no allocator.
         storage.clone = lambda: self.adopt(memory.clone())  # pyright: ignore[reportAttributeAccessIssue]
         storage.cpu = lambda: memory  # pyright: ignore[reportAttributeAccessIssue]  for torch.save
@@ -411,6 +423,10 @@ def _foreach_operations() -> list[Any]:
     return [getattr(x, name) for x in packets for name in x.overloads() if "out" not in name]
 
 
+def _are_alike(x: torch.Tensor, y: Any) -> bool:
+    return type(y) is torch.Tensor and x.device == y.device and x.shape == y.shape
+
+
 def _writes_by_mask(name: str, args: tuple) -> bool:
     """Whether an assignment must first count the true values of a mask."""
     if name != "_index_put_impl_" or (len(args[1]) == 1 and args[2].numel() == 1):
@@ -430,6 +446,8 @@ def _leaves(values: tuple) -> list[Any]:
 
 def _check(operation: Any, values: list[Any]) -> None:
     for x in values:
+        if type(x) in (torch.Tensor, int, float, bool):  # most are, and isinstance is slow here
+            continue
         if isinstance(x, torch.device) and x.type != "cpu" and x.index:
             raise RuntimeError(f"invalid device ordinal: {x}, but there is one device")
         trained = isinstance(x, nn.Parameter) and torch.is_grad_enabled()
@@ -508,10 +526,12 @@ def _replace_torchs_own(accelerator: SimulatedAccelerator) -> None:
 
 def host_view(x: torch.Tensor) -> torch.Tensor:
     """A tensor of the device as the host's kernels see it: the same memory."""
-    memory = x.untyped_storage().memory  # pyright: ignore[reportAttributeAccessIssue]
-    return _empty(0, dtype=x.dtype, device="cpu").set_(
-        memory, x.storage_offset(), x.shape, x.stride()
-    )
+    storage = x.untyped_storage()
+    bases = vars(storage).setdefault("bases", {})
+    if (base := bases.get(x.dtype)) is None:
+        with torch.inference_mode(False):
+            base = bases[x.dtype] = _empty(0, dtype=x.dtype, device="cpu").set_(storage.memory)  # pyright: ignore[reportAttributeAccessIssue]
+    return base.data.as_strided_(x.shape, x.stride(), x.storage_offset())
 
 
 _accelerators: list[SimulatedAccelerator] = []
