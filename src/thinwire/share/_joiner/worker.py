@@ -78,6 +78,7 @@ class Worker:
         self._is_stale = True
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
+        self._is_compiled = any(map(may_be_compiled, [model, *self.state.modules.values()]))
         self._num_tasks = 0
 
     # Requests.
@@ -159,9 +160,9 @@ class Worker:
         """The seconds of computing in the present request, without its waits."""
         return max(0.0, finished(self.device) - began - self.exchange.waited)
 
-    def refuse_effects(self, known: Container[Path]) -> list[Path]:
+    def refuse_effects(self, known: Container[Path], after: State | None = None) -> list[Path]:
         """What a pass has changed. Raises an EffectsError unless all of it is known."""
-        changed = list(self.state.changes())
+        changed = list(self.state.changes(after))
         if new := [path for path in changed if path not in known and path[-1] != "training"]:
             raise EffectsError(f"its pass also sets {name_of(new[0])}")
         return changed
@@ -283,11 +284,15 @@ class Worker:
             yield group.span.members, values
         self._is_stale = message.predicted
 
+    @property
+    def awaits_weights(self) -> bool:
+        """Whether tasks are known to need all weights first. Compiled code reads them unasked."""
+        return self._may_overlap is False or self._is_compiled or has_compiled()
+
     def _overlaps(self) -> bool:
-        """Compiled code reads weights unasked. The first task shows whether there is any."""
-        if not (self._may_overlap and self._num_tasks) or has_compiled():
-            return False
-        return not any(map(may_be_compiled, [self.model, *self.state.modules.values()]))
+        """The first task shows whether any code is compiled."""
+        self._is_compiled = any(map(may_be_compiled, [self.model, *self.state.modules.values()]))
+        return bool(self._may_overlap and self._num_tasks) and not self.awaits_weights
 
     def _warm_up(self, task: Task) -> None:
         """Libraries set themselves up in a first pass, and note that in attributes. The first

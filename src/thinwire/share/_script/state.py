@@ -25,6 +25,7 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES, BatchNorm
+from thinwire.share import _time
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.flat import FlatAttributes
 from thinwire.share._script.globals import (
@@ -101,9 +102,11 @@ class State:
         norms: The batch norms that use the batch's statistics. Their buffers have no marks.
         attached: The paths of the parameters that have attributes, such as quantised scales.
         hooked: The names of the modules that have a hook by which the script may collect values.
+        seconds: The time that reading it has taken.
     """
 
     def __init__(self, roots: Mapping[str, Any], untrained: Container[int] = ()):
+        began = _time.now()
         self.roots = roots
         self._untrained = untrained
         self.marks: dict[Path, Any] = {}
@@ -140,6 +143,7 @@ class State:
         copy_together(x for x in map(self.marks.get, self.objects) if type(x) is Kept)
         self._memo.digests.finish()
         self._last = _memos[roots[""]] = self._memo
+        self.seconds = _time.now() - began
 
     @property
     def params(self) -> list[torch.Tensor]:
@@ -171,9 +175,9 @@ class State:
         """The same model's state now."""
         return State(self.roots, self._untrained)
 
-    def changes(self) -> dict[Path, Any]:
-        """The present marks of all that has changed since this moment."""
-        now = self.again()
+    def changes(self, later: State | None = None) -> dict[Path, Any]:
+        """The new marks of all that has changed since this moment, until now or a later state."""
+        now = later or self.again()
         paths = differences(self.marks, now.marks)
         changes = {path: now.marks.get(path, Absent) for path in paths}
         for path, param in self.trained.items():

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from thinwire.wire.staging import on_accelerator, to_host
+
 PLAIN = (bool, int, float, str, bytes, type(None))
 
 _MAX_DEPTH = 8
@@ -112,12 +114,24 @@ def dump(value: Any, device: torch.device) -> tuple[bytes, list[torch.Tensor]]:
             if obj.layout != torch.strided:
                 entries = obj.detach().to_sparse_coo().coalesce()
                 return entries.indices(), entries.values(), tuple(obj.shape), str(obj.layout)
-            tensors.append(obj.detach().to("cpu", copy=True))
+            tensors.append(obj.detach())
             return len(tensors) - 1, obj.device.type == device.type, obj.requires_grad
 
     stream = io.BytesIO()
     Pickler(stream, 5).dump(value)
-    return stream.getvalue(), tensors
+    return stream.getvalue(), _copies_on_host(tensors)
+
+
+def _copies_on_host(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Waits once for each card, and not for each tensor."""
+    on_cards: dict[torch.device, list[int]] = {}
+    for index, tensor in enumerate(tensors):
+        if on_accelerator(tensor):
+            on_cards.setdefault(tensor.device, []).append(index)
+    copies: dict[int, torch.Tensor] = {}
+    for indices in on_cards.values():
+        copies.update(zip(indices, to_host(*(tensors[index] for index in indices)), strict=True))
+    return [copies[i] if i in copies else x.to("cpu", copy=True) for i, x in enumerate(tensors)]
 
 
 def load(data: bytes, tensors: Sequence[torch.Tensor], device: torch.device) -> Any:

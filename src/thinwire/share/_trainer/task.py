@@ -82,14 +82,17 @@ class StepTask:
         began = finished(worker.device)
         results = []
         try:
-            for piece in self.pieces:
-                worker.exchange.stop_if_cancelled()
-                with seeded(piece.seed, worker.device), contextlib.ExitStack() as stack:
-                    stack.enter_context(without_hooks(worker.params))  # the first host has them
+            with contextlib.ExitStack() as sending:
+                for piece in self.pieces:
+                    worker.exchange.stop_if_cancelled()
                     if piece is self.pieces[-1]:
                         scale = scale_of(worker.trainer)
-                        stack.enter_context(worker.sending_gradient(scale, self.bits))
-                    results.append(run_piece(step, worker.state, self, piece))
+                        sending.enter_context(worker.sending_gradient(scale, self.bits))
+                    # The first host has the hooks.
+                    with seeded(piece.seed, worker.device), without_hooks(worker.params):
+                        results.append(run_piece(step, worker.state, self, piece))
+                # A card is still at work, and reading the state doesn't wait for it.
+                after = None if worker.device.type == "cpu" else worker.state.again()
         except NotFiniteError:
             self.lower_scale(worker.trainer)
             raise
@@ -99,7 +102,7 @@ class StepTask:
         losses = torch.stack([result.loss.float().sum() for result in results])
         statistics = flat_statistics(worker.state)
         try:
-            worker.state.restore(worker.refuse_effects(self.watched))
+            worker.state.restore(worker.refuse_effects(self.watched, after))
         except EffectsError as error:
             # In the joiner's place, the first host gives a whole micro-batch its right effect.
             raise SurpriseError(str(error)) if cut else error from None

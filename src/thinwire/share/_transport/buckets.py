@@ -47,16 +47,17 @@ class Span:
         pieces = []
         for tensor, gap in zip(tensors, gaps, strict=True):
             if tensor is not None:
-                pieces.append(moved(plain_data(tensor), device).reshape(-1))
+                pieces.append(moved(flat_data(tensor), device))
             if gap and zeros is not None:
                 pieces.append(zeros[:gap])
         return torch.cat(pieces, out=out)
 
-    def split(self, vector: torch.Tensor) -> list[torch.Tensor]:
-        """The reverse of `flatten`, as views."""
-        offset = vector.storage_offset()
+    def split(self, vector: torch.Tensor, start: int = 0) -> list[torch.Tensor]:
+        """The reverse of `flatten`, in the vector's memory from `start` on."""
+        offset = vector.storage_offset() + start
         return [
-            vector.as_strided(shape, strides, offset + at) for shape, strides, at in self._views
+            vector.data.as_strided_(shape, strides, offset + at)
+            for shape, strides, at in self._views
         ]
 
     @functools.cached_property
@@ -88,6 +89,15 @@ class Span:
         # With a factor for each place, two tensors that swap their values change the sum.
         factors = torch.arange(1, 2 * len(blocks) + 1, 2, dtype=torch.int32, device=device)
         return [blocks.sum(1, dtype=torch.int32).mul_(factors).sum(dtype=torch.int32)]
+
+
+def flat_data(tensor: torch.Tensor, most: int | None = None) -> torch.Tensor:
+    """A tensor's values as a vector without history, or so many of the first ones."""
+    data = plain_data(tensor)
+    if not data.is_contiguous():
+        return data.reshape(-1)[:most]
+    # `data` is a new object already, so reshaping it in place spares torch a second one.
+    return data.as_strided_((data.numel() if most is None else min(most, data.numel()),), (1,))
 
 
 def moved(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:

@@ -20,13 +20,13 @@ import torch
 from thinwire._base.flat import is_finite, widened
 from thinwire._base.torch_internals import add_each, copy_each, version
 from thinwire.share._errors import MalformedError, NotFiniteError
-from thinwire.share._script.trees import plain_data
 from thinwire.share._transport import codec
 from thinwire.share._transport.buckets import (
     GROUP,
     Group,
     Span,
     checksums,
+    flat_data,
     groups_of,
     moved,
     read_checksums,
@@ -220,7 +220,9 @@ class WeightStream:
 
         That is `passes`, unless they have jumped, as when a script loads or resets them.
         """
-        corners = [plain_data(x).reshape(-1)[:16].real.to(params[0].device) for x in params]
+        device = params[0].device
+        corners = [moved(flat_data(param, 16), device) for param in params]
+        corners = [x.real if x.is_complex() else x for x in corners]
         before = self._sample
         self._sample = torch.cat(corners).float().cpu()
         if before is None:
@@ -251,11 +253,13 @@ class WeightStream:
         for number, group in enumerate(reference.groups):
             queued[number] = self._encode(number, params, group.span.bits(bits), predicted)
             is_last = number == len(reference.groups) - 1
-            if is_last or len(queued) == _QUEUED or group.device(params).type == "cpu":
+            if is_last or len(queued) >= _QUEUED or group.device(params).type == "cpu":
                 queued[number].buffers()  # the earlier ones have then arrived too
-                for place, parcel in queued.items():
-                    yield from self._packets(place, params, parcel)
-                queued = {}
+            # A joiner begins with the first group, while the others are still being coded.
+            while queued and queued[place := min(queued)].has_arrived():
+                yield from self._packets(place, params, queued.pop(place))
+        for place, parcel in queued.items():  # left by another device than the last group's
+            yield from self._packets(place, params, parcel)
 
     def whole(self) -> list[Packet]:
         """The packets that give a joiner the reference."""
@@ -444,11 +448,10 @@ def gradients_in(
             if scale != 1:
                 vector = widened(vector).mul_(scale)
             vector = vector.to(group.span.dtype)
-            pieces = vector.split(sizes) if len(own) > 1 else [vector]
-            for (head, _), piece in zip(own, pieces, strict=True):
+            for (head, _), start in zip(own, itertools.accumulate(sizes, initial=0), strict=False):
                 span = spans[head.index]
                 unused = set(head.unused)
-                for place, gradient in enumerate(span.split(piece)):
+                for place, gradient in enumerate(span.split(vector, start)):
                     if place not in unused:
                         member = span.members[place]
                         yield member, moved(gradient, params[member].device)
