@@ -18,6 +18,7 @@ from thinwire.share._dealing.dealer import (
     work_of,
 )
 from thinwire.share._dealing.precision import Load, Precision
+from thinwire.share._dealing.speeds import Speeds
 from thinwire.share._pool.pool import Pool
 from thinwire.share._report import Journal, Outcome
 from thinwire.share._settings import Sharing, parse_parts
@@ -110,6 +111,22 @@ def test_in_one_pc_exact_values_travel_unless_rounding_is_faster():
     assert Load(**sizes, coding_rate=5e8).choose(1e9).bits == 32
     assert Load(**sizes, coding_rate=1e10).choose(1e9).bits == 16
     assert Load(count=42_000_000, piece=0.3, step=8.0, coding_rate=1e10).choose(1e9).bits == 32
+
+
+def test_a_forward_pass_hides_no_weights_from_a_joiner_that_awaits_them():
+    sizes = dict(count=42_000_000, piece=0.67, step=4.0, of_adapters=True)
+    assert Load(**sizes).choose(117e6).bits == 4
+    assert Load(**sizes, awaits_weights=True).choose(117e6).bits == 2
+
+
+def test_a_cost_of_dividing_counts_once_it_has_recurred():
+    speeds, costs = Speeds(), []
+    for seconds in (3.0, 0.25, 0.25, 0.5):  # the first has compiled a codec
+        speeds.note_cost("sending", seconds)
+        speeds.note_cost("adding", 0.125)
+        costs.append(speeds.cost)
+    speeds.forget_parts()
+    assert [*costs, speeds.cost] == [0, 0.375, 0.375, 0.375, 0]
 
 
 def test_neither_a_useless_link_nor_a_wavering_one_changes_the_bits():

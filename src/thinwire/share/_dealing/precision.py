@@ -36,6 +36,7 @@ class Load:
         of_adapters: Whether a Trainer trains adapters, which bear two bits and the delay.
         coding_rate: Given for cards of one PC: the values that the first host codes in a second.
             Exact values then travel, unless rounding makes a step faster.
+        awaits_weights: Whether a joiner needs all weights before it begins, as compiled code does.
     """
 
     count: int
@@ -43,11 +44,13 @@ class Load:
     step: float
     of_adapters: bool = False
     coding_rate: float | None = None
+    awaits_weights: bool = False
 
     def wait(self, precision: Precision, rate: float) -> float:
         """The seconds of an exchange that a joiner's first and last piece don't hide."""
         one_way = size_of(self.count, precision.bits) / rate
-        for_weights = 0.0 if precision.is_delayed else max(0.0, one_way - self.piece / 3)
+        forward = 0.0 if self.awaits_weights else self.piece / 3
+        for_weights = 0.0 if precision.is_delayed else max(0.0, one_way - forward)
         return for_weights + max(0.0, one_way - 2 * self.piece / 3)
 
     def choose(self, rate: float) -> Precision:

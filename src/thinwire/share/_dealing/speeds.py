@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,12 +34,20 @@ class Speeds:
     def __init__(self) -> None:
         self.traffic = 0.0
         self._paces: deque[float] = deque(maxlen=5)
+        self._costs: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=5))
         self._joiners: weakref.WeakKeyDictionary[Any, _Times] = weakref.WeakKeyDictionary()
 
     @property
     def pace(self) -> float:
         """The first host's seconds for each unit of work. 0 until it has been timed."""
         return statistics.median_low(self._paces or [0.0])
+
+    @property
+    def cost(self) -> float:
+        """The seconds that dividing a pass costs the first host while no host computes."""
+        # A stage's first time may have loaded a library.
+        samples = ([*times, 0.0] if len(times) < 3 else times for times in self._costs.values())
+        return sum(map(statistics.median_low, samples))
 
     def of(self, joiner: object, rate: float, delay: float) -> Speed:
         """A joiner's speed. Its link's `rate` and the expected `delay` serve until it is timed."""
@@ -62,6 +70,10 @@ class Speeds:
         if work:
             self._paces.append(max(seconds, 1e-9) / work)
 
+    def note_cost(self, stage: str, seconds: float) -> None:
+        """Note the time of one stage of the `cost`, such as coding the weights."""
+        self._costs[stage].append(seconds)
+
     def note_part(self, joiner: object, work: float, seconds: float, elapsed: float) -> None:
         """Note a joiner's time of computing, and the time from the first host's start."""
         speed = Speed(max(seconds, 1e-9) / work, max(0.0, elapsed - seconds))
@@ -79,7 +91,8 @@ class Speeds:
             times.parts.popleft()
 
     def forget_parts(self) -> None:
-        """Judge the joiners by their checks again."""
+        """Judge the joiners by their checks again, and measure the costs anew."""
+        self._costs.clear()
         for times in self._joiners.values():
             times.parts.clear()
 

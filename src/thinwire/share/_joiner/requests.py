@@ -201,6 +201,7 @@ class Session:
             gc.collect()
         if isinstance(reply, Done):
             reply.rate = max(1.0, link.rate)
+            reply.awaits_weights = any(x.awaits_weights for x in self._workers.values())
         if not isinstance(message, Weights):
             send(reply, content)
 

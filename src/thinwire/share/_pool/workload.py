@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from thinwire.share import _time
 from thinwire.share._checking.signs import Graphs
 from thinwire.share._dealing.dealer import MIN_GAIN, Speed, duration
 from thinwire.share._dealing.precision import CARD_CODING, CPU_CODING, Load, Precision
@@ -32,6 +33,7 @@ from thinwire.share._pool.pool import LOCAL_STEPS, Pool
 from thinwire.share._pool.replicas import Replica, Replicas
 from thinwire.share._pool.rollback import Rollback
 from thinwire.share._pool.strategy import Output, Strategy
+from thinwire.share._script.devices import finished
 from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.obstacles import refuse_unfit
 from thinwire.share._script.rows import NORM_ROWS
@@ -153,6 +155,7 @@ class Workload:
             step=pace * work,
             of_adapters=self.replicas.of_adapters,
             coding_rate=coding_rate if pool.settings.local_joiners else None,
+            awaits_weights=any(replica.peer.awaits_weights for replica in replicas),
         )
         self._choose_precision(load, [replica.peer.rate for replica in replicas])
         if parts := pool.settings.parts:
@@ -167,7 +170,8 @@ class Workload:
 
     def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
         """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
-        return self.is_worth(duration(speeds, works), speeds, whole) and any(works[1:])
+        seconds = duration(speeds, works) + self.speeds.cost
+        return self.is_worth(seconds, speeds, whole) and any(works[1:])
 
     def is_worth(self, seconds: float, speeds: Sequence[Speed], whole: float) -> bool:
         """As `pays`, for a plan that takes so many seconds."""
@@ -178,6 +182,8 @@ class Workload:
         limit = f"the others take {best.pace / speeds[0].pace:.2g} times as long for the same rows"
         if best.delay > alone / 4:
             limit = f"an exchange adds {format_time(best.delay)}. {LOCAL_STEPS}"
+        elif self.speeds.cost > alone / 4:
+            limit = f"dividing it costs {format_time(self.speeds.cost)}. A larger batch would help"
         self._idle()
         if self._idle_for > 4:  # once may be a busy moment, or an epoch's small last batch
             reason = f"its pass takes {format_time(alone)}, and {limit}"
@@ -207,7 +213,9 @@ class Workload:
             self.pool.say_once(f"unlike on one PC, {text}")
         if self.pool.clock.passes > self._idle_until + 50:
             self._idle_for = 2
+        began = finished(state.device)  # sending would wait for the script's earlier work anyway
         requests = self.replicas.send(state, tasks, self.precision)
+        self.speeds.note_cost("sending", state.seconds + _time.now() - began)
         self.num_divided += 1
         self.checks.note_parts(tasks)
         return requests

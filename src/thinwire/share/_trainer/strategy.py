@@ -15,6 +15,7 @@ import torch
 from thinwire._base.printing import printable
 from thinwire._base.torch_internals import gradient_hooks
 from thinwire.seeds import seed_for
+from thinwire.share import _time
 from thinwire.share._dealing.dealer import CutCost, Piece, deal_batches, work_of
 from thinwire.share._errors import DoubtError, SurpriseError, UndividableError
 from thinwire.share._pool.checks import Check
@@ -141,6 +142,7 @@ class MicroBatches:
     recorded: tuple[int, Callable[[Callable[[], Any]], Any]] | None = None
     includes_backward = True
     _suspect: int | None = None
+    _adding: float = 0.0
 
     @property
     def plan(self) -> StepPlan:
@@ -330,6 +332,7 @@ class MicroBatches:
                     with seeded(piece.seed, state.device):
                         results[key] = run_piece(self.step, state, task, piece)
         merge_statistics(state, statistics)
+        workload.speeds.note_cost("adding", self._adding)
         return results, works
 
     def _compute_own(
@@ -370,8 +373,11 @@ class MicroBatches:
             workload.graphs.note(pending.replica.peer.name, done.nodes)
         pending.note_time(done.seconds, request.ended - began)
         params = state.params
+        losses = request.tensors[0].to(self.training.trainer.args.device)  # while the card is idle
+        arrived = _time.now()
         accumulate(params, gradients_in(spans, request.packets, params, self.task.scale))
-        return list(map(PieceResult, request.tensors[0], done.effects))
+        self._adding += _time.now() - arrived
+        return list(map(PieceResult, losses, done.effects))
 
 
 def _by_batch(pieces: Sequence[Piece]) -> dict[int, list[range]]:

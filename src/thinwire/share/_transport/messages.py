@@ -164,6 +164,7 @@ class Done(Message, kw_only=True):
     Attributes:
         seconds: The time of computing, without the waits for weights.
         rate: The bytes per second at which the joiner receives.
+        awaits_weights: Whether the joiner needs all weights before it begins a task.
         nodes: The size of the graph of a piece that was cut from a batch.
         present: The inputs whose gradients the frame has.
         effects: For each piece, what it has counted and logged. Of a call, its `plain_values`.
@@ -172,6 +173,7 @@ class Done(Message, kw_only=True):
 
     seconds: _Seconds
     rate: Annotated[float, msgspec.Meta(ge=1)] = math.inf
+    awaits_weights: bool = False
     nodes: _Count = 0
     present: list[_Count] = []
     effects: Any = None

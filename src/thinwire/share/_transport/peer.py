@@ -76,6 +76,7 @@ class Peer:
         gone: Why the connection is over; empty while it lasts.
         released: The calls whose graphs the joiner may free. A finalizer may append at any time.
         down_rate: The bytes per second at which the joiner has received.
+        awaits_weights: That of its last `Done`.
     """
 
     def __init__(self, name: str, link: Link):
@@ -83,6 +84,7 @@ class Peer:
         self.serial = object()
         self.link = link
         self.gone = ""
+        self.awaits_weights = False
         self.released: deque[int] = deque()
         self.down_rate = math.inf
         self.last_request: Request | None = None
@@ -207,5 +209,6 @@ class Peer:
         request.ended = arrived
         if isinstance(message, Done):
             self.down_rate = message.rate
+            self.awaits_weights = message.awaits_weights
         if request.abandoned and request.on_late:
             request.on_late(request)

@@ -1,0 +1,156 @@
+"""What `share` costs a script on the simulated card, in simulated time."""
+
+import pytest
+from share_lab import Lab
+from simulated_card import needs_card
+
+from warm import programs
+
+pytestmark = [needs_card, pytest.mark.slow, pytest.mark.distributed]
+
+CABLE = 117e6
+
+CARD = """
+from simulated_card import simulate_card
+from thinwire.share import _time
+
+class Clock:
+    now = staticmethod(_time.now)
+    sleep_until = staticmethod(lambda moment: spend(max(0.0, moment - _time.now())))
+
+simulate_card().queue.clock = Clock()
+device = simulate_card().device
+SLOWNESS = 1
+
+class Kernels(torch.autograd.Function):
+    # No name leads to the card's counters, which would be a pass's effects.
+    work = lambda x: simulate_card().work(x * 0.2 / 24 / 3 * (SLOWNESS if HOST == "bob" else 1))
+    forward = staticmethod(lambda _, x: Kernels.work(len(x)) or x.clone())
+    backward = staticmethod(lambda _, x: Kernels.work(2 * len(x)) or x)
+
+class Net(nn.Linear):
+    def forward(self, x):
+        return Kernels.apply(super().forward(x))
+
+def train(net, steps, loading=0.0):
+    optimizer = torch.optim.SGD(track(net.to(device)).parameters(), 0.01)
+    for x in torch.randn(steps, 24, 8):
+        spend(loading)
+        x = x.to(device)
+        optimizer.zero_grad()
+        net(x).square().mean().backward()
+        optimizer.step()
+    simulate_card().synchronize()
+"""
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with programs.with_frameworks():
+        lab = Lab("from transformers import Trainer")
+    yield lab
+    lab.close()
+
+
+@pytest.fixture
+def share(lab, tmp_path):
+    def run(script, **settings):
+        settings = dict(parts=None, bits=None, rate=CABLE) | settings
+        result = lab.run(tmp_path, CARD, script, **settings)
+        print(f"share takes {1 / result.gain:.3f} times as long; bob computes {result.part():.1%}")
+        return result
+
+    return run
+
+
+def test_without_loading_an_equal_joiner_is_of_use(share):
+    result = share("train(Net(8, 4), 60)")
+    result.is_pythons(part=0.35)
+    assert result.gain > 1.5
+    assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.1)
+
+
+def test_a_script_that_loading_limits_tries_that_joiner_and_then_keeps_its_overlap(share):
+    result = share("train(Net(8, 4), 400, loading=0.2)")
+    assert result.python["seconds"] == pytest.approx(400 * 0.2, rel=0.01)
+    result.is_pythons(part=0.002, says="divided steps take longer")
+    assert 1 / result.gain <= 1.03
+    assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("script", "settings"),
+    [("", {"hosts": 1}), ("SLOWNESS = 50", {}), ("", {"rate": 500})],
+    ids=["none", "slow PC", "slow link"],
+)
+def test_a_joiner_that_cannot_help_costs_next_to_nothing(share, script, settings):
+    assert 1 / share(f"{script}\ntrain(Net(8, 4), 200, loading=0.2)", **settings).gain <= 1.03
+
+
+def test_a_pass_stays_whole_if_dividing_costs_more_than_it_saves(share):
+    script = """
+        from thinwire.share._transport.stream import WeightStream
+        WeightStream.is_behind = lambda *x, plain=WeightStream.is_behind: spend(0.15) or plain(*x)
+        train(Net(8, 4), 40)
+    """
+    share(script).is_pythons(part=0.01, says="dividing it costs 150 ms")
+
+
+@pytest.mark.parametrize(("is_compiled", "bits"), [(False, 16), (True, 4)])
+def test_a_joiner_that_must_wait_for_all_weights_gets_fewer_bits(share, is_compiled, bits):
+    script = f"""
+        net = Net(8, 4)
+        net.unused = nn.ParameterList(torch.ones(1 << 16) for _ in range(8))
+        net.inner = nn.Identity()
+        if {is_compiled}:
+            net.inner.compile()
+        train(net, 12)
+    """
+    assert f"travel in {bits} bits" in share(script, rate=45e6).output
+
+
+def test_a_trainers_step_of_448_tensors_adds_few_waits_and_kernels_on_the_first_host(share):
+    script = """
+        import transformers as hf
+        from thinwire.share._transport import buckets, stream
+        buckets._BUCKET //= 256  # like the tensors, which leaves the counts as they are
+        buckets.GROUP = stream.GROUP = buckets.GROUP // 256
+        sizes = [256, 256, 256, 64, 256, 64, 256, 256, 256, 896, 256, 896, 896, 256] * 32
+
+        class Model(nn.Module):
+            def forward(self, x, mask, labels):
+                matrix = torch.cat(list(self.lora)).view(64, -1)[:, ::160]
+                return {"loss": F.cross_entropy((x * mask) @ matrix, labels)}
+
+        class Counter(hf.TrainerCallback):
+            on_step_begin = lambda *_, **__: simulate_card().restart()
+
+            def on_step_end(self, args, state, *_, **__):
+                if state.global_step == state.max_steps:
+                    record(simulate_card().waits, simulate_card().kernels - os.in_passes)
+                os.in_passes = 0
+
+        class Trainer(hf.Trainer):
+            def training_step(self, *args):
+                before = simulate_card().kernels
+                loss = super().training_step(*args)
+                os.in_passes += simulate_card().kernels - before
+                return loss
+
+        os.in_passes = 0
+        model = Model()
+        model.lora = nn.ParameterList(torch.randn(size) / 8 for size in sizes)
+        model.frozen = nn.Sequential(*(nn.Linear(130, 130) for _ in range(9))).requires_grad_(False)
+        args = hf.TrainingArguments("out", max_steps=5, per_device_train_batch_size=2, optim="sgd",
+            gradient_accumulation_steps=4, save_strategy="no", report_to="none", disable_tqdm=True,
+            max_grad_norm=0, learning_rate=0.1, dataloader_pin_memory=False)
+        rows = [dict(x=x, mask=x > -1, labels=x[:16].argmax()) for x in torch.randn(40, 64)]
+        Trainer(track(model), args, train_dataset=rows, callbacks=[Counter]).train()
+    """
+    result = share(script, parts=(1, 1), bits=4)
+    pairs = zip(result.shared["records"], result.python["records"], strict=True)
+    waits, kernels = (shared - alone for shared, alone in pairs)
+    print(f"a step adds {waits} waits and {kernels} kernels")
+    assert result.part() >= 0.2, result.output
+    assert 0 < waits <= 20
+    assert 100 < kernels <= 500
