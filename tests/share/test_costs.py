@@ -109,6 +109,29 @@ def test_a_joiner_that_must_wait_for_all_weights_gets_fewer_bits(share, is_compi
     assert f"travel in {bits} bits" in share(script, rate=45e6).output
 
 
+def test_a_trainers_joiner_begins_before_its_last_weights_have_come(share):
+    script = """
+        import transformers as hf
+
+        class Model(nn.Module):
+            def forward(self, x):
+                if HOST == "bob":
+                    print("awaited:", type(self.layers[-1].weight) is not nn.Parameter, flush=True)
+                return {"loss": self.layers(x).square().mean()}
+
+        model = Model()
+        model.layers = nn.Sequential(*(nn.Linear(256, 256) for _ in range(3)))
+        args = hf.TrainingArguments("out", max_steps=5, per_device_train_batch_size=1, optim="sgd",
+            gradient_accumulation_steps=2, save_strategy="no", report_to="none", disable_tqdm=True,
+            max_grad_norm=0, learning_rate=0.1, dataloader_pin_memory=False)
+        rows = [dict(x=x) for x in torch.randn(10, 256)]
+        hf.Trainer(track(model), args, train_dataset=rows).train()
+    """
+    result = share(script, parts=(1, 1), bits=32)
+    result.is_pythons(part=0.2)
+    assert (result.folder / "bob.log").read_text().rpartition("awaited: ")[2].startswith("True")
+
+
 def test_a_trainers_step_of_448_tensors_adds_few_waits_and_kernels_on_the_first_host(share):
     script = """
         import transformers as hf

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from thinwire._base.torch_internals import gradient_hooks
+from thinwire._base.torch_internals import gradient_hooks, without_subclasses
 
 
 @contextlib.contextmanager
@@ -29,7 +29,8 @@ def gradients_aside(params: Sequence[torch.Tensor]) -> Iterator[None]:
 @contextlib.contextmanager
 def without_hooks(params: Sequence[torch.Tensor]) -> Iterator[None]:
     """Suspend the parameters' hooks, which are to see the sum of all hosts' gradients, once."""
-    tables = [(hooks, dict(hooks)) for hooks in map(gradient_hooks, params) if hooks]
+    with without_subclasses():  # or a joiner would wait here for all weights that are on their way
+        tables = [(hooks, dict(hooks)) for hooks in map(gradient_hooks, params) if hooks]
     for hooks, _ in tables:
         hooks.clear()
     try:
