@@ -1,77 +1,104 @@
-"""A Trainer with 42M trained values in 32 layers, in which sleeps stand in for a GPU.
+"""A Trainer with the modules and tensors of Llama 8B's LoRA, on the simulated card.
 
     python _real_size_script.py SECONDS ROWS BATCHES STEPS
 
-SECONDS is the time of a whole step. The variable SLOWDOWN makes a host slower, FREEZE stops it in
-that forward pass, and SHRINK divides the number of values.
+SECONDS is the card's time for a whole step. The variable SLOWDOWN makes a host slower.
 """
 
 import itertools
-import os
-import resource
-import signal
 import sys
 import time
 
+import _real_size
 import torch
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from peft import LoraConfig, get_peft_model
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 LAYERS = 32
-VALUES = 42_000_000 // LAYERS // int(os.environ.get("SHRINK", 1))
-PASSES = itertools.count(1)
+WIDTH = 64
 
 
 class Layer(torch.autograd.Function):
-    """Takes a third of its time forward, and two thirds backward."""
+    """Multiplies by one matrix of all its weights, since the CPU pays for each operation.
+
+    It keeps the card as busy as a real layer: a third of its time forward, two thirds backward.
+    """
 
     @staticmethod
-    def forward(ctx, x, weight):
-        began = time.perf_counter()
-        output = x + weight[:8].mean()
-        pause(began, len(x) / 3)
-        return output
+    def forward(ctx, x, *weights):
+        matrix = torch.cat([weight.view(-1) for weight in weights]).view(x.shape[1], -1)
+        _real_size.work(len(x) * per_row / LAYERS / 3)
+        ctx.save_for_backward(x, matrix)
+        ctx.shapes = [weight.shape for weight in weights]
+        return x @ matrix
 
     @staticmethod
     def backward(ctx, slope):
-        began = time.perf_counter()
-        gradient = direction * slope.sum()
-        pause(began, 2 * len(slope) / 3)
-        return slope, gradient
-
-
-def pause(began: float, samples: float) -> None:
-    """Wait until one layer would be done with so many samples."""
-    seconds = samples * per_sample * float(os.environ.get("SLOWDOWN", 1)) / LAYERS
-    time.sleep(max(0.0, began + seconds - time.perf_counter()))
+        x, matrix = ctx.saved_tensors
+        _real_size.work(2 * len(slope) * per_row / LAYERS / 3)
+        gradient = x.T @ slope
+        starts = itertools.accumulate((shape.numel() for shape in ctx.shapes), initial=0)
+        pairs = zip(ctx.shapes, starts, strict=False)
+        parts = [gradient.data.as_strided_(shape, (shape[1], 1), at) for shape, at in pairs]
+        return slope @ matrix.T, *parts
 
 
 class Model(torch.nn.Module):
-    """Its weights and gradients have the real size."""
+    """Holds all of PEFT's Llama, with a sixteenth of its widths and of the rank 16."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.lora = torch.nn.ParameterList(direction / 100 for _ in range(LAYERS))
+        config = LlamaConfig(
+            vocab_size=512,
+            hidden_size=256,
+            intermediate_size=896,
+            num_hidden_layers=LAYERS,
+            num_attention_heads=4,
+            num_key_value_heads=1,
+        )
+        lora = LoraConfig(r=1, target_modules="all-linear")
+        self.llama = get_peft_model(LlamaForCausalLM(config).bfloat16(), lora)
+        for weight in self.parameters():
+            if weight.requires_grad:
+                torch.nn.init.normal_(weight, std=0.12)  # so that a layer keeps its input's size
+            elif weight.shape == (64, 256):  # thinwire would compare these whole, unlike real ones
+                weight.data = weight.data.repeat(2, 1)
 
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        if next(PASSES) == int(os.environ.get("FREEZE", 0)):
-            os.kill(os.getpid(), signal.SIGSTOP)
-        for weight in self.lora:
-            x = Layer.apply(x, weight)
+        for layer in self.llama.get_base_model().model.layers:
+            adapted = [x for block in (layer.self_attn, layer.mlp) for x in block.children()]
+            adapted = [x for x in adapted if hasattr(x, "lora_A")]
+            pairs = [(x.lora_A.default.weight, x.lora_B.default.weight) for x in adapted]
+            x = Layer.apply(x, *itertools.chain.from_iterable(pairs))
         return {"loss": x.square().mean()}
 
 
+class TimedTrainer(Trainer):
+    """Keeps the time of the script's own passes out of thinwire's."""
+
+    def training_step(self, *args, **kwargs):
+        with _real_size.uncounted():
+            return super().training_step(*args, **kwargs)
+
+
 class Stopwatch(TrainerCallback):
-    """Prints when each step ends."""
+    """Prints when each step ends, and what it has added around the script's passes."""
+
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        _real_size.take_costs()
+
+    def on_pre_optimizer_step(self, *_: object, **__: object) -> None:
+        print("step adds", *_real_size.take_costs())
 
     def on_step_end(self, *_: object, **__: object) -> None:
         print(f"step ends at {time.perf_counter():.4f}")
 
 
 if __name__ == "__main__":
+    _real_size.begin()
     rows, batches, steps = map(int, sys.argv[2:])
-    per_sample = float(sys.argv[1]) / (rows * batches)
+    per_row = float(sys.argv[1]) / (rows * batches)
     torch.manual_seed(0)
-    direction = torch.randn(VALUES)
     args = TrainingArguments(
         "out",
         max_steps=steps,
@@ -82,6 +109,5 @@ if __name__ == "__main__":
         save_strategy="no",
         disable_tqdm=True,
     )
-    data = [{"x": x} for x in 1 + torch.rand(rows * batches * steps, 512)]
-    Trainer(Model(), args, train_dataset=data, callbacks=[Stopwatch]).train()
-    print(f"peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024}")
+    data = [{"x": x} for x in torch.randn(rows * batches * steps, WIDTH)]
+    TimedTrainer(Model(), args, train_dataset=data, callbacks=[Stopwatch]).train()

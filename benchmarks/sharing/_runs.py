@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,9 @@ from common.netns import Lab
 
 Environments = Mapping[int, Mapping[str, str]]
 """Further environment variables, by host."""
+
+Python = Callable[[int], list[str]]
+"""Gives the command that starts Python on a host."""
 
 _ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -69,13 +72,23 @@ class RunFailed(RuntimeError):
     """A host's command has failed. The message has every host's output."""
 
 
+def pinned_python(host: int) -> list[str]:
+    """The command for a Python on this host's core. Hosts share cores if there are too few."""
+    cores = sorted(os.sched_getaffinity(0))
+    return ["taskset", "-c", str(cores[host % len(cores)]), sys.executable]
+
+
 def run_python(
-    lab: Lab, files: Sequence[Path], words: Sequence[str], env: Environments | None = None
+    lab: Lab,
+    files: Sequence[Path],
+    words: Sequence[str],
+    env: Environments | None = None,
+    python: Python = pinned_python,
 ) -> list[Run]:
     """Run `python WORDS` on every host of the lab at once, each beside its own copy of `files`."""
     with contextlib.ExitStack() as stack:
         hosts = [
-            stack.enter_context(_started(lab, host, files, words, env))
+            stack.enter_context(_started(lab, host, files, [*python(host), *words], env))
             for host in range(lab.num_hosts)
         ]
         for host in hosts:
@@ -84,31 +97,32 @@ def run_python(
 
 
 def run_shared(
-    lab: Lab, files: Sequence[Path], words: Sequence[str], env: Environments | None = None
+    lab: Lab,
+    files: Sequence[Path],
+    words: Sequence[str],
+    env: Environments | None = None,
+    python: Python = pinned_python,
 ) -> Run:
     """Run `thinwire share WORDS` beside a copy of `files`, and return that command's run.
 
     The lab's other hosts join from empty folders as soon as the invitation is printed.
     """
     with contextlib.ExitStack() as stack:
-        share = ["-m", "thinwire", "share", *words]
+        share = [*python(0), "-m", "thinwire", "share", *words]
         first = stack.enter_context(_started(lab, 0, files, share, env))
+        if lab.num_hosts == 1:
+            _wait(first, [first])
+            return first.run
         while not (invitations := first.run.find(r"thinwire join (\S+)")):
             if first.ended.wait(_POLL_SECONDS):
                 raise RunFailed(f"no invitation was printed:\n{first.run.output}")
         join = ["-m", "thinwire", "join", "--yes", invitations[0][1]]
         joiners = [
-            stack.enter_context(_started(lab, host, [], join, env))
+            stack.enter_context(_started(lab, host, [], [*python(host), *join], env))
             for host in range(1, lab.num_hosts)
         ]
         _wait(first, [first, *joiners])
     return first.run
-
-
-def pinned_python(host: int) -> list[str]:
-    """The command for a Python on this host's core. Hosts share cores if there are too few."""
-    cores = sorted(os.sched_getaffinity(0))
-    return ["taskset", "-c", str(cores[host % len(cores)]), sys.executable]
 
 
 class _Host:
@@ -130,14 +144,14 @@ class _Host:
 
 @contextlib.contextmanager
 def _started(
-    lab: Lab, number: int, files: Sequence[Path], words: Sequence[str], env: Environments | None
+    lab: Lab, number: int, files: Sequence[Path], command: Sequence[str], env: Environments | None
 ) -> Iterator[_Host]:
     with tempfile.TemporaryDirectory() as folder:
         for file in files:
             shutil.copy(file, folder)
         process = lab.start_on(
             number,
-            [*pinned_python(number), *words],
+            list(command),
             cwd=folder,
             env={**os.environ, **_ENVIRONMENT, **(env or {}).get(number, {})},
             stdin=subprocess.DEVNULL,
