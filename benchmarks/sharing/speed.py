@@ -120,7 +120,8 @@ def describe_costs(pairs: list[tuple[Row, Row]]) -> str:
     added = []
     for alone, shared in pairs:
         usual = list(map(statistics.median, zip(*alone["costs"], strict=True)))
-        added += [map(operator.sub, costs, usual) for costs in shared["costs"]]
+        divided = (costs for costs in shared["costs"] if costs[2] > usual[2])  # by their waits
+        added += [map(operator.sub, costs, usual) for costs in divided]
     seconds, simulated, waits, kernels = zip(*added, strict=True)
     own = [1000 * (total - x) for total, x in zip(seconds, simulated, strict=True)]
     return (
