@@ -117,6 +117,7 @@ class OwnBackward:
             with self._call.repeated() as here:
                 return here.accumulate(self._grad_outputs)
         add_gradients(self.params, self._gradients)
+        self._gradients = []  # or a thread that is slow to let go would seem to keep a `.grad`
 
     @contextlib.contextmanager
     def _as_handed_over(self, now: State) -> Iterator[None]:
