@@ -30,7 +30,8 @@ from common._stored_rows import Row, StoredRows
 from common.netns import Lab, awake, why_not
 
 SCRIPT = Path(__file__).resolve().with_name("_real_size_script.py")
-FILES = [SCRIPT, SCRIPT.with_name("_real_size.py")]
+LOOP = SCRIPT.with_name("_real_size_loop.py")
+FILES = [SCRIPT, LOOP, SCRIPT.with_name("_real_size.py")]
 HELPERS = SCRIPT.parents[2] / "tests/helpers"
 VALUES = 42_000_000
 TIMED_STEPS = 6
@@ -56,9 +57,15 @@ class Scenario:
     @property
     def alone(self) -> Scenario:
         """The same script for `python`."""
-        return Scenario(hosts=1, step=self.step, steps=self.steps)
+        return type(self)(hosts=1, step=self.step, steps=self.steps)
 
 
+class Loop(Scenario):
+    """A plain loop in place of the Trainer, which is shared by whole calls."""
+
+
+FOUR_CALLS = Loop(step="6 1 4", steps=11)
+ONE_CALL = Loop(step="1.5 1 1", steps=36)
 FAST = Scenario(step="1.5 1 4", steps=28)
 
 SCENARIOS = {
@@ -69,6 +76,10 @@ SCENARIOS = {
     "cable, half the speed": Scenario(slowdown=2),
     "cable, fast cards": FAST,
     "no joiner": replace(FAST, hosts=1),
+    "a loop with four calls a step": FOUR_CALLS,
+    "a loop with one call a step": ONE_CALL,
+    "a loop with four calls, half the speed": replace(FOUR_CALLS, slowdown=2),
+    "a loop with one call, half the speed": replace(ONE_CALL, slowdown=2),
 }
 
 EXCHANGE = replace(FAST, steps=15, options="--parts 1:1 --bits 4")
@@ -77,7 +88,8 @@ EXCHANGE = replace(FAST, steps=15, options="--parts 1:1 --bits 4")
 
 def run(scenario: Scenario, shared: bool, python: str = sys.executable) -> Row:
     """The seconds and the costs of each step, the whole time, and what thinwire has said."""
-    words = [SCRIPT.name, *scenario.step.split(), str(scenario.steps)]
+    script = LOOP if isinstance(scenario, Loop) else SCRIPT
+    words = [script.name, *scenario.step.split(), str(scenario.steps)]
     first = {"PYTHONPATH": str(HELPERS)}
     joiner = first | {"SLOWDOWN": str(scenario.slowdown)}
     env = dict(enumerate([first] + [joiner] * (scenario.hosts - 1)))
@@ -98,10 +110,12 @@ def run(scenario: Scenario, shared: bool, python: str = sys.executable) -> Row:
     }
 
 
-def cells_of(pairs: list[tuple[Row, Row]]) -> list[str]:
+def cells_of(scenario: Scenario, pairs: list[tuple[Row, Row]]) -> list[str]:
     """A scenario's figures, from its runs under `python` and under `share`."""
     # A full collection of garbage takes 0.3 s, and may lie in the last steps of either run.
-    times = [[statistics.median(row["steps"][-TIMED_STEPS:]) for row in pair] for pair in pairs]
+    # Under the delay, short and long steps take turns.
+    middle = statistics.mean if isinstance(scenario, Loop) else statistics.median
+    times = [[middle(row["steps"][-TIMED_STEPS:]) for row in pair] for pair in pairs]
     said = " ".join(line for _, shared in pairs for line in shared["lines"])
     bits = ", ".join(dict.fromkeys(re.findall(r"travel in (\d+) bits", said)))
     estimates = [b["seconds_alone"] / a["seconds"] for a, b in pairs if b["seconds_alone"]]
@@ -109,7 +123,7 @@ def cells_of(pairs: list[tuple[Row, Row]]) -> list[str]:
         str(len(pairs)),
         spread([alone for alone, _ in times]),
         spread([alone / shared for alone, shared in times]),
-        bits + ", delayed" * ("the step before" in said),
+        bits + ", delayed" * ("the step before" in said or "step late" in said),
         f"{max(max(shared['steps'][-TIMED_STEPS:]) for _, shared in pairs):.3g}",
         spread(estimates) if estimates else "",
     ]
@@ -161,7 +175,7 @@ def main() -> None:
     for name in filter(re.compile(args.only).search, SCENARIOS):
         scenario = SCENARIOS[name]
         pairs = [(figures(scenario.alone, i, False), figures(scenario, i, True)) for i in repeats]
-        print(f"| {' | '.join([name, *cells_of(pairs)])} |", flush=True)
+        print(f"| {' | '.join([name, *cells_of(scenario, pairs)])} |", flush=True)
     if re.search(args.only, "Python's time"):
         for python in filter(None, [sys.executable, args.beside]):
             alone = FAST.alone
