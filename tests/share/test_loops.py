@@ -276,6 +276,24 @@ def test_the_compiler_may_be_imported_after_the_engine_has_begun(tmp_path):
     assert "alone:" not in result.output
 
 
+def test_a_trial_whose_random_gradient_overflows_takes_a_smaller_factor(share):
+    """The script's own gradient fits into float16 with its GradScaler's factor."""
+    script = """
+        optimizer = torch.optim.SGD(track(net := nn.Linear(8, 4)).parameters(), 1e-4)
+        scaler = torch.GradScaler("cpu", 1024.0)
+        for x in 1000 + torch.randn(16, 12, 8):
+            with torch.autocast("cpu", torch.float16):
+                loss = net(x).float().mean() / 100
+            optimizer.zero_grad()
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    """
+    result = share(script)
+    assert result.part() > 0.3
+    assert result.error < 0.01
+
+
 def test_three_hosts_take_the_parts_that_were_asked_for(share):
     result = share("train(Net(), steps=40)", parts=(2, 1, 1))
     result.is_pythons(says="first alone would have needed")

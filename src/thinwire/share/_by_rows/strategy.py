@@ -22,7 +22,7 @@ from thinwire.share._by_rows.norm_exchange import JoinerLostError, OutOfStepErro
 from thinwire.share._calls.batch_norm import why_local
 from thinwire.share._calls.deferred import Deferred, Withheld
 from thinwire.share._calls.kinds import PassKinds
-from thinwire.share._calls.probe import probe, random_grad_outputs
+from thinwire.share._calls.probe import probe_at_random
 from thinwire.share._calls.record import Recording
 from thinwire.share._calls.task import CallTask, Inputs, autocast_type
 from thinwire.share._checking.deterministic import running_statistics
@@ -155,8 +155,7 @@ class CallByRows:
             self.recording = Recording(check, state, self.inputs)
             return
         with running_statistics(state) as still:
-            random = functools.partial(random_grad_outputs, used=used, scale=scale)
-            extra = probe(self.model, still, task, random)
+            extra = probe_at_random(self.model, still, task, used, scale)
         check.give(extra.grad_outputs)
         check.finish(Result(extra.sketches(), extra.seconds, extra.still.epsilon))
 

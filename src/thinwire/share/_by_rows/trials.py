@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import math
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
@@ -15,7 +14,7 @@ from thinwire.share._by_rows.division import CallPlan, Division, Merge, Rows, re
 from thinwire.share._calls.probe import (
     Probe,
     probe,
-    random_grad_outputs,
+    probe_at_random,
     sketch_inputs,
     sketch_outputs,
 )
@@ -70,7 +69,7 @@ class CallTrials:
         self._task = task
         self._plan = plan
         self._used = used
-        self._random = functools.partial(random_grad_outputs, used=used, scale=scale)
+        self._scale = scale
 
     def run(self, terms: Terms) -> None:
         """See `Subject.try_cuts`."""
@@ -113,7 +112,7 @@ class CallTrials:
 
     def _whole(self, cut: Cut, batch: Inputs) -> Probe:
         task = dataclasses.replace(self._task, inputs=batch)
-        whole = probe(self._worker.model, self._state, task, self._random, cut)
+        whole = probe_at_random(self._worker.model, self._state, task, self._used, self._scale, cut)
         if not all(x.is_finite for x in whole.sketches()) or not whole.gradients.rows.any():
             raise InconclusiveError
         return whole

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -85,8 +86,7 @@ def random_grad_outputs(
     for index, output in enumerate(outputs):
         if index in used:
             values = generator.random(output.numel(), np.float32) - 0.4
-            # A GradScaler's factor up to 256 is enough against underflow, and safe from overflow.
-            values *= min(scale, 256.0) / (np.linalg.norm(values) or 1)
+            values *= scale / (np.linalg.norm(values) or 1)
             grad_outputs[index] = torch.from_numpy(values).view(output.shape)
     return grad_outputs
 
@@ -138,6 +138,27 @@ def probe(
         trace=trace,
         seconds=seconds,
     )
+
+
+def probe_at_random(
+    model: Callable[..., Any],
+    state: State,
+    task: CallTask,
+    used: Container[int],
+    scale: float,
+    cut: Cut | None = None,
+) -> Probe:
+    """A `probe` in which the `used` outputs get random gradients, times a GradScaler's factor.
+
+    A factor of 256 is enough against underflow. A pretrained ResNet-50 overflows even with that.
+    """
+    scale = min(scale, 256.0)
+    while True:
+        random = functools.partial(random_grad_outputs, used=used, scale=scale)
+        result = probe(model, state, task, random, cut)
+        if scale <= 1 or all(sketch.is_finite for sketch in result.sketches()):
+            return result
+        scale /= 16
 
 
 def _is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:

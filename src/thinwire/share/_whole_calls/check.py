@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from thinwire.share._calls.probe import Probe, probe, random_grad_outputs
+from thinwire.share._calls.probe import probe, probe_at_random
 from thinwire.share._calls.repeat import begin_repetition
 from thinwire.share._calls.task import CallTask, GradOutputs, forward
 from thinwire.share._checking.deterministic import running_statistics
@@ -18,9 +17,10 @@ from thinwire.share._errors import UndividableError
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.marks import alike, name_of
 from thinwire.share._script.random import Generators
-from thinwire.share._script.state import State
 from thinwire.share._script.trees import detached
 from thinwire.share._whole_calls.effects import refuse_unsendable
+
+ALL_OUTPUTS = range(sys.maxsize)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +42,7 @@ class CheckedWholeCall:
     def try_cuts(self, worker: Worker, terms: Terms) -> None:
         """See `Subject`. All that a call changes must come back with its outputs."""
         with running_statistics(worker.state) as state:
-            both = probe_all(worker.model, state, self._fitted(worker), 1.0)
+            both = probe_at_random(worker.model, state, self._fitted(worker), ALL_OUTPUTS, 1.0)
             refuse_unsendable(both.effects)
             if both.norms is None:
                 raise UndividableError("a checkpoint updates its batch norm in the backward pass")
@@ -70,9 +70,3 @@ class CheckedWholeCall:
 
     def _fitted(self, worker: Worker) -> CallTask:
         return dataclasses.replace(self.task, inputs=worker.fitted(self.task.inputs))
-
-
-def probe_all(model: Callable[..., Any], state: State, task: CallTask, scale: float) -> Probe:
-    """A `probe` in which every output gets a random gradient."""
-    random = functools.partial(random_grad_outputs, used=range(sys.maxsize), scale=scale)
-    return probe(model, state, task, random)

@@ -17,7 +17,7 @@ import torch
 from thinwire._base.torch_internals import copy_each, version
 from thinwire.seeds import seed_for
 from thinwire.share._calls.deferred import Deferred, Withheld
-from thinwire.share._calls.probe import sketch_inputs, sketch_outputs
+from thinwire.share._calls.probe import probe_at_random, sketch_inputs, sketch_outputs
 from thinwire.share._calls.task import (
     CallTask,
     GradOutputs,
@@ -41,7 +41,7 @@ from thinwire.share._script.random import Generators
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import detached, dump, plain_data, tensors_of, with_tensors
-from thinwire.share._whole_calls.check import CheckedWholeCall, probe_all
+from thinwire.share._whole_calls.check import ALL_OUTPUTS, CheckedWholeCall
 from thinwire.share._whole_calls.effects import apply_effects, norms_of, set_norms
 from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_with
 from thinwire.share._whole_calls.order import Turn
@@ -156,7 +156,9 @@ class CallInTurn:
         self._known.has_other_noise = True
         self._owed.finish_own(state)
         with running_statistics(state) as still:
-            extra = probe_all(self._model, still, task, self._workload.pool.scale)
+            extra = probe_at_random(
+                self._model, still, task, ALL_OUTPUTS, self._workload.pool.scale
+            )
         check.give(extra.grad_outputs)
         check.finish(Result(extra.sketches(), extra.seconds, extra.still.epsilon))
 
