@@ -13,6 +13,8 @@ SCRIPTS has a folder for each script:
 `time` and `loss` append "longer" to the command, and give each host one core. `loss` runs three
 seeds, which also replace {seed} in the command. It needs "loss" in case.json: a regular expression
 whose group is a loss that the script prints. The mean of the last third of the matches counts.
+"timed" may give that longer command whole, "python" may name another environment's Python, and
+"share" may have further options for each mode.
 
 Everything runs in a network namespace without a route out. A finished run is kept in --out, and
 --again repeats it.
@@ -39,9 +41,11 @@ from typing import Any
 PROBE = Path(__file__).resolve().with_name("public_probe")
 OPTIONS = {
     "same": ["--hosts", "2", "--parts", "1:1", "--bits", "32"],
+    "parts": ["--hosts", "2", "--parts", "1:1"],  # for tools.py: `same`, but nothing is held still
     "time": [],
     "loss": ["--hosts", "2"],
 }
+TIMED = ("time", "loss")
 SEEDS = (1, 2, 3)
 TOLERANCE = 1e-4
 NUDGED = tuple(f"nudged-{seed}" for seed in range(6))
@@ -76,9 +80,12 @@ class Script:
         self._seed = seed
         self._timeout = timeout
         self._variables = case.get("env", {})
+        self._python = Path(case.get("python", sys.executable))
+        self.options = [*OPTIONS[mode], *case.get("share", {}).get(mode, "").split()]
         self._loss_pattern = case["loss"] if mode == "loss" else ""
-        longer = "" if mode == "same" else case.get("longer", "")
-        self._command = shlex.split(f"{case['command']} {longer}".replace("{seed}", str(seed)))
+        longer = case.get("timed", f"{case['command']} {case.get('longer', '')}")
+        command = longer if mode in TIMED else case["command"]
+        self.command = shlex.split(command.replace("{seed}", str(seed)))
 
     def result(self, run: str) -> dict[str, Any]:
         """The exit code, seconds and written files of "python", "share" or a nudged run."""
@@ -115,12 +122,15 @@ class Script:
         return (error / change) ** 0.5
 
     def _run(self, run: str) -> dict[str, Any]:
-        words = ["-c", NOTEBOOK] if self._command[0].endswith(".ipynb") else []
+        words = ["-c", NOTEBOOK] if self.command[0].endswith(".ipynb") else []
+        command = list(self.command)
         if run == "share":
             words = ["-m", "thinwire", "share", "--listen", "127.0.0.2:0", "--out", "../record"]
-            words += OPTIONS[self._mode]
+            words += self.options
+        elif program := shutil.which(command[0], path=self._python.parent):
+            command[0] = program
         with contextlib.ExitStack() as stack:
-            first = stack.enter_context(self._started(run, [*words, *self._command]))
+            first = stack.enter_context(self._started(run, [*words, *command]))
             began = time.monotonic()
             joiner = None
             while first.poll() is None and time.monotonic() < began + self._timeout:
@@ -143,8 +153,8 @@ class Script:
             return {} if is_joiner else env | {"PROBE_STEPS": f"{self.out / run}.steps"}
         seed = str(self._seed + is_joiner)
         env |= {"PROBE_SEED": seed, "PYTHONHASHSEED": seed}
-        if self._mode == "same":
-            env |= {"PROBE_STILL": "1"}
+        if self._mode not in TIMED:
+            env |= {"PROBE_STILL": "1"} if self._mode == "same" else {}
             env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{self.out / run}.pt"}
             env |= {"PROBE_NUDGE": str(NUDGED.index(run))} if run in NUDGED else {}
         return env
@@ -160,9 +170,10 @@ class Script:
             host.with_suffix(suffix).unlink(missing_ok=True)
         shutil.copytree(self._source, host, ignore=lambda *_: ["project"] if is_joiner else [])
         (host / "home").mkdir(exist_ok=True)
-        env = {"PATH": os.environ["PATH"], "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}
-        command = [sys.executable, "-u", *words]
-        if self._mode != "same":
+        path = f"{self._python.parent}:{os.environ['PATH']}"
+        env = {"PATH": path, "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}
+        command = [str(self._python), "-u", *words]
+        if self._mode in TIMED:
             command = ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[is_joiner]), *command]
         keyboard, terminal = os.openpty()  # scripts ask their terminal for its width
         termios.tcsetwinsize(terminal, (24, 100))
@@ -250,6 +261,14 @@ def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
     return [files, joiners_part(script), f"{distance:.1e}", ", ".join(f"{x:.1e}" for x in nudged)]
 
 
+def leave_the_network() -> None:
+    """Start this program again without a route out. The namespaces take leftovers with them."""
+    if "PUBLIC_INSIDE" not in os.environ:
+        unshare = "unshare --map-root-user --net --pid --fork --kill-child --mount-proc sh -c"
+        inside = ['ip link set lo up && PUBLIC_INSIDE=1 "$@"', "sh", sys.executable, *sys.argv]
+        os.execvp("unshare", [*unshare.split(), *inside])
+
+
 def main() -> None:
     """Print a row for each script."""
     columns = {
@@ -268,10 +287,7 @@ def main() -> None:
     parser.add_argument("--again", action="store_true")
     parser.add_argument("--timeout", type=float, default=300, help="seconds for one run")
     args = parser.parse_args()
-    if "PUBLIC_INSIDE" not in os.environ:  # the namespaces take a script's leftovers with them
-        unshare = "unshare --map-root-user --net --pid --fork --kill-child --mount-proc sh -c"
-        inside = ['ip link set lo up && PUBLIC_INSIDE=1 "$@"', "sh", sys.executable, *sys.argv]
-        os.execvp("unshare", [*unshare.split(), *inside])
+    leave_the_network()
     scripts = args.scripts.resolve()
     mode = "same" if args.mode == "python" else args.mode
     out = (args.out or Path(f"{scripts}-runs")).resolve() / mode

@@ -1,0 +1,174 @@
+"""What the delay of whole calls costs in loss: `python` beside `thinwire share --delay`.
+
+    python benchmarks/sharing/delay.py run --text FILE --cifar PATH [WORKLOAD ...]
+    python benchmarks/sharing/delay.py table
+
+The workloads are plain loops: LoRA on a pretrained language model and on a pretrained diffusion
+model, both with a batch of one, and a CNN from scratch. `share` runs with `--parts 1:1`, so the
+machine's load decides nothing. The table gives the part of `python`'s improvement of the held-out
+loss that a delayed run keeps.
+
+The benchmark needs Linux, root, diffusers, and distilbert/distilgpt2 and google/ddpm-cifar10-32 in
+the hub's cache. Finished runs are kept in --out, and are not repeated.
+
+Target: at the usual rate, both LoRAs keep at least 97 %, in 32 and in 4 bits.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import itertools
+import shutil
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import mean
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from _runs import RunFailed, run_python, run_shared
+
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab
+
+SCRIPT = Path(__file__).resolve().with_name("_delay_script.py")
+SEEDS = (1, 2, 3)
+VARIANTS = ((1, 32), (1, 4), (3, 32))
+"""The factor on the usual rate, and the bits."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    title: str
+    steps: int
+    rate: float
+
+
+WORKLOADS = {
+    "language": Workload(title="LoRA on DistilGPT2", steps=100, rate=1e-3),
+    "diffusion": Workload(title="LoRA on a DDPM", steps=120, rate=1e-3),
+    "cnn": Workload(title="a CNN", steps=400, rate=0.1),
+}
+
+
+def settings_of(name: str, seed: int, factor: float = 1, bits: int | None = None) -> Row:
+    """A run's settings. Without bits it is `python`'s, and with the factor 0 it doesn't train."""
+    workload = WORKLOADS[name]
+    steps = workload.steps if factor else 0
+    rate = round(factor * workload.rate, 6)
+    return {"workload": name, "steps": steps, "rate": rate, "seed": seed, "bits": bits}
+
+
+def untrained(name: str, seed: int) -> Row:
+    """The settings of the run that doesn't train. A new adapter changes nothing, by any seed."""
+    return settings_of(name, seed if name == "cnn" else 0, factor=0)
+
+
+def data_of(name: str, args: argparse.Namespace, folder: Path) -> list[Path]:
+    """Write the files that a workload reads."""
+    if name == "language":
+        return [Path(shutil.copy(args.text, folder / "text.txt"))]
+    if name == "diffusion":
+        return []
+    import torch
+
+    from thinwire.tasks.data import read_cifar_binary, read_cifar_npz
+
+    read = read_cifar_npz if args.cifar.is_file() else read_cifar_binary
+    counts = {"train": 10_000, "test": 2_000}
+    splits = {split: [x.clone() for x in read(args.cifar, split, n)] for split, n in counts.items()}
+    torch.save(splits, folder / "images.pt")
+    return [folder / "images.pt"]
+
+
+def measure(settings: Row, data: list[Path]) -> Row:
+    """Make one run, and return its held-out loss."""
+    words = [SCRIPT.name, *(str(settings[key]) for key in ("workload", "steps", "rate", "seed"))]
+    result = {}
+    if settings["bits"] is None:
+        with Lab(1, "940mbit") as lab:
+            (run,) = run_python(lab, [SCRIPT, *data], words)
+    else:
+        options = ["--parts", "1:1", "--bits", str(settings["bits"]), "--delay"]
+        with Lab(2, "940mbit") as lab:
+            run = run_shared(lab, [SCRIPT, *data], [*options, *words])
+        _, result["part"] = run.report["parts"].values()
+        result["bytes"] = run.report["bytes"]
+        # A run that has trained alone would keep all of the loss, and show nothing.
+        if result["part"] < 0.35 or not run.find(
+            "(Unlike on one PC, each gradient counts one step late)"
+        ):
+            raise RunFailed(f"the run was not shared with the delay:\n{run.output}")
+    result["loss"] = float(run.find(r"held-out loss (\S+)")[-1][1])
+    print(settings, result, file=sys.stderr, flush=True)
+    return result
+
+
+def wanted(name: str, args: argparse.Namespace) -> list[Row]:
+    """The settings of a workload's runs, seed by seed."""
+    runs = [untrained(name, seed) for seed in args.seeds]
+    for seed, (factor, bits) in itertools.product(args.seeds, VARIANTS):
+        if factor in args.factors:
+            runs.append(settings_of(name, seed, factor))
+            runs += [] if args.python_only else [settings_of(name, seed, factor, bits)]
+    return runs
+
+
+def table(store: StoredRows) -> str:
+    """A row for each variant, with the means of its finished seeds."""
+    lines = [
+        "| training | rate | bits | untrained | `python` | delayed | kept, seed by seed |",
+        "|---" * 7 + "|",
+    ]
+    for (name, workload), (factor, bits) in itertools.product(WORKLOADS.items(), VARIANTS):
+        losses = []
+        for seed in SEEDS:
+            plain = settings_of(name, seed, factor)
+            rows = [store.find(x) for x in (untrained(name, seed), plain, plain | {"bits": bits})]
+            if all(rows):
+                losses.append([row["loss"] for row in rows if row])
+        if not losses:
+            continue
+        kept = [100 * (start - delayed) / (start - plain) for start, plain, delayed in losses]
+        cells = [workload.title, f"{factor * workload.rate:g}", str(bits)]
+        cells += [f"{mean(column):#.4g}" for column in zip(*losses, strict=True)]
+        cells.append(", ".join(f"{part:.1f}" for part in kept) + " %")
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def main() -> None:
+    """Make the missing runs, and print the table."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("command", choices=["run", "table"])
+    add("workloads", nargs="*", default=list(WORKLOADS), help=", ".join(WORKLOADS))
+    add("--text", type=Path, help="a text file, such as Tiny Shakespeare")
+    add("--cifar", type=Path, help="the folder of CIFAR-10's binary version, or its .npz file")
+    add("--factors", nargs="+", type=int, choices=[1, 3], default=[1, 3], help="on the usual rate")
+    add("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    add("--python-only", action="store_true", help="leave out the runs of `share`")
+    add("--out", type=Path, default=SCRIPT.parents[1] / "results/share_delay.jsonl")
+    args = parser.parse_intermixed_args()
+    names = [] if args.command == "table" else args.workloads
+    for name in names:
+        if name not in WORKLOADS:
+            parser.error(f"there is no workload {name}. The workloads are {', '.join(WORKLOADS)}")
+        source = {"language": "text", "cnn": "cifar"}.get(name)
+        if source and not getattr(args, source):
+            parser.error(f"the workload {name} needs --{source}")
+    store = StoredRows(args.out)
+    for name in names:
+        with tempfile.TemporaryDirectory() as folder:
+            data = data_of(name, args, Path(folder))
+            for settings in wanted(name, args):
+                store.get(settings, functools.partial(measure, settings, data))
+    print(table(store))
+
+
+if __name__ == "__main__":
+    main()

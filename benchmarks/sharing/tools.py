@@ -1,0 +1,154 @@
+"""Training tools, unedited, under `python` and under `thinwire share`, on Linux.
+
+    python benchmarks/sharing/tools.py python TOOLS [NAME ...]   # only tries the tools alone
+    python benchmarks/sharing/tools.py parts TOOLS [NAME ...]    # --parts 1:1, and the weights
+    python benchmarks/sharing/tools.py time TOOLS [NAME ...]     # the defaults, by the clock
+
+TOOLS is a folder with your copies of the tools:
+
+    envs/TOOL/       a virtual environment with the tool's packages and thinwire
+    sources/TOOL/    the repository, for sd-scripts, ai-toolkit and pytorch_geometric
+
+TOOL is ultralytics, litgpt, sd-scripts, ai-toolkit, torchvision, pytorch_geometric or open_clip.
+The benchmark adds small models, data and the runs' logs to that folder. kohya's cases need 4 GB
+of disk and 12 GB of memory.
+
+Each tool runs by its own command and with its default batch, in a network namespace without a
+route out. `time` gives each host one core and trains for longer. Dropout and batch norm are left
+as they are. A run is not repeated while TOOLS/runs has it, or --results has its figures.
+
+Targets, by `time`: the joiner computes at least 35 %, and `share` is no slower than `python`.
+By `parts`: an exact way ends as near to `python` as `python` does from one rounding error away.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from _tool_cases import CASES
+from public import NUDGED, OFFLINE, Script, late_step, leave_the_network
+
+from common._stored_rows import Row, StoredRows
+
+HERE = Path(__file__).resolve().parent
+COLUMNS = {
+    "python": ["time"],
+    "parts": ["way", "joiner's part", "bytes for its call", "weights", "`python`, nudged"],
+    "time": ["way", "`python`", "`share`", "gain", "in the last third", "joiner's part", "bytes"],
+}
+WAYS = {
+    "whole calls": "take whole calls of .* in turn, and add",
+    "the delay": "take whole calls of .* in turn. Unlike on one PC",
+}
+
+
+class Failed(Exception):
+    """A run has not ended well. The message names its log."""
+
+
+def prepared(name: str, tools: Path) -> Path:
+    """A case's folder. The tool's own Python fills it the first time."""
+    folder = tools / "cases" / name
+    if not (folder / "case.json").exists():
+        python = tools / "envs" / CASES[name][0] / "bin/python"
+        if not python.exists():
+            raise Failed(f"{python} is missing")
+        command = [python, HERE / "_tool_cases.py", name, tools]
+        if subprocess.run(command, env=OFFLINE, stdout=sys.stderr, check=False).returncode:
+            raise Failed("its model or data could not be made")
+    return folder
+
+
+def seconds(script: Script, run: str) -> float:
+    """The time from a run's command to its exit."""
+    result = script.result(run)
+    if result["code"] != 0:
+        (script.out / f"{run}.json").unlink()
+        raise Failed(f"exit code {result['code']}: {script.out / run}.log")
+    return round(result["seconds"], 1)
+
+
+def measure(script: Script, mode: str) -> Row:
+    """Run a case by both commands."""
+    times = {run: seconds(script, run) for run in ("python", "share")}
+    row: Row = {}
+    record = json.loads((script.out / "share/record/share.json").read_text("utf-8"))
+    row["part"] = record["parts"].get("second", 0.0)
+    row["bytes"] = record["bytes"]
+    row["calls"] = record["steps"]
+    row["way"] = way_of(script.log("share")) if row["part"] else "alone"
+    if mode == "time":
+        row["late_steps"] = [late_step(script.steps(run)) for run in ("python", "share")]
+        return row | times
+    row["distance"] = script.distance("share")
+    if "delay" not in row["way"]:
+        seconds(script, NUDGED[0])
+        row["nudged"] = script.distance(NUDGED[0])
+    return row
+
+
+def way_of(log: str) -> str:
+    """How the work was divided, by the lines of `share`."""
+    return " and ".join(way for way, line in WAYS.items() if re.search(line, log)) or "rows"
+
+
+def cells_of(row: Row, mode: str) -> list[str]:
+    """A case's row of the table."""
+    part = f"{100 * row['part']:.0f} %"
+    if mode == "parts":
+        num_calls = row["part"] * row["calls"]
+        each_call = f"{row['bytes'] / num_calls / 1e6:.1f} MB" if num_calls else ""
+        nudged = f"{row['nudged']:.1e}" if "nudged" in row else ""
+        return [row["way"], part, each_call, f"{row['distance']:.1e}", nudged]
+    times = [f"{row[run]:.0f} s" for run in ("python", "share")]
+    plain_step, shared_step = row["late_steps"]
+    gains = [f"{row['python'] / row['share']:.2f}×", f"{plain_step / shared_step:.2f}×"]
+    return [row["way"], *times, *gains, part, f"{row['bytes'] / 1e6:,.0f} MB"]
+
+
+def run_case(name: str, args: argparse.Namespace) -> list[str]:
+    """A case's cells, from the stored runs if they have it."""
+    tools = args.tools.resolve()
+    mode = "parts" if args.mode == "python" else args.mode
+    script = Script(prepared(name, tools), tools / "runs" / mode / name, mode, args.timeout)
+    if args.mode == "python":
+        return [f"{seconds(script, 'python'):.0f} s"]
+    command = shlex.join([*script.options, *script.command]).replace(str(tools), "TOOLS")
+    settings = {"case": name, "mode": mode, "command": command}
+    return cells_of(StoredRows(args.results).get(settings, lambda: measure(script, mode)), mode)
+
+
+def main() -> None:
+    """Print a row for each case."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("mode", choices=COLUMNS)
+    parser.add_argument("tools", type=Path)
+    parser.add_argument("names", nargs="*", help=", ".join(CASES))
+    parser.add_argument("--results", type=Path, default=HERE.parent / "results/share_tools.jsonl")
+    parser.add_argument("--timeout", type=float, default=900, help="seconds for one run")
+    args = parser.parse_args()
+    if unknown := [name for name in args.names if name not in CASES]:
+        parser.error(f"there is no case {unknown[0]}. The cases are {', '.join(CASES)}")
+    leave_the_network()
+    print("| case |", " | ".join(COLUMNS[args.mode]), "|")
+    print("|---" * (len(COLUMNS[args.mode]) + 1) + "|")
+    for name in args.names or CASES:
+        try:
+            cells = run_case(name, args)
+        except Failed as failure:
+            cells = [str(failure)]
+        print(f"| {name} |", " | ".join(cells), "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()
