@@ -65,7 +65,7 @@ class Loop(Scenario):
 
 
 FOUR_CALLS = Loop(step="6 1 4", steps=11)
-ONE_CALL = Loop(step="1.5 1 1", steps=36)
+ONE_CALL = Loop(step="1.5 1 1", steps=36, options="--hosts 2 --delay")
 FAST = Scenario(step="1.5 1 4", steps=28)
 
 SCENARIOS = {

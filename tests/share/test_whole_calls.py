@@ -575,6 +575,13 @@ def test_adapters_get_the_delay_by_default_unless_bits_are_given(share, bits, is
     assert ("With --delay" in result.output) != is_late
 
 
+@pytest.mark.parametrize("is_asked_for", [False, True])
+def test_only_a_delay_that_was_asked_for_is_also_rounded(share, is_asked_for):
+    result, _ = sums(share, bits=None, delay=is_asked_for, rate=1e4)
+    assert "one step late" in result.output
+    assert ("travel in 4 bits" in result.output) == is_asked_for
+
+
 NEVER_LATE = {
     "a GAN": """
         g, d = track(nn.Linear(3, 8)), track(Net())
