@@ -18,7 +18,11 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
+
+# A copy of this file on a host gets that folder by PYTHONPATH.
+sys.path.append(str(Path(__file__).resolve().parent.parent.parent / "tests/helpers"))
 
 from simulated_accelerator import SimulatedAccelerator
 from simulated_card import simulate_card
