@@ -16,7 +16,7 @@ from torch import nn
 from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally
-from thinwire.share._by_rows.strategy import CallByRows, Pause, RowSplitter
+from thinwire.share._by_rows.strategy import CallByRows, RowSplitter
 from thinwire.share._calls.replay import Replays
 from thinwire.share._calls.task import Inputs
 from thinwire.share._dealing.timeline import Pass
@@ -29,6 +29,7 @@ from thinwire.share._script.reads import Reads
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of
+from thinwire.share._script.watcher import Pause
 from thinwire.share._traces import (
     INNER,
     INSPECTED,

@@ -30,7 +30,8 @@ from thinwire.share._pool.workload import Workload
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import outline
-from thinwire.share._whole_calls.turns import Pause, Turns
+from thinwire.share._script.watcher import Pause
+from thinwire.share._whole_calls.turns import Turns
 
 _MAX_WORKLOADS = 64
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import itertools
@@ -36,8 +35,7 @@ from thinwire.share._script.random import Draws, Generators, python_generators
 from thinwire.share._script.rows import NORM_ROWS, cost_of, cuts_of, trial_parts
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dense_tensors, detached, tensors_of, with_tensors
-
-Pause = Callable[[], contextlib.AbstractContextManager[None]]
+from thinwire.share._script.watcher import Pause
 
 
 class RowSplitter:

@@ -27,6 +27,8 @@ OnCall = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any
 OnBackward = Callable[[Callable[[], Any], dict[str, Any]], Any]
 """Gets a function that runs the pass, and the pass's arguments by name. Returns its result."""
 
+Pause = Callable[[], contextlib.AbstractContextManager[None]]
+"""Gives `Watcher.paused`."""
 
 _MAX_SELF_TESTS = 4
 _OURS = ("torch", "thinwire")

@@ -51,7 +51,6 @@ class CheckedWholeCall:
             if path not in early or not alike(mark, early[path]):
                 raise UndividableError(f"its backward pass sets {name_of(path)}")
         self.plan.has_noise = both.still.has_noise
-        self.plan.has_zeros = False  # the next check compares those gradients without a new trial
 
     def spot_check(self, worker: Worker) -> None:
         """See `Subject`. There is no cut that could have ceased to fit."""

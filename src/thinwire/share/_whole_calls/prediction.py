@@ -15,6 +15,7 @@ import torch
 
 from thinwire._base.torch_internals import copy_each, sum_each
 from thinwire.share._script.trees import plain_data
+from thinwire.share._transport.buckets import flat_data
 
 _SAMPLED = 32
 """The parameters whose first values show whether weights have been loaded."""
@@ -80,7 +81,7 @@ class Prediction:
 
     def _take_sample(self) -> torch.Tensor:
         params = self.params[:: len(self.params) // _SAMPLED + 1]
-        corners = [plain_data(param).reshape(-1)[:64].real for param in params]
+        corners = [flat_data(param, 64).real for param in params]
         return torch.cat([corner.to(corners[0].device, torch.float32) for corner in corners])
 
 

@@ -41,6 +41,7 @@ from thinwire.share._script.random import Generators
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import detached, dump, plain_data, tensors_of, with_tensors
+from thinwire.share._script.watcher import Pause
 from thinwire.share._whole_calls.check import ALL_OUTPUTS, CheckedWholeCall
 from thinwire.share._whole_calls.effects import apply_effects, norms_of, set_norms
 from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_with
@@ -115,7 +116,7 @@ class CallInTurn:
         model: Callable[..., Any],
         inputs: Inputs,
         choose: Callable[[State, Sequence[Replica], float], Turn | None],
-        pause: Callable[[], contextlib.AbstractContextManager[None]],
+        pause: Pause,
     ):
         self.work = cost_of(inputs)
         self.turn: Turn | None = None
@@ -324,7 +325,7 @@ class CallInTurn:
 class _Replayed:
     """The outputs that haven't travelled. The first host computes them if the script reads one."""
 
-    def __init__(self, handed: HandedCall, known: Known, owed: Owed, pause: Callable[[], Any]):
+    def __init__(self, handed: HandedCall, known: Known, owed: Owed, pause: Pause):
         self._handed = handed
         self._wanted = known.wanted
         self._owed = weakref.ref(owed)

@@ -21,6 +21,7 @@ from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment, Stopwatch
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.state import State
+from thinwire.share._script.watcher import Pause
 from thinwire.share._whole_calls.handed import Weights, computing_with
 from thinwire.share._whole_calls.inputs import watch
 from thinwire.share._whole_calls.loop import Loop, why_not_waiting
@@ -33,8 +34,6 @@ from thinwire.share._whole_calls.strategy import CallInTurn, Known
 
 ALONE = 16
 """Calls in a row on the first host after which the delay ends. Checks and timings are fewer."""
-
-Pause = Callable[[], contextlib.AbstractContextManager[None]]
 
 
 @dataclass(eq=False)
