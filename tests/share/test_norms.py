@@ -240,11 +240,11 @@ def test_the_time_of_a_call_that_is_repeated_whole_counts_as_lost(share):
 
 def test_joiners_are_killed_frozen_and_cut_off_between_the_layers(share):
     script = """
-        RATES = dict(forward=0.02, backward=0.06, receiving=0.005, sending=0.005)
+        RATES = dict(forward=0.02, backward=0.12, receiving=0.002, sending=0.002)
         from thinwire.share._checking import sketch as _check
         _check.WIDTH = 61
         Net.branch = lambda self, block, x: Tempt.apply(block(x))
-        train(Net(), before=revive, steps=70)
+        train(Net(), before=revive, steps=90)
     """
     result = share(CHAOS, script, parts=(1, 1, 1), restart=True)
     assert (result.folder / "faults").read_text().count("backward") >= 10
