@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import itertools
 import os
 import warnings
@@ -16,6 +17,7 @@ from thinwire.errors import InputError
 from thinwire.run._notebook import read_notebook
 
 _MAX_SOURCE = 4 << 20
+_NAMING_FOLDERS = ("sys.path.insert", "sys.path.append", "hydra.main", "hydra.initialize")
 
 
 @dataclass
@@ -59,12 +61,13 @@ class Imports:
             file, required = pending.pop(0)
             if file in self.files and self.files[file] >= required:
                 continue
-            self.files[file], tree = required, _parsed(file)
-            roots = list(dict.fromkeys([*roots, *self._read_calls(tree, file)]))
+            self.files[file] = required
+            source = _source_of(file)
+            roots = list(dict.fromkeys([*roots, *self._read_calls(source, file)]))
             if file.name == "__init__.py":  # packages load their modules by name, too
                 siblings = [*file.parent.glob("*.py"), *file.parent.glob("*/__init__.py")]
                 pending += [(sibling, False) for sibling in sorted(siblings)]
-            for parts, level, certain in _imported(tree):
+            for parts, level, certain in source.imports:
                 folders = [*file.parents[level - 1 : level]] if level else [*roots, file.parent]
                 if files := _module_files(parts, folders):
                     self.imported.update(files)
@@ -72,29 +75,82 @@ class Imports:
                 elif not level:
                     known = self.modules.get(parts[0], False)
                     self.modules[parts[0]] = known or (required and certain)
-            kinds = set()
-            for node in ast.walk(tree):
-                kinds.add(type(node))
-                value = node.value if isinstance(node, ast.Constant) else None
-                if isinstance(value, str) and 0 < len(value) < 256:
-                    self.texts[value, file] = None
-            if kinds & {ast.Assign, ast.AnnAssign} and ast.FunctionDef not in kinds:
+            self.names.update(source.names)
+            self.texts.update(dict.fromkeys((text, file) for text in source.texts))
+            if source.is_plain:
                 self.plain.add(file)
 
-    def _read_calls(self, tree: ast.Module, file: Path) -> list[Path]:
-        """Note what a file calls. Returns the folders that it seems to put on `sys.path`."""
+    def _read_calls(self, source: _Source, file: Path) -> list[Path]:
+        """Note Hydra's folders. Returns those that a file seems to put on `sys.path`."""
         folders = []
-        for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
-            function = ast.unparse(call.func)
+        for function, call in source.calls:
+            if function.startswith("sys.path"):
+                folders += _folders_named(call, [Path.cwd(), *file.parents[:2]])[:1]
+                continue
+            paths = [keyword for keyword in call.keywords if keyword.arg == "config_path"]
+            for path in [*call.args[:1], *paths]:
+                self.settings += _folders_named(path, [file.parent])
+        return folders
+
+
+class _Source:
+    """What one pass over a file's syntax tree finds. See `Imports`.
+
+    Attributes:
+        calls: Those that name folders, each with its function.
+    """
+
+    def __init__(self, tree: ast.Module):
+        nodes = _nodes_of(tree)
+        self.imports = list(_imported(tree, nodes))
+        values = (node.value for node in nodes if type(node) is ast.Constant)
+        self.texts = list(dict.fromkeys(x for x in values if type(x) is str and 0 < len(x) < 256))
+        kinds = set(map(type, nodes))
+        self.is_plain = bool(kinds & {ast.Assign, ast.AnnAssign}) and ast.FunctionDef not in kinds
+        self.names: set[str] = set()
+        self.calls: list[tuple[str, ast.Call]] = []
+        for call in (node for node in nodes if type(node) is ast.Call):
+            function = _dotted(call.func)
             self.names.add(function.rpartition(".")[2])
             self.names.update(keyword.arg for keyword in call.keywords if keyword.arg)
-            if function in ("sys.path.insert", "sys.path.append"):
-                folders += _folders_named(call, [Path.cwd(), *file.parents[:2]])[:1]
-            elif function in ("hydra.main", "hydra.initialize"):
-                paths = [keyword for keyword in call.keywords if keyword.arg == "config_path"]
-                for path in [*call.args[:1], *paths]:
-                    self.settings += _folders_named(path, [file.parent])
-        return folders
+            if function in _NAMING_FOLDERS:
+                self.calls.append((function, call))
+
+
+def _source_of(file: Path) -> _Source:
+    """A run lists its files twice, and a tool may have hundreds."""
+    try:
+        with file.open("rb") as stream:
+            return _cached_source(file, hash(stream.read(_MAX_SOURCE)))
+    except OSError:
+        return _Source(_parsed(file))
+
+
+@functools.lru_cache(maxsize=4096)
+def _cached_source(file: Path, _digest: int) -> _Source:
+    return _Source(_parsed(file))
+
+
+def _nodes_of(tree: ast.AST) -> list[ast.AST]:
+    """As `ast.walk`, in a third of its time."""
+    nodes = [tree]
+    for node in nodes:
+        for name in node._fields:
+            value = getattr(node, name, None)
+            if type(value) is list:
+                nodes += [item for item in value if isinstance(item, ast.AST)]
+            elif name != "ctx" and isinstance(value, ast.AST):
+                nodes.append(value)
+    return nodes
+
+
+def _dotted(expression: ast.expr) -> str:
+    """The names at an expression's end, such as "sys.path.insert"."""
+    names = []
+    while isinstance(expression, ast.Attribute):
+        names.append(expression.attr)
+        expression = expression.value
+    return ".".join([getattr(expression, "id", ""), *reversed(names)])
 
 
 def opening_of(script: Path, roots: Sequence[Path]) -> ast.Module:
@@ -106,7 +162,7 @@ def opening_of(script: Path, roots: Sequence[Path]) -> ast.Module:
     def belongs(statement: ast.stmt) -> bool:
         match statement:
             case ast.Import() | ast.ImportFrom(level=0):
-                names = _imported(ast.Module([statement], []))
+                names = _imported(ast.Module([statement], []), [statement])
                 return not any(_module_files(parts, roots) for parts, _, _ in names)
             case ast.Assign([ast.Subscript(table, ast.Constant())], ast.Constant()):
                 return ast.unparse(table) == "os.environ"
@@ -137,16 +193,16 @@ def _parsed(file: Path) -> ast.Module:
     return ast.Module([], [])
 
 
-def _imported(tree: ast.Module) -> Iterator[tuple[list[str], int, bool]]:
+def _imported(tree: ast.Module, nodes: Sequence[ast.AST]) -> Iterator[tuple[list[str], int, bool]]:
     """Each imported name's parts, its number of leading dots, and whether it always runs."""
     top = {id(node) for node in tree.body}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             yield from ((alias.name.split("."), 0, id(node) in top) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = node.module.split(".") if node.module else []
             yield from (([*base, alias.name], node.level, id(node) in top) for alias in node.names)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+        elif isinstance(node, ast.Call) and _dotted(node.func).endswith("import_module"):
             name = getattr(node.args[0], "value", None) if node.args else None
             if isinstance(name, str) and all(map(str.isidentifier, name.split("."))):
                 yield name.split("."), 0, False

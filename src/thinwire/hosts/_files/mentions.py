@@ -32,9 +32,14 @@ def named_in_code(texts: Iterable[tuple[str, Path]], selection: Selection) -> li
     texts = [(text, file) for text, file in texts if re.search(r"\w", text) and text.isprintable()]
     entries = functools.cache(_entries)
 
-    def below(folder: Path, text: str) -> list[Path]:
+    @functools.cache
+    def entry_for(text: str) -> str | None:
+        """The name that a folder must have in it for this path to exist, if there is one."""
         head = re.split(r"[/\\]", text)[0]
-        if not re.search(r"^\.{0,2}$|^~|^\w:$|\*", head) and head.lower() not in entries(folder):
+        return None if re.search(r"^\.{0,2}$|^~|^\w:$|\*", head) else head.lower()
+
+    def below(folder: Path, text: str) -> list[Path]:
+        if (entry := entry_for(text)) is not None and entry not in entries(folder):
             return []
         path = selection.absolute(text, folder)
         if path == selection.root:
