@@ -23,10 +23,10 @@ from thinwire.units import format_time
 
 SCRIPT = "train.py"
 
-SECONDS = 80.0
+SECONDS = 90.0
 """Long enough that the start of torch counts little. Both runs end within three minutes."""
 
-_ROWS_A_CORE = 128
+_ROWS_A_CORE = 256
 _ROWS_A_CARD = 768
 """A step then takes some tenths of a second, and 2 GB of a card's memory."""
 
