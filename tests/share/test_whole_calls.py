@@ -1,8 +1,11 @@
 """Loops that accumulate are shared by whole calls, and end with the weights of `python`."""
 
 import pytest
+import torch
 from share_lab import CHAOS, Lab
 from simulated_card import needs_card
+
+from thinwire.share._whole_calls.packed import Packing
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
@@ -430,7 +433,8 @@ def test_joiners_are_killed_frozen_and_cut_off_at_200_random_points(share):
 # The delay.
 
 DELAYED = """
-def train_late(net, optimizer, steps=40, between=None, scaler=None, factors=(1.9, -0.9), rows=1):
+def train_late(net, optimizer, steps=40, between=None, scaler=None, factors=(1.9, -0.9), rows=1,
+        num_predicted=None):
     '''Under `python`, this follows the documented schedule by hand, from the third call.'''
     params = [x for x in track(net).parameters() if x.requires_grad]
     scaler = scaler or torch.GradScaler("cpu", enabled=False)
@@ -440,7 +444,7 @@ def train_late(net, optimizer, steps=40, between=None, scaler=None, factors=(1.9
         real = [param.detach().clone() for param in params]
         if HOST == "python" and before:
             earlier, change = change, [w - old for w, old in zip(real, before)]
-            for param, d, last in zip(params, change, earlier or change):
+            for param, d, last in zip(params[:num_predicted], change, earlier or change):
                 param.data += factors[0] * d + factors[1] * last
         loss = F.cross_entropy(net(x), x[:, :4].argmax(1))
         optimizer.zero_grad()
@@ -462,6 +466,12 @@ SCHEDULES = {
     "Adam's momentum": """
         net = Net()
         train_late(net, torch.optim.AdamW(net.parameters(), 0.01, (0.8, 0.99)), factors=(1.8, -0.8))
+    """,
+    "groups whose momentum differs": """
+        net = Net()
+        groups = [dict(params=layer.parameters()) for layer in (net.body, net.head)]
+        groups[0]["momentum"] = 0.9
+        train_late(net, torch.optim.SGD(groups, 0.02), num_predicted=2)
     """,
     "no momentum": """
         train_late(net := Net(), torch.optim.SGD(net.parameters(), 0.05), factors=(0, 0))
@@ -580,6 +590,40 @@ def test_only_a_delay_that_was_asked_for_is_also_rounded(share, is_asked_for):
     result, _ = sums(share, bits=None, delay=is_asked_for, rate=1e4)
     assert "one step late" in result.output
     assert ("travel in 4 bits" in result.output) == is_asked_for
+
+
+@pytest.mark.parametrize("rate", [0.1, 0.75], ids=["stable", "stable only without the delay"])
+def test_a_loss_that_explodes_under_the_delay_gets_a_warning(share, rate):
+    script = f"""
+        optimizer = torch.optim.SGD(track(net := nn.Linear(1, 1, bias=False)).parameters(), {rate})
+        for step in range(60):
+            optimizer.zero_grad()
+            (loss := (net(torch.ones(1, 1)) - 1 - 0.01 * (-1) ** step).square().sum()).backward()
+            optimizer.step()
+        record(loss)
+    """
+    result = share(script, delay=True)
+    assert result.python["records"][0] < 0.01
+    has_exploded = result.shared["records"][0] > 100
+    assert has_exploded == ("the loss has risen more than tenfold" in result.output) == (rate > 0.5)
+
+
+def test_a_loop_that_accumulates_says_that_it_needs_no_delay(share):
+    share("train(Net())", delay=True).is_pythons(says="--delay has no effect on them")
+
+
+def test_packed_weights_keep_their_values_types_and_strides():
+    params = [torch.randn(shape) for shape in [(4, 3, 2, 2), (), (5, 1), (0,), (7, 9), (70,)]]
+    params[0] = params[0].contiguous(memory_format=torch.channels_last)
+    params[2] = params[2].double()
+    params[4] = params[4].T
+    packing = Packing(params, keys="aababb")
+    copies = packing.split(packing.read())
+    assert sorted(packing.firsts) == [0, 2, 4]
+    for param, copy in zip(params, copies, strict=True):
+        torch.testing.assert_close(copy, param, rtol=0, atol=0, check_stride=True)
+        assert copy.data_ptr() % 16 == 0
+        assert not param.numel() or copy.data_ptr() != param.data_ptr()
 
 
 NEVER_LATE = {

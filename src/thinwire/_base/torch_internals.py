@@ -107,10 +107,6 @@ copy_each: _Lists = find("_foreach_copy_") or (lambda xs, ys: list(map(torch.Ten
 add_each: _Lists = find("_foreach_add_") or (lambda xs, ys: list(map(torch.Tensor.add_, xs, ys)))
 """Write to each tensor of the first list from its partner in the second, in few kernels."""
 
-sum_each: Callable[..., list[torch.Tensor]] = find("_foreach_add") or (
-    lambda xs, ys, alpha: [torch.add(x, y, alpha=alpha) for x, y in zip(xs, ys, strict=True)]
-)
-"""New tensors `x + alpha * y` for two lists, in few kernels."""
 
 OWN_CLIPPING = "clipping sees only this rank's gradient unless tw.exchange() is called before it"
 

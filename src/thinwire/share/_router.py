@@ -248,6 +248,9 @@ class Calls:
             loss.reshape(()).to(torch.float32, copy=True) if loss is not None and has_loss else None
         )
         pool.end_pass(works, loss, ended)
+        if loss is not None:
+            for ways in set(traces.values()):
+                ways.turns.note_loss(loss)
         for ways in self._all_ways():
             ways.explain()
         self._is_asleep = self._may_sleep()

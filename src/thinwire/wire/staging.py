@@ -139,6 +139,13 @@ def to_device(x: torch.Tensor, device: torch.device) -> torch.Tensor:
     return copy
 
 
+def copied_to(x: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """A copy of a tensor of main memory. It doesn't wait for what an accelerator has queued."""
+    if device.type in ("cpu", "mps"):
+        return x.to(device, copy=True)
+    return to_device(_buffer(x.shape, x.dtype, may_pin=True).copy_(x), device)
+
+
 def _recorded(device: torch.device) -> torch.Event:
     event = torch.Event(device)
     event.record(torch.accelerator.current_stream(device))

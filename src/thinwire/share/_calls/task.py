@@ -85,9 +85,10 @@ class CallTask:
                 output = forward(worker.model, self, inputs, worker.device)
             nodes = next_node_number() - first_node
         outputs = tensors_of(output)
+        after = worker.state_after_pass()
         done = Done(seconds=worker.since(began), nodes=nodes, effects=plain_values(output))
         try:
-            worker.refuse_effects(self.effects)
+            worker.refuse_effects(self.effects, after)
         except EffectsError as error:  # the first host in its place would have some rows only too
             raise SurpriseError(str(error)) from None
         sent = [x.new_empty(0) if i in self.withheld else x for i, x in enumerate(outputs)]

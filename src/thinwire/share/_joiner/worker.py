@@ -21,10 +21,10 @@ from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trainers import trainer_state
 from thinwire.share._script.trees import detached, load, map_tensors, tensors_of
-from thinwire.share._transport.buckets import checksums, read_checksums, spans_of
+from thinwire.share._transport.buckets import checksums, do_differ, spans_of
 from thinwire.share._transport.codec import load_kernels
 from thinwire.share._transport.messages import Done, Resume, Work
-from thinwire.share._transport.overlap import Values, arriving, leaving
+from thinwire.share._transport.overlap import Values, arriving, is_arriving, leaving
 from thinwire.share._transport.stream import GradientStream, Parcel, Reference
 
 _MAX_KINDS = 16
@@ -75,6 +75,7 @@ class Worker:
         self._reference = Reference([])
         self._gradients: dict[int, GradientStream] = {}
         self._given: dict[int, list[torch.Tensor]] = {}  # each group's checksums
+        self._after: list[torch.Tensor] = []  # those after the present task's pass
         self._is_stale = True
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
@@ -105,6 +106,7 @@ class Worker:
         assert task is not None
         lazily = task.may_overlap and message.has_weights and self._overlaps()
         self._num_tasks += task.may_overlap
+        self._after = []
         torch.clear_autocast_cache()
         try:
             with arriving(self.params, self._values(message, exchange), lazily):
@@ -160,7 +162,17 @@ class Worker:
         """The seconds of computing in the present request, without its waits."""
         return max(0.0, finished(self.device) - began - self.exchange.waited)
 
-    def refuse_effects(self, known: Container[Path], after: State | None = None) -> list[Path]:
+    def state_after_pass(self) -> State:
+        """Read what a pass may have changed. A card goes on computing meanwhile."""
+        began = _time.now()
+        if not is_arriving():
+            self._after = checksums(self._reference.groups, self.params)
+        state = self.state.again()
+        if self.device.type == "cpu":
+            self.exchange.waited += _time.now() - began
+        return state
+
+    def refuse_effects(self, known: Container[Path], after: State) -> list[Path]:
         """What a pass has changed. Raises an EffectsError unless all of it is known."""
         changed = list(self.state.changes(after))
         if new := [path for path in changed if path not in known and path[-1] != "training"]:
@@ -170,8 +182,7 @@ class Worker:
     def _refuse_writes(self) -> None:
         """The first host would never see what a pass has written into a trained weight."""
         given = [checksum for sums in self._given.values() for checksum in sums]
-        numbers = read_checksums(given + checksums(self._reference.groups, self.params))
-        if numbers[: len(given)] != numbers[len(given) :]:
+        if do_differ(given, self._after or checksums(self._reference.groups, self.params)):
             raise SurpriseError("its pass writes to a trained weight")
 
     @contextlib.contextmanager
@@ -278,8 +289,10 @@ class Worker:
             dtypes = [self.params[member].dtype for member in group.span.members]
             if len(set(dtypes)) == 1:  # one kernel instead of one for each tensor
                 vector = vector.to(dtypes[0])
-            values = list(map(torch.Tensor.to, group.span.split(vector), dtypes))
-            self._given[number] = group.span.checksums(values, device)
+            values = group.span.split(vector)
+            same = vector if set(dtypes) == {vector.dtype} and not group.span.has_gaps else None
+            values = values if same is not None else list(map(torch.Tensor.to, values, dtypes))
+            self._given[number] = group.span.checksums(values, device, same)
             exchange.waited += _time.now() - began
             yield group.span.members, values
         self._is_stale = message.predicted

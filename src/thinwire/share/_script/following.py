@@ -28,6 +28,7 @@ from thinwire.share._script.marks import (
 )
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import as_bytes, plain_data
+from thinwire.share._transport.stream import assign
 from thinwire.units import format_size
 
 MAX_DIFFERENCE = 256 * 10**6
@@ -225,8 +226,7 @@ def flat_statistics(state: State) -> torch.Tensor:
 def set_statistics(state: State, vector: torch.Tensor) -> None:
     """The reverse of `flat_statistics`."""
     if tensors := state.statistics:
-        for tensor, part in zip(tensors, vector.split(list(map(len, tensors))), strict=True):
-            plain_data(tensor).copy_(part)
+        assign(list(map(plain_data, tensors)), vector.split(list(map(len, tensors))), add=False)
 
 
 def save_statistics(state: State) -> Callable[[], None]:

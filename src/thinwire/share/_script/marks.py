@@ -124,7 +124,7 @@ def _sample_of(data: torch.Tensor) -> torch.Tensor:
         return data[_sample(data.shape, _SAMPLE if data.ndim == 1 else 8)]
     count = data.numel()
     stride = count // _SAMPLE + 1
-    return data.as_strided((-(-count // stride),), (stride,))
+    return data.data.as_strided_((-(-count // stride),), (stride,))
 
 
 def _sample(shape: Sequence[int], count: int) -> tuple[slice, ...]:

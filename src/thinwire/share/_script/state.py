@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import hashlib
 import itertools
 import operator
 import types
 import weakref
 from collections import deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -88,6 +89,18 @@ class _Memo:
 _memos: weakref.WeakKeyDictionary[nn.Module, _Memo] = weakref.WeakKeyDictionary()
 
 
+@contextlib.contextmanager
+def _without_collecting() -> Iterator[None]:
+    """Thousands of new marks would reach the oldest generation, whose collection takes 0.3 s."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
 class State:
     """A model's state at one moment.
 
@@ -105,6 +118,7 @@ class State:
         seconds: The time that reading it has taken.
     """
 
+    @_without_collecting()
     def __init__(self, roots: Mapping[str, Any], untrained: Container[int] = ()):
         began = _time.now()
         self.roots = roots

@@ -311,8 +311,8 @@ class MicroBatches:
         workload = self.training.workload
         began = finished(state.device)
         results = self._compute_own(state, task, parts[0], rows)
+        workload.refuse_writes(state)  # whose kernels are queued while the card is still at work
         workload.speeds.note_own(parts[0].effort, finished(state.device) - began)
-        workload.refuse_writes(state)
         if any(piece.is_cut for piece in parts[0].pieces.values()):
             unknown = (x for x in state.changes() if x not in task.watched and x[-1] != "training")
             if path := next((x for x in unknown if x[:-1] not in task.watched), None):

@@ -91,8 +91,7 @@ class StepTask:
                     # The first host has the hooks.
                     with seeded(piece.seed, worker.device), without_hooks(worker.params):
                         results.append(run_piece(step, worker.state, self, piece))
-                # A card is still at work, and reading the state doesn't wait for it.
-                after = None if worker.device.type == "cpu" else worker.state.again()
+                after = worker.state_after_pass()
         except NotFiniteError:
             self.lower_scale(worker.trainer)
             raise

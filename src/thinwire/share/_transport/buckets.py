@@ -69,6 +69,11 @@ class Span:
             for shape, start in zip(self.shapes, starts, strict=False)
         ]
 
+    @functools.cached_property
+    def has_gaps(self) -> bool:
+        """Whether its vector has padding, which rounding needn't leave at zero."""
+        return [shape.numel() for shape in self.shapes] != self.sizes
+
     def bits(self, wanted: int) -> int:
         """Types that float32 can't hold stay exact, and so do those that are small enough."""
         if wanted == 2 and any(shape.numel() < codec.BLOCK for shape in self.shapes):
@@ -76,15 +81,19 @@ class Span:
         return wanted if wanted < 8 * self.dtype.itemsize <= 32 else 32
 
     def checksums(
-        self, tensors: Sequence[torch.Tensor | None], device: torch.device
+        self,
+        tensors: Sequence[torch.Tensor | None],
+        device: torch.device,
+        vector: torch.Tensor | None = None,
     ) -> list[torch.Tensor]:
         """Scalars that change with the tensors' values, also by a write that autograd doesn't see.
 
-        Nothing waits for the device until `read_checksums` gets them.
+        Nothing waits for the device until `read_checksums` gets them. `vector` is what `flatten`
+        gives, if the caller has it.
         """
         if device.type == "cpu":  # where a copy would cost more than a call for each tensor
             return [_sum_of_words(plain_data(x)) for x in tensors if x is not None]
-        vector = self.flatten(tensors, device)
+        vector = self.flatten(tensors, device) if vector is None else vector
         blocks = vector.view(torch.int32).view(len(vector) // codec.BLOCK, 16 * vector.itemsize)
         # With a factor for each place, two tensors that swap their values change the sum.
         factors = torch.arange(1, 2 * len(blocks) + 1, 2, dtype=torch.int32, device=device)
@@ -108,6 +117,12 @@ def moved(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 def read_checksums(sums: Sequence[torch.Tensor]) -> list[int]:
     """The scalars' values, for one wait. Blocks."""
     return torch.stack([moved(x, sums[0].device) for x in sums]).tolist() if sums else []
+
+
+def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> bool:
+    """Whether two lists of checksums have other values, for one wait. Blocks."""
+    numbers = read_checksums([*before, *after])
+    return numbers[: len(before)] != numbers[len(before) :]
 
 
 def _sum_of_words(tensor: torch.Tensor) -> torch.Tensor:
@@ -135,26 +150,41 @@ class Group:
         """Where the group is coded."""
         return params[self.span.members[0]].device
 
+    def flatten(self, params: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Its parameters' values as a new vector."""
+        return self.span.flatten([params[x] for x in self.span.members], self.device(params))
+
+    def checksums(
+        self, params: Sequence[torch.Tensor], vector: torch.Tensor | None = None
+    ) -> list[torch.Tensor]:
+        """`Span.checksums` of its parameters."""
+        members = [params[member] for member in self.span.members]
+        return self.span.checksums(members, self.device(params), vector)
+
 
 def checksums(groups: Sequence[Group], params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """`Span.checksums` of all groups' parameters."""
-    sums = []
-    for group in groups:
-        members = [params[member] for member in group.span.members]
-        sums += group.span.checksums(members, group.device(params))
-    return sums
+    """Those of all groups."""
+    return [checksum for group in groups for checksum in group.checksums(params)]
 
 
-def spans_of(shapes: Sequence[torch.Size], dtypes: Sequence[torch.dtype]) -> list[Span]:
-    """The buckets, in the order of the parameters, which is mostly that of the forward pass."""
-    full = min(_BUCKET, max(_BUCKET // 4, sum(shape.numel() for shape in shapes) // 16))
+def spans_of(
+    shapes: Sequence[torch.Size], dtypes: Sequence[torch.dtype], full: int | None = None
+) -> list[Span]:
+    """The buckets, in the order of the parameters, which is mostly that of the forward pass.
+
+    `full` gives the values from which a span is full, in place of those of a bucket.
+    """
+    full = full or min(_BUCKET, max(_BUCKET // 4, sum(shape.numel() for shape in shapes) // 16))
     spans: list[Span] = []
+    filled = 0
     for index, (shape, dtype) in enumerate(zip(shapes, dtypes, strict=True)):
-        if not spans or spans[-1].dtype != dtype or sum(spans[-1].sizes) >= full:
+        if not spans or spans[-1].dtype != dtype or filled >= full:
             spans.append(Span([], [], [], dtype))
+            filled = 0
         spans[-1].members.append(index)
         spans[-1].shapes.append(shape)
         spans[-1].sizes.append(shape.numel() + -shape.numel() % codec.BLOCK)
+        filled += spans[-1].sizes[-1]
     return spans
 
 

@@ -46,6 +46,11 @@ class _Awaited(nn.Parameter):
             return func(*args, **(kwargs or {}))
 
 
+def is_arriving() -> bool:
+    """Whether a parameter still waits for its values."""
+    return bool(_awaited)
+
+
 @contextlib.contextmanager
 def arriving(
     params: Sequence[torch.Tensor], values: Iterator[Values], lazily: bool

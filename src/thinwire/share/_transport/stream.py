@@ -26,10 +26,10 @@ from thinwire.share._transport.buckets import (
     Group,
     Span,
     checksums,
+    do_differ,
     flat_data,
     groups_of,
     moved,
-    read_checksums,
     spans_of,
 )
 from thinwire.share._transport.messages import Bucket
@@ -45,6 +45,9 @@ _COMPILED_FROM = 1 << 22
 
 _JOINER_PARTS = 16
 """A joiner's groups are small, since it computes while the others are on the link."""
+
+_SAMPLED = 32
+"""So many parameters, or up to twice as many, show how far the weights have moved."""
 
 _QUEUED = 8
 """The first host waits for its card once for so many groups."""
@@ -197,7 +200,7 @@ class WeightStream:
         spans = spans_of([param.shape for param in params], [param.dtype for param in params])
         self.reference = Reference(spans, params, parts=1)
         self.version = 0
-        self._sums: list[int] = []
+        self._sums: list[torch.Tensor] = []
         self._versions: list[int] = []
         self.has_trend = False
         self._gap = 0
@@ -205,15 +208,18 @@ class WeightStream:
         self._strides: deque[float] = deque(maxlen=8)
 
     def is_behind(self, params: Sequence[torch.Tensor]) -> bool:
-        """Whether the weights have changed since this was last asked."""
-        before = self._sums, self._versions
-        self._sums = read_checksums(checksums(self.reference.groups, params))
-        self._versions = list(map(version, params))
-        return (self._sums, self._versions) != before
+        """Whether the weights have changed since this was last asked. If so, `update` is next."""
+        versions = list(map(version, params))
+        has_stepped = bool(self._versions) and versions != self._versions
+        self._versions = versions
+        before = self._sums
+        # After a step, `update` takes the checksums of the vectors that it makes anyway.
+        self._sums = [] if has_stepped else checksums(self.reference.groups, params)
+        return has_stepped or do_differ(before, self._sums)
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""
-        return read_checksums(checksums(self.reference.groups, params)) != self._sums
+        return do_differ(self._sums, checksums(self.reference.groups, params))
 
     def measure_gap(self, params: Sequence[torch.Tensor], passes: int) -> int:
         """How many usual steps the weights have moved since this was last asked.
@@ -221,7 +227,9 @@ class WeightStream:
         That is `passes`, unless they have jumped, as when a script loads or resets them.
         """
         device = params[0].device
-        corners = [moved(flat_data(param, 16), device) for param in params]
+        corners = [
+            moved(flat_data(param, 16), device) for param in params[:: len(params) // _SAMPLED | 1]
+        ]
         corners = [x.real if x.is_complex() else x for x in corners]
         before = self._sample
         self._sample = torch.cat(corners).float().cpu()
@@ -250,8 +258,13 @@ class WeightStream:
         self._gap = gap
         self.version += 1
         queued: dict[int, Parcel] = {}
+        lacks_sums = not self._sums
         for number, group in enumerate(reference.groups):
-            queued[number] = self._encode(number, params, group.span.bits(bits), predicted)
+            weights = group.flatten(params)
+            if lacks_sums:
+                self._sums += group.checksums(params, weights)
+            queued[number] = self._encode(number, weights, group.span.bits(bits), predicted)
+            del weights
             is_last = number == len(reference.groups) - 1
             if is_last or len(queued) >= _QUEUED or group.device(params).type == "cpu":
                 queued[number].buffers()  # the earlier ones have then arrived too
@@ -268,16 +281,12 @@ class WeightStream:
         parcels = [Parcel(_heads(group, 32), group, [vector]) for group, vector in pairs]
         return [packet for parcel in parcels for packet in parcel.packets()]
 
-    def _encode(
-        self, number: int, params: Sequence[torch.Tensor], bits: int, predicted: bool
-    ) -> Parcel:
+    def _encode(self, number: int, weights: torch.Tensor, bits: int, predicted: bool) -> Parcel:
         reference = self.reference
         group = reference.groups[number]
-        device = group.device(params)
-        weights = group.span.flatten([params[member] for member in group.span.members], device)
         if bits == 32:
             return Parcel(_heads(group, 32), group, [weights])
-        vector, trend = reference.take(number, device, predicted)
+        vector, trend = reference.take(number, weights.device, predicted)
         miss = weights.float().sub_(vector)
         if trend is not None:
             miss -= trend
@@ -288,7 +297,8 @@ class WeightStream:
 
     def _packets(self, number: int, params: Sequence[torch.Tensor], parcel: Parcel) -> list[Packet]:
         if not parcel.is_finite():  # the exact weights replace what that has made of the reference
-            parcel = self._encode(number, params, 32, predicted=False)
+            weights = self.reference.groups[number].flatten(params)
+            parcel = self._encode(number, weights, 32, predicted=False)
         if parcel.bits == 32:
             self.reference.replace(number, parcel.buffers()[0])
         return parcel.packets()
@@ -400,7 +410,7 @@ def assign(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor], add:
 def accumulate(
     params: Sequence[torch.Tensor], gradients: Iterator[tuple[int, torch.Tensor]]
 ) -> None:
-    """Add to `.grad`, so that few of the gradients are in memory at a time."""
+    """Add to `.grad`, so that few of the gradients are in memory at a time. It may keep them."""
     batch: list[tuple[torch.Tensor, torch.Tensor]] = []
     count = 0
     for index, gradient in gradients:
@@ -411,6 +421,9 @@ def accumulate(
             else:
                 param.grad.add_(gradient)
             continue
+        if param.grad is None and _has_layout_of(param, gradient):
+            param.grad = gradient
+            continue
         batch.append((param, gradient))
         count += gradient.numel()
         if count >= GROUP // 2:
@@ -418,6 +431,11 @@ def accumulate(
             batch = []
             count = 0
     _accumulate(batch)
+
+
+def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
+    is_plain = type(param) is torch.nn.Parameter
+    return is_plain and (param.dtype, param.stride()) == (gradient.dtype, gradient.stride())
 
 
 def _accumulate(batch: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:

@@ -13,6 +13,8 @@ from thinwire.share._script.following import flat_statistics, set_statistics
 from thinwire.share._script.marks import Absent, Items, Kept, Path, is_in_place, name_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import PLAIN, plain_data
+from thinwire.share._transport.stream import assign
+from thinwire.wire.staging import copied_to
 
 Effect = tuple[int, str, Any]
 """A path's position among those that the first host knows; "set", "write" or "delete"; a value."""
@@ -86,10 +88,10 @@ def norms_of(state: State) -> list[torch.Tensor]:
 
 def set_norms(state: State, statistics: torch.Tensor | None, counts: torch.Tensor) -> None:
     """The reverse of `norms_of`. Each vector crosses a card's bus once."""
-    if statistics is not None:
-        set_statistics(state, statistics.to(state.device))
-    for count, value in zip(_counts(state), counts.to(state.device), strict=True):
-        plain_data(count).copy_(value)
+    if statistics is not None and len(statistics):
+        set_statistics(state, copied_to(statistics, state.device))
+    if targets := list(map(plain_data, _counts(state))):
+        assign(targets, copied_to(counts, state.device).unbind(), add=False)
 
 
 def _counts(state: State) -> list[torch.Tensor]:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch.autograd.graph import get_gradient_edge
 
+from thinwire.share import _time
 from thinwire.share._calls.task import GradOutputs, backward
 from thinwire.share._script.devices import Moment, Stopwatch
 from thinwire.share._script.gradients import gradients_aside
@@ -25,8 +26,11 @@ from thinwire.share._script.state import State
 from thinwire.share._transport.stream import accumulate
 from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_with, trained_as
 
-_PAUSES = 32
+_PAUSES = 128
 """The places at which a pass may pause. A card has at most two stretches between them queued."""
+
+_SHORTEST = 0.001
+"""The seconds of launching below which a stretch would not keep a card busy."""
 
 Until = Callable[[], object]
 
@@ -87,6 +91,12 @@ class OwnBackward:
         self._back = threading.Semaphore(0)
         self._ident = 0
         self._queued: Moment | None = None
+        self._resumed = 0.0
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether a card is still at work on the last stretch."""
+        return self._queued is not None and not self._queued.is_reached
 
     def advance(self, until: Until | None, now: State | None = None) -> None:
         """Compute until that is true, or to the end. `now` saves reading the model's state."""
@@ -159,6 +169,8 @@ class OwnBackward:
     def _pause(self, _: Any) -> None:
         if threading.get_ident() != self._ident or (until := self._until) is None:
             return
+        if self._queued and self._queued.is_on_card and _time.now() < self._resumed + _SHORTEST:
+            return
         # Whatever the script queues next would wait for all that this pass has queued.
         earlier = self._queued
         self._queued = Moment(self._state.device, 0.0)
@@ -167,6 +179,7 @@ class OwnBackward:
         if until():
             self._back.release()
             self._go.acquire()
+        self._resumed = _time.now()
 
 
 def add_gradients(params: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None]) -> None:

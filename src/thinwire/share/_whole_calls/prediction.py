@@ -7,15 +7,13 @@ form, so it gets w + d. Without momentum, predicting does harm.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from thinwire._base.torch_internals import copy_each, sum_each
-from thinwire.share._script.trees import plain_data
 from thinwire.share._transport.buckets import flat_data
+from thinwire.share._whole_calls.packed import Packing
 
 _SAMPLED = 32
 """The parameters whose first values show whether weights have been loaded."""
@@ -24,9 +22,11 @@ _SAMPLED = 32
 class Prediction:
     """Follows some parameters from the step at which the delay begins."""
 
-    def __init__(self, params: Sequence[torch.Tensor]):
+    def __init__(self, params: Sequence[torch.Tensor], optimizers: Iterable[torch.optim.Optimizer]):
         self.params = list(params)
-        self._before = [plain_data(param).clone() for param in params]
+        groups = _groups_of(params, optimizers)
+        self._packing = Packing(params, [x and id(x[1]) for x in groups])
+        self._before = self._packing.read()
         self._change: list[torch.Tensor] | None = None
         self._sample = self._take_sample()
         self._stepped: torch.Tensor | None = None
@@ -58,31 +58,35 @@ class Prediction:
 
     def ahead(self, optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
         """New tensors with the weights after the next step. Call it once for each step."""
-        weights = list(map(plain_data, self.params))
-        change = sum_each(weights, self._before, alpha=-1.0)
+        weights = self._packing.read()
+        change = [x - y for x, y in zip(weights, self._before, strict=True)]
         earlier = self._change or change
-        copy_each(self._before, weights)
+        self._before = weights
         self._change = change
-        factors = {
-            id(param): _factors(optimizer, group)
-            for optimizer in optimizers
-            for group in optimizer.param_groups
-            for param in group["params"]
-        }
-        alike: dict[tuple[float, float], list[int]] = defaultdict(list)
-        for index, param in enumerate(self.params):
-            alike[factors.get(id(param), (0.0, 0.0))].append(index)
-        for (a, b), indices in alike.items():
-            w, d, last = ([xs[i] for i in indices] for xs in (weights, change, earlier))
-            predicted = sum_each(sum_each(w, d, alpha=a), last, alpha=b)
-            for index, weight in zip(indices, predicted, strict=True):
-                weights[index] = weight
-        return weights
+        groups = _groups_of(self.params, optimizers)
+        predicted = []
+        for first, w, d, last in zip(self._packing.firsts, weights, change, earlier, strict=True):
+            a, b = _factors(*groups[first]) if groups[first] else (0.0, 0.0)
+            predicted.append(w.add(d, alpha=a).add_(last, alpha=b))
+        return self._packing.split(predicted)
 
     def _take_sample(self) -> torch.Tensor:
         params = self.params[:: len(self.params) // _SAMPLED + 1]
         corners = [flat_data(param, 64).real for param in params]
         return torch.cat([corner.to(corners[0].device, torch.float32) for corner in corners])
+
+
+def _groups_of(
+    params: Sequence[torch.Tensor], optimizers: Iterable[torch.optim.Optimizer]
+) -> list[Any]:
+    """Each parameter's optimizer and its group there, or None."""
+    groups = {
+        id(param): (optimizer, group)
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for param in group["params"]
+    }
+    return [groups.get(id(param)) for param in params]
 
 
 def _factors(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> tuple[float, float]:

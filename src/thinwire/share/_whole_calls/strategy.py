@@ -48,8 +48,12 @@ from thinwire.share._whole_calls.handed import HandedCall, Weights, computing_wi
 from thinwire.share._whole_calls.order import Turn
 from thinwire.share._whole_calls.outputs import Forms, Place, places_of
 from thinwire.share._whole_calls.owed import Owed
+from thinwire.share._whole_calls.packed import Packing
 from thinwire.share._whole_calls.remote import RemoteCall
 from thinwire.share._whole_calls.task import Returned, WholeCall
+from thinwire.wire.staging import copied_to
+
+_CPU = torch.device("cpu")
 
 
 @dataclass
@@ -208,8 +212,8 @@ class CallInTurn:
                 output = self._model(*self._inputs[0], **self._inputs[1])
             return output, tensors_of(output)
         params = state.params
-        real = list(map(plain_data, params))
-        copies = [weight.clone() for weight in real] if waits and not predicted else None
+        packing = Packing(params) if waits and not predicted else None
+        copies = packing and packing.split(packing.read())
         # The script may use its inputs' memory again before the backward pass has run.
         sources = sources_of(self._inputs)
         inputs = detached(self._inputs) if waits or sources else self._inputs
@@ -220,7 +224,7 @@ class CallInTurn:
             output = self._model(*inputs[0], **inputs[1])
         torch.clear_autocast_cache()
         if copies:
-            copy_each(real, copies)  # in case the call has written to them
+            copy_each(list(map(plain_data, params)), copies)  # in case the call has written to them
         weights = self.weights = predicted or copies
         self.versions = list(map(version, params))
         self.outputs = tensors_of(output)
@@ -301,7 +305,7 @@ class CallInTurn:
         count = returned.num_outputs
         values = []
         for layout, tensor in zip(returned.layouts, received, strict=False):
-            value = tensor.to(state.device if layout.is_beside_model else "cpu", copy=True)
+            value = copied_to(tensor, state.device if layout.is_beside_model else _CPU)
             if layout.is_withheld:
                 value = value.new_full((), torch.nan).expand(layout.shape)
             values.append(value)

@@ -154,8 +154,8 @@ class WholeCall:
         generators = self.generators.imitate(self.seed)
         began = finished(device)
         output = forward(worker.model, task, worker.fitted(task.inputs), device)
+        after = worker.state_after_pass()
         seconds = worker.since(began)
-        after = worker.state.again()
         changed = differences(worker.state.marks, after.marks)
         tensors: list[torch.Tensor] = []
         form = form_of(output, tensors)

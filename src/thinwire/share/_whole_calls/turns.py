@@ -22,6 +22,7 @@ from thinwire.share._script.devices import Moment, Stopwatch
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.state import State
 from thinwire.share._script.watcher import Pause
+from thinwire.share._whole_calls.divergence import WARNING, Divergence
 from thinwire.share._whole_calls.handed import Weights, computing_with
 from thinwire.share._whole_calls.inputs import watch
 from thinwire.share._whole_calls.loop import Loop, why_not_waiting
@@ -93,6 +94,7 @@ class Turns:
         self._known = Known()
         self._order = Order(workload, self.loop)
         self._room = Room()
+        self._divergence = Divergence()
         self._round: _Round | None = None
         self._is_training: bool | None = None
         self._awaits_backward = False
@@ -153,7 +155,7 @@ class Turns:
         self._awaits_backward = True
         self._note_turn(strategy, start, is_delayed)
         if strategy.remote and is_delayed and self.prediction is None:
-            self.prediction = Prediction(self.loop.params)
+            self.prediction = Prediction(self.loop.params, self.loop.optimizers)
         is_late = is_delayed and (predicted is not None or strategy.remote is not None)
         backward = self._stopwatch(device)
         return *result, Taken(strategy, is_late, device, start, strategy.work, forward, backward)
@@ -249,6 +251,11 @@ class Turns:
             self.owed.let_late_fall_due(self._pool.scale)
         self.count_pass()
 
+    def note_loss(self, loss: torch.Tensor) -> None:
+        """After a backward pass that has reached the model."""
+        if self.prediction is not None:
+            self._divergence.note(loss)
+
     def count_pass(self) -> None:
         """Enough to see the windows of passes that nobody watches."""
         # A script may call hundreds of modules one by one.
@@ -320,6 +327,8 @@ class Turns:
                 return self.drop_late("the script has skipped that step")
             if prediction.has_jumped():
                 return self.drop_late("the script has loaded other weights")
+            if self._divergence.has_begun():
+                self._pool.say_once(WARNING)
             return prediction.ahead(self.loop.optimizers)
 
     def choose(
@@ -351,9 +360,15 @@ class Turns:
         scale = self._pool.scale if taken.is_late or strategy.remote else 1.0
         turn = strategy.turn
         if strategy.remote:
+            # The step needs the first host's late pass next. Sending waits for its last stretch,
+            # so the state that it goes on with is read meanwhile.
+            goes_on = taken.is_late and owed.own.backward and owed.own.backward.is_queued
+            now = handed.state.again() if goes_on else None
             total = owed.sum_for(strategy.remote, taken.is_late)
             total.add(strategy.remote, given, scale, is_last=bool(turn and turn.is_last))
             owed.add(total, taken.is_late, scale)
+            if now is not None:
+                owed.own.advance(None, now)
         elif turn and turn.waits and turn.replica is None and strategy.weights:
             outputs = strategy.outputs
             own = OwnBackward(
@@ -395,7 +410,9 @@ class Turns:
                 "--delay turns that off)"
             )
         else:
-            pool.say_once(f"the machines take whole calls of {name} in turn, and add the gradients")
+            text = f"the machines take whole calls of {name} in turn, and add the gradients"
+            unused = ". Steps of several calls need no delay, so --delay has no effect on them"
+            pool.say_once(text + unused * pool.settings.delay)
 
     def _count(self, taken: Taken, strategy: CallInTurn) -> Pass | None:
         end = self._pool.timeline.moment(taken.device)
