@@ -24,20 +24,25 @@ def example() -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, required=True)
-    steps = parser.parse_args().steps
+    parser.add_argument("--warm-up", action="store_true", help="as in torchvision's references")
+    args = parser.parse_args()
     torch.manual_seed(0)
     backbone = resnet_fpn_backbone(
         backbone_name="resnet18", weights=None, norm_layer=torch.nn.BatchNorm2d, trainable_layers=5
     )
     model = MaskRCNN(backbone, 3, min_size=96, max_size=128, box_batch_size_per_image=16)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.002, momentum=0.9, weight_decay=1e-4)
-    for step in range(steps):
+    warm_up = torch.optim.lr_scheduler.LinearLR(
+        optimizer, 0.001 if args.warm_up else 1.0, 1.0, 1000
+    )
+    for step in range(args.steps):
         images, targets = zip(example(), example(), strict=True)
         losses = model(list(images), list(targets))
         loss = torch.stack(list(losses.values())).sum()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+        warm_up.step()
         print(f"step {step}: loss {loss.item():.4f}")
 
 

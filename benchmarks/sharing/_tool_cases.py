@@ -23,7 +23,11 @@ Case = dict[str, Any]
 
 EXACT = {"parts": "--bits 32"}
 DELAYED = {"parts": "--bits 32 --delay", "time": "--delay"}
-"""The options of `share` for each mode. Adapters get the delay without asking for it."""
+AWAITED = {"time": "--hosts 2"}
+"""The options of `share` for each mode. Adapters get the delay without asking for it.
+
+A joiner that must load a large model would miss much of a short run, so the first host waits.
+"""
 
 COLOURS = {"red": (220, 40, 40), "green": (40, 180, 60), "blue": (50, 80, 230)}
 SHAPES = ("rectangle", "ellipse")
@@ -61,22 +65,21 @@ def write_captioned(folder: Path, count: int, size: int) -> None:
 
 
 def ultralytics(project: Path, tools: Path) -> Case:
-    for split, count in (("train", 128), ("val", 8)):
+    for split, count in (("train", 128), ("val", 8), ("more", 640)):
         (project / "data/images" / split).mkdir(parents=True)
         for number, (image, _, boxes) in enumerate(drawings(count, 128)):
             image.save(project / f"data/images/{split}/{number}.jpg")
             write(project / f"data/labels/{split}/{number}.txt", "\n".join(boxes))
     names = ", ".join(SHAPES)
-    write(
-        project / "data.yaml", f"train: data/images/train\nval: data/images/val\nnames: [{names}]"
-    )
+    for file, split in (("data.yaml", "train"), ("more.yaml", "more")):
+        write(project / file, f"train: data/images/{split}\nval: data/images/val\nnames: [{names}]")
     settings = project.parent / "home/.config/Ultralytics"
     settings.mkdir(parents=True)
     font = Path(import_module("matplotlib").get_data_path(), "fonts/ttf/DejaVuSans.ttf")
     shutil.copy(font, settings / "Arial.ttf")  # or it tries to download one
     return {
         "command": "yolo detect train model=yolo11n.yaml data=data.yaml imgsz=128 epochs=5",
-        "longer": "epochs=12",
+        "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs=8",
         "share": EXACT,
         "env": {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"},
     }
@@ -173,6 +176,7 @@ def kohya_text_encoder(project: Path, tools: Path) -> Case:
         "--resolution 64 --network_module networks.lora --learning_rate 1e-4 --seed 1 "
         "--output_dir output --max_train_steps 16",
         "longer": "--max_train_steps 60",
+        "share": AWAITED,
     }
 
 
@@ -218,23 +222,38 @@ def ai_toolkit(project: Path, tools: Path) -> Case:
         process["train"]["steps"] = steps
         job = {"job": "extension", "config": {"name": "shapes", "process": [process]}}
         write(project / f"config/{name}.json", json.dumps(job, indent=1))
-    return {"command": "run.py config/short.json", "timed": "run.py config/long.json"}
+    return {
+        "command": "run.py config/short.json",
+        "timed": "run.py config/long.json",
+        "share": AWAITED,
+    }
 
 
 def mask_rcnn(project: Path, tools: Path) -> Case:
     """torchvision's package has the model but no command, so the loop is ours."""
     shutil.copy(Path(__file__).with_name("_mask_rcnn_script.py"), project / "train.py")
-    return {"command": "train.py --steps 14", "longer": "--steps 36", "share": DELAYED}
+    return {"command": "train.py --steps 14", "longer": "--steps 48 --warm-up", "share": DELAYED}
 
 
 def geometric(project: Path, tools: Path) -> Case:
-    """Its example of GIN, on rings with random chords in the format of the TU collection."""
+    """Its example of GIN."""
     script = "examples/mutag_gin.py"
     write(project / script, (tools / "sources/pytorch_geometric" / script).read_text("utf-8"))
-    tables: dict[str, list[Any]] = {
-        name: [] for name in ("A", "graph_indicator", "graph_labels", "node_labels")
+    _write_rings(project / "data/TU", "RINGS", 1280)
+    _write_rings(project / "data/TU", "MORE_RINGS", 5120)
+    return {
+        "command": f"{script} --dataset RINGS --hidden_channels 256 --epochs 3",
+        "longer": "--dataset MORE_RINGS",
+        "share": DELAYED,
     }
-    for graph in range(1, 1281):
+
+
+def _write_rings(folder: Path, name: str, count: int) -> None:
+    """Rings with random chords, in the format of the TU collection."""
+    tables: dict[str, list[Any]] = {
+        table: [] for table in ("A", "graph_indicator", "graph_labels", "node_labels")
+    }
+    for graph in range(1, count + 1):
         first = len(tables["node_labels"]) + 1
         nodes = range(first, first + random.randint(20, 60))
         label = random.randrange(2)
@@ -244,13 +263,8 @@ def geometric(project: Path, tools: Path) -> Case:
         tables["graph_labels"].append(label)
         tables["graph_indicator"] += [graph] * len(nodes)
         tables["node_labels"] += random.choices(range(7), k=len(nodes))
-    for name, lines in tables.items():
-        write(project / f"data/TU/RINGS/raw/RINGS_{name}.txt", "\n".join(map(str, lines)) + "\n")
-    return {
-        "command": f"{script} --dataset RINGS --hidden_channels 256 --epochs 3",
-        "longer": "--epochs 10",
-        "share": DELAYED,
-    }
+    for table, lines in tables.items():
+        write(folder / f"{name}/raw/{name}_{table}.txt", "\n".join(map(str, lines)) + "\n")
 
 
 def open_clip(project: Path, tools: Path) -> Case:

@@ -2,11 +2,15 @@
 
     python benchmarks/sharing/delay.py run --text FILE --cifar PATH [WORKLOAD ...]
     python benchmarks/sharing/delay.py table
+    python benchmarks/sharing/delay.py time language --text FILE --steps 1500
 
 The workloads are plain loops: LoRA on a pretrained language model and on a pretrained diffusion
 model, both with a batch of one, and a CNN from scratch. `share` runs with `--parts 1:1`, so the
 machine's load decides nothing. The table gives the part of `python`'s improvement of the held-out
 loss that a delayed run keeps.
+
+`time` alternates `python` and `share` with its defaults, on two idle cores and a cable. Its clock
+runs from the command to its end.
 
 The benchmark needs Linux, root, diffusers, and distilbert/distilgpt2 and google/ddpm-cifar10-32 in
 the hub's cache. Finished runs are kept in --out, and are not repeated.
@@ -30,8 +34,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _runs import RunFailed, run_python, run_shared
 
+from common._spread import spread
 from common._stored_rows import Row, StoredRows
-from common.netns import Lab
+from common.netns import Lab, awake
 
 SCRIPT = Path(__file__).resolve().with_name("_delay_script.py")
 SEEDS = (1, 2, 3)
@@ -83,9 +88,14 @@ def data_of(name: str, args: argparse.Namespace, folder: Path) -> list[Path]:
     return [folder / "images.pt"]
 
 
+def words_of(settings: Row) -> list[str]:
+    """The script and its arguments."""
+    return [SCRIPT.name, *(str(settings[key]) for key in ("workload", "steps", "rate", "seed"))]
+
+
 def measure(settings: Row, data: list[Path]) -> Row:
     """Make one run, and return its held-out loss."""
-    words = [SCRIPT.name, *(str(settings[key]) for key in ("workload", "steps", "rate", "seed"))]
+    words = words_of(settings)
     result = {}
     if settings["bits"] is None:
         with Lab(1, "940mbit") as lab:
@@ -104,6 +114,37 @@ def measure(settings: Row, data: list[Path]) -> Row:
     result["loss"] = float(run.find(r"held-out loss (\S+)")[-1][1])
     print(settings, result, file=sys.stderr, flush=True)
     return result
+
+
+def measure_time(settings: Row, data: list[Path]) -> Row:
+    """Make one run by the settings' command, and return its time and held-out loss."""
+    is_shared = settings["command"] == "share"
+    with Lab(1 + is_shared, "940mbit") as lab, awake():
+        arguments = lab, [SCRIPT, *data], words_of(settings)
+        run = run_shared(*arguments) if is_shared else run_python(*arguments)[0]
+    return {
+        "seconds": round(run.seconds, 1),
+        "loss": float(run.find(r"held-out loss (\S+)")[-1][1]),
+        "part": [*run.report.get("parts", {}).values(), 0.0, 0.0][1],
+        "lines": [f"{seconds:.0f} s: {line}" for seconds, line in run.find("thinwire: (.*)")],
+    }
+
+
+def print_times(store: StoredRows, name: str, data: list[Path], args: argparse.Namespace) -> None:
+    """Make the missing timed runs, and print a row for each seed."""
+    print("| seed | `python` | `share` | gain | joiner's part | `python`'s loss | `share`'s loss |")
+    print("|---" * 7 + "|")
+    gains = []
+    for seed in args.seeds:
+        common = settings_of(name, seed) | {"steps": args.steps}
+        runs = [common | {"command": command} for command in ("python", "share")]
+        alone, shared = (store.get(x, functools.partial(measure_time, x, data)) for x in runs)
+        gains.append(alone["seconds"] / shared["seconds"])
+        cells = [str(seed), *(f"{row['seconds']:.0f} s" for row in (alone, shared))]
+        cells += [f"{gains[-1]:.2f}", f"{100 * shared['part']:.0f} %"]
+        cells += [f"{row['loss']:#.4g}" for row in (alone, shared)]
+        print(f"| {' | '.join(cells)} |", flush=True)
+    print(f"\nThe gain is {spread(gains)}.")
 
 
 def wanted(name: str, args: argparse.Namespace) -> list[Row]:
@@ -145,12 +186,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("command", choices=["run", "table"])
+    add("command", choices=["run", "table", "time"])
     add("workloads", nargs="*", default=list(WORKLOADS), help=", ".join(WORKLOADS))
     add("--text", type=Path, help="a text file, such as Tiny Shakespeare")
     add("--cifar", type=Path, help="the folder of CIFAR-10's binary version, or its .npz file")
     add("--factors", nargs="+", type=int, choices=[1, 3], default=[1, 3], help="on the usual rate")
     add("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    add("--steps", type=int, default=1500, help="for `time`")
     add("--python-only", action="store_true", help="leave out the runs of `share`")
     add("--out", type=Path, default=SCRIPT.parents[1] / "results/share_delay.jsonl")
     args = parser.parse_intermixed_args()
@@ -165,9 +207,13 @@ def main() -> None:
     for name in names:
         with tempfile.TemporaryDirectory() as folder:
             data = data_of(name, args, Path(folder))
+            if args.command == "time":
+                print_times(store, name, data, args)
+                continue
             for settings in wanted(name, args):
                 store.get(settings, functools.partial(measure, settings, data))
-    print(table(store))
+    if args.command != "time":
+        print(table(store))
 
 
 if __name__ == "__main__":

@@ -5,7 +5,9 @@
 
 The modules, tensors, kernels of the codecs, bytes on the link and TLS are real in number. The card
 is that of tests/helpers, an RTX 4090 by published figures. The last steps are timed, after the
-first checks. It needs root and two idle cores. Each run is kept in `--out`, and is not repeated.
+first checks. `python` runs once, since the card's clock sets its steps.
+
+It needs root and two idle cores. Each run is kept in `--out`, and is not repeated.
 """
 
 from __future__ import annotations
@@ -64,8 +66,8 @@ class Loop(Scenario):
     """A plain loop in place of the Trainer, which is shared by whole calls."""
 
 
-FOUR_CALLS = Loop(step="6 1 4", steps=11)
-ONE_CALL = Loop(step="1.5 1 1", steps=36, options="--hosts 2 --delay")
+FOUR_CALLS = Loop(step="6 1 4", steps=12)
+ONE_CALL = Loop(step="1.5 1 1", steps=34, options="--hosts 2 --delay")
 FAST = Scenario(step="1.5 1 4", steps=28)
 
 SCENARIOS = {
@@ -174,13 +176,13 @@ def main() -> None:
     print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|")
     for name in filter(re.compile(args.only).search, SCENARIOS):
         scenario = SCENARIOS[name]
-        pairs = [(figures(scenario.alone, i, False), figures(scenario, i, True)) for i in repeats]
+        pairs = [(figures(scenario.alone, 0, False), figures(scenario, i, True)) for i in repeats]
         print(f"| {' | '.join([name, *cells_of(scenario, pairs)])} |", flush=True)
     if re.search(args.only, "Python's time"):
         for python in filter(None, [sys.executable, args.beside]):
             alone = FAST.alone
             pairs = [
-                (figures(alone, i, False), figures(EXCHANGE, i, True, python)) for i in repeats
+                (figures(alone, 0, False), figures(EXCHANGE, i, True, python)) for i in repeats
             ]
             print(f"In version {version_of(python)}, a step adds {describe_costs(pairs)}.")
     if re.search(args.only, "codecs"):

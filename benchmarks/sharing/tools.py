@@ -24,6 +24,7 @@ By `parts`: an exact way ends as near to `python` as `python` does from one roun
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import re
 import shlex
@@ -114,15 +115,17 @@ def cells_of(row: Row, mode: str) -> list[str]:
     return [row["way"], *times, *gains, part, f"{row['bytes'] / 1e6:,.0f} MB"]
 
 
-def run_case(name: str, args: argparse.Namespace) -> list[str]:
+def run_case(name: str, repeat: int, args: argparse.Namespace) -> list[str]:
     """A case's cells, from the stored runs if they have it."""
     tools = args.tools.resolve()
     mode = "parts" if args.mode == "python" else args.mode
-    script = Script(prepared(name, tools), tools / "runs" / mode / name, mode, args.timeout)
+    out = tools / "runs" / mode / (f"{name}-{repeat}" if repeat else name)
+    script = Script(prepared(name, tools), out, mode, args.timeout)
     if args.mode == "python":
         return [f"{seconds(script, 'python'):.0f} s"]
     command = shlex.join([*script.options, *script.command]).replace(str(tools), "TOOLS")
     settings = {"case": name, "mode": mode, "command": command}
+    settings |= {"repeat": repeat} if repeat else {}
     return cells_of(StoredRows(args.results).get(settings, lambda: measure(script, mode)), mode)
 
 
@@ -135,6 +138,7 @@ def main() -> None:
     parser.add_argument("tools", type=Path)
     parser.add_argument("names", nargs="*", help=", ".join(CASES))
     parser.add_argument("--results", type=Path, default=HERE.parent / "results/share_tools.jsonl")
+    parser.add_argument("--repeats", type=int, default=1, help="pairs of runs for each case")
     parser.add_argument("--timeout", type=float, default=900, help="seconds for one run")
     args = parser.parse_args()
     if unknown := [name for name in args.names if name not in CASES]:
@@ -142,9 +146,9 @@ def main() -> None:
     leave_the_network()
     print("| case |", " | ".join(COLUMNS[args.mode]), "|")
     print("|---" * (len(COLUMNS[args.mode]) + 1) + "|")
-    for name in args.names or CASES:
+    for name, repeat in itertools.product(args.names or CASES, range(args.repeats)):
         try:
-            cells = run_case(name, args)
+            cells = run_case(name, repeat, args)
         except Failed as failure:
             cells = [str(failure)]
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
