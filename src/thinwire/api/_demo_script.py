@@ -28,10 +28,13 @@ def draw_discs(count: int, size: int) -> torch.Tensor:
 
 
 def make_network(width: int, kernel: int) -> nn.Module:
-    """Convolutions have few weights, and compute much with each."""
-    layers: list[nn.Module] = [nn.Conv2d(1, width, kernel, padding="same"), nn.GELU()]
+    """Convolutions have few weights, and compute much with each.
+
+    With Mish, a step's time varies little on a core that other programs share.
+    """
+    layers: list[nn.Module] = [nn.Conv2d(1, width, kernel, padding="same"), nn.Mish()]
     for _ in range(4):
-        layers += [nn.Conv2d(width, width, kernel, padding="same"), nn.GELU()]
+        layers += [nn.Conv2d(width, width, kernel, padding="same"), nn.Mish()]
     return nn.Sequential(*layers, nn.Conv2d(width, 1, 1))
 
 
@@ -45,7 +48,7 @@ def main() -> None:
     args = parser.parse_args()
 
     device = "cuda" if torch.cuda.is_available() else "xpu" if torch.xpu.is_available() else "cpu"
-    size, width, kernel = (16, 32, 5) if device == "cpu" else (32, 64, 7)
+    size, width, kernel = (20, 16, 3) if device == "cpu" else (32, 64, 7)
     cudnn.allow_tf32 = False  # so that an old card and a new one compute alike
     torch.manual_seed(0)
     images = draw_discs(4096, size).to(device)
