@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
+from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.torch_internals import has_compiled, may_be_compiled
 from thinwire.share import _time
 from thinwire.share._checking.deterministic import guarding_arrays
@@ -71,6 +72,8 @@ class Worker:
         self.kept: tuple[int, list[torch.Tensor | None]] = 0, []
         self.read_state()
         self.device = self.state.device
+        if self.device.type == "cpu":
+            keep_freed_memory()
         self.params: list[torch.Tensor] = []
         self._reference = Reference([])
         self._gradients: dict[int, GradientStream] = {}

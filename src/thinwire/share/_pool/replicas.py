@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.flat import widened
 from thinwire._base.printing import printable
 from thinwire.share import _time
@@ -266,6 +267,10 @@ class Replicas:
         try:
             digests = dict(zip(reply.tensors, replica.offer.tensors, strict=False))
             replica.follower = Follower(state, digests)
+            # Between parts, glibc would give up the memory of a whole pass. Such a pass would then
+            # take a quarter longer than under `python`, and the gain would be judged by it.
+            if self.is_on_cpu:
+                keep_freed_memory()
         except UndividableError as error:
             self.refuse(replica, str(error), error.advice)
         except MalformedError as error:
