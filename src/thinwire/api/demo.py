@@ -26,7 +26,7 @@ SCRIPT = "train.py"
 SECONDS = 90.0
 """Long enough that the start of torch counts little. Both runs end within three minutes."""
 
-_ROWS_A_CORE = 256
+_ROWS_A_CORE = 512
 _ROWS_A_CARD = 768
 """A step then takes some tenths of a second, and 2 GB of a card's memory."""
 
