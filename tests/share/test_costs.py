@@ -87,6 +87,24 @@ def test_a_joiner_that_cannot_help_costs_next_to_nothing(share, script, settings
     assert 1 / share(f"{script}\ntrain(Net(8, 4), 200, loading=0.2)", **settings).gain <= 1.03
 
 
+def test_a_check_that_records_while_the_card_works_does_not_make_a_joiner_seem_slow(share):
+    script = """
+        from thinwire.share._checking.sketch import SketchBuilder
+        SLOWNESS = 2
+        if HOST == "first":
+            SketchBuilder.add = lambda *x, plain=SketchBuilder.add: spend(0.07) or plain(*x)
+        optimizer = torch.optim.SGD(track(net := Net(8, 4).to(device)).parameters(), 0.01)
+        for call, x in enumerate(torch.randn(64, 24, 8), 1):
+            net(x.to(device)).square().mean().backward()
+            if call % 4 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+    """
+    result = share(script)
+    result.is_pythons(part=0.15, says="take whole calls")
+    assert "times as long" not in result.output
+
+
 def test_a_pass_stays_whole_if_dividing_costs_more_than_it_saves(share):
     script = """
         from thinwire.share._transport.stream import WeightStream

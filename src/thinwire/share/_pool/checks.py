@@ -334,7 +334,10 @@ class Checks:
         self._replicas.history.unfollowed = None
         if not self._speeds.pace:  # a card's events are read only later
             self._speeds.note_own(check.work, expected.seconds)
-        self._speeds.note_check(replica, max(done.seconds, 1e-9) / max(expected.seconds, 1e-9))
+        own = expected.seconds
+        if not self._replicas.is_on_cpu:  # a card goes on working in the time of recording
+            own = max(own, self._speeds.pace * check.work)
+        self._speeds.note_check(replica, max(done.seconds, 1e-9) / max(own, 1e-9))
         self._welcome(replica, verdict, expected)
 
     def _suspects(self, replica: Replica, check: Check) -> str:

@@ -46,6 +46,7 @@ class Order:
     def note_own(self, work: float, forward: Stopwatch, backward: Stopwatch) -> None:
         """Note a call on the first host. Its times are read once the card has them."""
         self._timed.append((work, forward, backward))
+        self._read_times()
 
     def forget(self) -> None:
         """Plan anew."""

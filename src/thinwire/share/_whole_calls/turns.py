@@ -231,7 +231,8 @@ class Turns:
         self._room.after_backward(taken.device)
         if not strategy.remote:
             self.workload.count_whole()
-            if pool.clock.passes:
+            # A card goes on while a check records, so that call would seem too short.
+            if pool.clock.passes and not (strategy.is_checked and taken.start.is_on_card):
                 self._order.note_own(strategy.work, taken.forward, watch)
         return host, self._count(taken, strategy)
 
