@@ -27,8 +27,7 @@ from thinwire.share._script.marks import (
     name_of,
 )
 from thinwire.share._script.state import State
-from thinwire.share._script.trees import as_bytes, plain_data
-from thinwire.share._transport.stream import assign
+from thinwire.share._script.trees import as_bytes, assign, plain_data
 from thinwire.units import format_size
 
 MAX_DIFFERENCE = 256 * 10**6

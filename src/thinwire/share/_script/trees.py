@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import itertools
 import pickle
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,6 +13,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.torch_internals import add_each, copy_each
 from thinwire.wire.staging import on_accelerator, to_host
 
 PLAIN = (bool, int, float, str, bytes, type(None))
@@ -170,3 +172,17 @@ def dense_tensors(values: Iterable[Any]) -> Iterator[torch.Tensor]:
             yield from dense_tensors(value)
         elif isinstance(value, torch.Tensor) and value.layout == torch.strided:
             yield value
+
+
+def assign(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor], add: bool) -> None:
+    """Copy or add each value to its target. Those of one type and device share their kernels."""
+    pairs = zip(targets, values, strict=True)
+    for (kind, *_), run in itertools.groupby(
+        pairs, lambda x: (type(x[0]), x[0].dtype, x[0].device)
+    ):
+        own_targets, own_values = map(list, zip(*run, strict=True))
+        if kind is torch.Tensor:
+            (add_each if add else copy_each)(own_targets, own_values)
+            continue
+        for target, value in zip(own_targets, own_values, strict=True):
+            (target.add_ if add else target.copy_)(value)

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import tree_leaves, without_subclasses
+from thinwire.share._script.trees import assign
 from thinwire.share._transport.buckets import Span, read_checksums
-from thinwire.share._transport.stream import assign
 
 Values = tuple[Sequence[int], Sequence[torch.Tensor]]
 """The indices of some parameters, and their values."""

@@ -18,8 +18,9 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 
 from thinwire._base.flat import is_finite, widened
-from thinwire._base.torch_internals import add_each, copy_each, version
+from thinwire._base.torch_internals import version
 from thinwire.share._errors import MalformedError, NotFiniteError
+from thinwire.share._script.trees import assign
 from thinwire.share._transport import codec
 from thinwire.share._transport.buckets import (
     GROUP,
@@ -391,20 +392,6 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
         largest = buffers[0] if bucket.bits == 32 else buffers[1].float() * 2**bucket.bits
         if not is_finite(largest.abs() if largest.is_complex() else largest):
             raise NotFiniteError
-
-
-def assign(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor], add: bool) -> None:
-    """Copy or add each value to its target. Those of one type and device share their kernels."""
-    pairs = zip(targets, values, strict=True)
-    for (kind, *_), run in itertools.groupby(
-        pairs, lambda x: (type(x[0]), x[0].dtype, x[0].device)
-    ):
-        own_targets, own_values = map(list, zip(*run, strict=True))
-        if kind is torch.Tensor:
-            (add_each if add else copy_each)(own_targets, own_values)
-            continue
-        for target, value in zip(own_targets, own_values, strict=True):
-            (target.add_ if add else target.copy_)(value)
 
 
 def accumulate(

@@ -12,8 +12,7 @@ from thinwire.share._errors import MalformedError, SurpriseError, UndividableErr
 from thinwire.share._script.following import flat_statistics, set_statistics
 from thinwire.share._script.marks import Absent, Items, Kept, Path, is_in_place, name_of
 from thinwire.share._script.state import State
-from thinwire.share._script.trees import PLAIN, plain_data
-from thinwire.share._transport.stream import assign
+from thinwire.share._script.trees import PLAIN, assign, plain_data
 from thinwire.wire.staging import copied_to
 
 Effect = tuple[int, str, Any]
