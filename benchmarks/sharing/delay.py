@@ -2,7 +2,7 @@
 
     python benchmarks/sharing/delay.py run --text FILE --cifar PATH [WORKLOAD ...]
     python benchmarks/sharing/delay.py table
-    python benchmarks/sharing/delay.py time language --text FILE --steps 1500
+    python benchmarks/sharing/delay.py time language --text FILE --steps 650
 
 The workloads are plain loops: LoRA on a pretrained language model and on a pretrained diffusion
 model, both with a batch of one, and a CNN from scratch. `share` runs with `--parts 1:1`, so the
@@ -192,7 +192,7 @@ def main() -> None:
     add("--cifar", type=Path, help="the folder of CIFAR-10's binary version, or its .npz file")
     add("--factors", nargs="+", type=int, choices=[1, 3], default=[1, 3], help="on the usual rate")
     add("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
-    add("--steps", type=int, default=1500, help="for `time`")
+    add("--steps", type=int, default=650, help="for `time`")
     add("--python-only", action="store_true", help="leave out the runs of `share`")
     add("--out", type=Path, default=SCRIPT.parents[1] / "results/share_delay.jsonl")
     args = parser.parse_intermixed_args()
