@@ -1,4 +1,4 @@
-"""The README's chart of loss over time. Its colours suit a light page and a dark one alike."""
+"""Charts of loss over time. Their colours suit a light page and a dark one alike."""
 
 from __future__ import annotations
 
@@ -66,6 +66,15 @@ def chart(shared: Sequence[Pair], rivals: Sequence[Sequence[Pair]]) -> str:
     if best:
         name = f"two PCs, {PEERS[best[0].case.way]}"
         lines.append(_Line(name, _ORANGE, [pair.result for pair in best], "6 4"))
+    return _draw(lines)
+
+
+def demo_chart(alone: Row, shared: Row) -> str:
+    """The README's SVG of one demo. Each run has its "seconds", its "loss" and its "curve"."""
+    return _draw([_Line("python", _GREY, [alone]), _Line("thinwire share", _BLUE, [shared])])
+
+
+def _draw(lines: Sequence[_Line]) -> str:
     summary = "; ".join(f"{line.name} ends after {line.seconds:.0f} s" for line in lines)
     return tag(
         "svg",
@@ -98,14 +107,16 @@ def _plot(lines: Sequence[_Line]) -> list[str]:
         _text(8, 18, "training loss", "start"),
         _text(x(end / 2), _HEIGHT - 8, "seconds since the command", "middle"),
     ]
-    for loss in ticks(low, high, 7):
+    for loss in ticks(low, high, 4):
         parts.append(tag("path", d=f"M{_LEFT} {y(loss)}h-4", stroke=_GREY))
-        parts.append(_text(_LEFT - 8, y(loss) + 5, f"{loss:.2f}", "end"))
-    for seconds in range(0, int(end), 60):
+        parts.append(_text(_LEFT - 8, y(loss) + 5, f"{loss:g}", "end"))
+    for seconds in range(0, int(end), 60 if end > 180 else 15):
         parts.append(tag("path", d=f"M{x(seconds)} {_BOTTOM}v4", stroke=_GREY))
         parts.append(_text(x(seconds), _BOTTOM + 20, str(seconds), "middle"))
     for line in lines:
         parts.append(line.stroke("M" + "L".join(f"{x(at)} {y(loss)}" for at, loss in line.points)))
+        ending = f"M{x(line.seconds)} {_BOTTOM}V{y((low + high) / 2)}"
+        parts.append(tag("path", d=ending, stroke=line.colour, stroke_dasharray="3 3"))
         parts.append(tag("circle", cx=x(line.seconds), cy=_BOTTOM, r=5, fill=line.colour))
     return parts
 
@@ -120,7 +131,7 @@ def _legend(lines: Sequence[_Line]) -> list[str]:
             line.stroke(f"M{times - 280} {y - 5}h26"),
             _text(times - 246, y, line.name, "start", line.colour),
             _text(times, y, f"{line.seconds:.0f} s", "end", line.colour),
-            _text(_RIGHT, y, f"{loss:.3f}", "end", line.colour),
+            _text(_RIGHT, y, f"{loss:#.4g}", "end", line.colour),
         ]
     return parts
 

@@ -1,10 +1,13 @@
 """The demo several times: how much sooner `share --devices` finishes, and where its time goes.
 
-    python benchmarks/sharing/demo.py --command "make demo"
-    python benchmarks/sharing/demo.py --command "thinwire demo"
+    python benchmarks/sharing/demo.py --command "make demo" --repeats 3 --svg docs/images/demo.svg
+    python benchmarks/sharing/demo.py --command "thinwire demo" --repeats 3
 
 The command runs in the working folder. It needs two idle cores or two idle cards, and two and a
-half minutes for each repeat. Repeats that `--out` has already are only printed.
+half minutes for each repeat. Repeats that `--out` has already are only printed. `--svg` draws the
+repeat with the median gain, which is the README's chart.
+
+`make bench` leaves this script out: its runs are stored.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
+from sharing._training_chart import demo_chart
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/share_demo.jsonl"
 
@@ -49,6 +53,8 @@ def measure(command: str) -> Row:
         "share, s": shared,
         "times sooner": alone / shared,
         "times sooner by share's own estimate": (report["seconds_alone"] or 0) / report["seconds"],
+        "test loss of python": alone_loss,
+        "test loss of share": shared_loss,
         "difference of the test losses, %": 100 * abs(shared_loss / alone_loss - 1),
         "start and end of python, s": alone - sum(alone_steps),
         "start and end of share, s": shared - sum(shared_steps),
@@ -56,7 +62,33 @@ def measure(command: str) -> Row:
         "median step of share, ms": 1000 * statistics.median(shared_steps),
         "whole demo, s": seconds,
         "cores that other programs took": (_others_cpu_seconds() - others) / seconds,
+        "curves": curves(folder, alone),
     }
+
+
+def curves(folder: Path, seconds_alone: float) -> dict[str, list[tuple[float, float]]]:
+    """For both runs, each step's seconds since the command, and its loss."""
+    # The demo copies its script just before the first run, and the second follows at once.
+    began = (folder / "train.py").stat().st_mtime
+    starts = {"python": began, "share": began + seconds_alone}
+    return {
+        name: [
+            (round(step["time"] - start, 1), round(step["loss"], 5))
+            for step in json.loads((folder / f"{name}-losses.json").read_bytes())["steps"]
+        ]
+        for name, start in starts.items()
+    }
+
+
+def draw(rows: list[Row], file: Path) -> None:
+    """Write the chart of the repeat with the median gain, or the lower of the two middle ones."""
+    row = sorted(rows, key=lambda row: row["times sooner"])[(len(rows) - 1) // 2]
+    alone, shared = (
+        {"seconds": row[f"{name}, s"], "loss": row[f"test loss of {name}"], "curve": curve}
+        for name, curve in row["curves"].items()
+    )
+    file.write_text(f"{demo_chart(alone, shared)}\n", "utf-8")
+    print(f"\nwrote {file}")
 
 
 def _step_seconds(file: Path) -> list[float]:
@@ -79,19 +111,23 @@ def main() -> None:
     parser.add_argument("--command", default="thinwire demo")
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--out", type=Path, default=RESULTS)
+    parser.add_argument("--svg", type=Path, help="a file for the chart of loss over time")
     args = parser.parse_args()
     stored = StoredRows(args.out)
     rows = []
     for repeat in range(args.repeats):
         settings = {"command": args.command, "repeat": repeat}
         row = stored.get(settings, functools.partial(measure, args.command))
-        print("; ".join(f"{name} {value:.3g}" for name, value in row.items()), flush=True)
+        figures = [name for name in row if name != "curves"]
+        print("; ".join(f"{name} {row[name]:.4g}" for name in figures), flush=True)
         rows.append(row)
     print(f"\n| figure | median of {len(rows)} | range |\n|---|---|---|")
-    for name in rows[0]:
+    for name in (name for name in rows[0] if name != "curves"):
         values = [row[name] for row in rows]
-        spread = f"{min(values):.3g} to {max(values):.3g}"
-        print(f"| {name} | {statistics.median(values):.3g} | {spread} |")
+        spread = f"{min(values):.4g} to {max(values):.4g}"
+        print(f"| {name} | {statistics.median(values):.4g} | {spread} |")
+    if args.svg:
+        draw(rows, args.svg)
 
 
 if __name__ == "__main__":
