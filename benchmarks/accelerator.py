@@ -27,6 +27,8 @@ parts on the CPU, with small models, and says what that leaves unchecked.
    autocast, fatal assertions, and the costs. It prints a block for a bug report.
 
 Times are medians with the least and the most.
+
+`make bench` runs this script.
 """
 
 from __future__ import annotations
