@@ -106,4 +106,4 @@ def test_fabric_in_mixed_precision_allows_passes_outside_its_backward(share):
         net = track(Chunks())
         train_chunks(*fabric.setup(net, torch.optim.SGD(net.parameters(), 0.1)), fabric.backward)
     """
-    share(CHUNKS, script).is_pythons(part=0.3, says="take whole calls of")
+    share(CHUNKS, script).is_pythons(part=0.3, says="take whole calls of Chunks in turn")

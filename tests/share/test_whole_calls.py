@@ -356,6 +356,7 @@ def test_what_no_way_serves_trains_on_the_first_host_and_says_why(share, reason)
     result = share(ONE_HOST[reason])
     result.is_pythons(part=0, says=reason)
     assert "trains on first alone" in result.output
+    assert "DistributedDataParallel trains" not in result.output
 
 
 LATER = {

@@ -25,9 +25,10 @@ from thinwire.share._errors import UndividableError
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.devices import Moment, finished
 from thinwire.share._script.marks import name_of
+from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit, refuse_unfit_step
 from thinwire.share._script.rows import NORM_ROWS
-from thinwire.share._script.state import State, unwrapped
+from thinwire.share._script.state import State
 from thinwire.share._script.trainers import ACCUMULATE, trainer_state
 from thinwire.share._script.trees import tensors_of
 from thinwire.share._script.watcher import OnBackward, OnCall
@@ -234,7 +235,7 @@ class Outlook:
         """A model's record, and at its first call its state."""
         if id(module) in self._models:
             return self._models[id(module)], None
-        model = self._models[id(module)] = _Model(name=type(unwrapped(module)).__name__)
+        model = self._models[id(module)] = _Model(name=model_name(module))
         with self._inspecting(model):
             state = read()
             model.count = sum(param.numel() for param in state.params)

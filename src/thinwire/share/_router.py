@@ -25,6 +25,7 @@ from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.adapters import weights_of
 from thinwire.share._script.devices import finished
+from thinwire.share._script.names import model_name
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
@@ -373,7 +374,7 @@ class Calls:
                 state = State({"": module})
                 self._models[id(module)] = Ways(self._pool, state, self._reads, self._pause)
             except Exception as error:
-                self._pool.keep_alone(type(module).__name__, error)
+                self._pool.keep_alone(model_name(module), error)
             self._is_asleep = False
         return self._models[id(module)]
 

@@ -19,6 +19,7 @@ from thinwire.share._dealing.precision import Precision, trains_adapters
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.following import Follower, History
+from thinwire.share._script.names import model_name
 from thinwire.share._script.state import State, structure_of
 from thinwire.share._script.trees import dump, plain_data
 from thinwire.share._transport.messages import Accepted, Failed, Offer, Weights, Work, pack
@@ -72,7 +73,7 @@ class Replicas:
     """
 
     def __init__(self, pool: Pool, state: State):
-        self.name = type(state.modules[""]).__name__
+        self.name = model_name(state.modules[""])
         self.structure = structure_of(state.roots[""])
         self.history = pool.histories.setdefault(self.structure, History(state))
         self.stream = WeightStream([])

@@ -21,6 +21,7 @@ from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment
+from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit_step
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.trainers import trainer_state
@@ -69,7 +70,7 @@ class SharedTrainer:
         run = functools.partial(plain, model, inputs, *args, **kwargs)
         if self._position >= len(self._batches):
             reason = "its Trainer doesn't take its batches from get_batch_samples"
-            pool.keep_alone(type(model).__name__, UndividableError(reason))
+            pool.keep_alone(model_name(model), UndividableError(reason))
             return run()
         if self._position == 0:
             self._begin_step()
@@ -101,7 +102,7 @@ class SharedTrainer:
                 workload.replicas.offer()
                 self._training = Training(workload, self._trainer)
             except Exception as error:
-                pool.keep_alone(type(self._trainer.model).__name__, error)
+                pool.keep_alone(model_name(self._trainer.model), error)
         elif self._training and not self._training.workload.is_refused and pool.poll():
             pool.num_evaluations += not self._trainer.model.training
             self._works = {pool.name: sum(map(cost_of, self._batches))}
