@@ -68,6 +68,70 @@ def test_a_warm_up_of_single_calls_is_explained_once_and_without_false_advice(sh
     assert "Its inputs differ in length" in line
     assert "once the script accumulates gradients" in line
     assert "contrastive" not in result.output
+    assert "isn't cut by rows" not in result.output
+
+
+def test_a_contrastive_loss_is_named_rather_than_the_labels_that_it_caches(share):
+    """As in open_clip. Returning the labels wouldn't help."""
+    script = """
+        class Contrastive(Detector):
+            def forward(self, images, *_):
+                features = self.body(images)
+                self.labels = torch.arange(len(images))
+                return F.cross_entropy(features @ features.T, self.labels)
+        batch = lambda: [torch.randn(6, 8)]
+        train(Contrastive(), lambda call: 1, calls=12)
+    """
+    result = share(script)
+    result.is_pythons(part=0, says="such as a contrastive loss")
+    assert "With --delay" in result.output
+
+
+TEXT_ENCODER = """
+class Adapter(nn.Module):
+    def __init__(self, layer):
+        super().__init__()
+        self.lora_down = nn.Linear(layer.in_features, 2, bias=False)
+        self.lora_up = nn.Linear(2, layer.out_features, bias=False)
+        nn.init.zeros_(self.lora_up.weight)
+        self.plain, layer.forward = layer.forward, self.forward
+    def forward(self, x):
+        return self.plain(x) + self.lora_up(self.lora_down(x))
+
+class Text(nn.Sequential):
+    def forward(self, tokens):
+        hidden = super().forward(tokens).cumsum(1)
+        return hidden, hidden[:, -1]
+
+class UNet(nn.ModuleList):
+    def forward(self, latents, times, text):
+        return self[0](latents) * times + self[1](text).mean((1, 2))
+
+text = Text(nn.Embedding(9, 8), nn.Linear(8, 8)).requires_grad_(False).eval()
+unet = UNet([nn.Conv2d(4, 4, 1), nn.Linear(8, 8)]).requires_grad_(False).eval()
+network = track(nn.ModuleList([Adapter(text[1]), Adapter(unet[1])]))
+optimizer = torch.optim.AdamW(network.parameters())
+for step in range(14):
+    hidden = text(torch.randint(9, (1, 7)))[0]
+    unet(torch.randn(1, 4, 2, 2).requires_grad_(), torch.rand(1), hidden).square().mean().backward()
+    nn.utils.clip_grad_norm_(network.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.parametrize(
+    ("hosts", "beginnings"),
+    [(1, ["won't help with Text or UNet:"]), (2, ["Text trains on", "UNet trains on"])],
+)
+def test_a_text_encoder_that_trains_gets_the_setting_that_helps(share, hosts, beginnings):
+    """kohya's scripts train like this by default."""
+    result = share(TEXT_ENCODER, parts=(1, 1) if hosts == 2 else None, hosts=hosts, bits=None)
+    result.is_pythons(part=0)
+    for beginning in beginnings:
+        (line,) = (line for line in result.output.splitlines() if beginning in line)
+        assert "its batch has one row" in line
+        assert "--network_train_unet_only" in line
 
 
 CHUNKS = """

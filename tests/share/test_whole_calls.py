@@ -337,7 +337,7 @@ ONE_HOST = {
             world_size=1)
         train(nn.parallel.DistributedDataParallel(Net()))
     """,
-    "--network_train_unet_only": """
+    "its loss comes from several models that train\n": """
         encoder = track(nn.Linear(8, 8))
         train(Net(), lambda net, x, y: F.cross_entropy(net(encoder(x)), y))
     """,

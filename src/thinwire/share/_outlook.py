@@ -27,7 +27,7 @@ from thinwire.share._script.devices import Moment, finished
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit, refuse_unfit_step
-from thinwire.share._script.rows import NORM_ROWS
+from thinwire.share._script.rows import NORM_ROWS, RAGGED, cuts_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trainers import ACCUMULATE, trainer_state
 from thinwire.share._script.trees import tensors_of
@@ -222,7 +222,7 @@ class Outlook:
     def _calling(self, module: nn.Module, inputs: Any) -> Iterator[None]:
         model, state = self._inspect(module, lambda: State({"": module}))
         self._called[id(module)] = model
-        model.note_batch(_too_few(_rows_of(inputs), model.has_norms))
+        model.note_batch(_too_few(inputs, model.has_norms))
         with self._timing(next(nn.Module.parameters(module)).device, model):
             yield
         model.prospect = self._prospect_of(module)
@@ -305,10 +305,9 @@ class Outlook:
             )
             return
         free = [model for model in models if not self._obstacle_of(model)]
-        obstacles = {self._obstacle_of(model): model.name for model in reversed(models)}
-        for obstacle, name in reversed(obstacles.items()):
-            if obstacle:
-                yield f"a second PC won't help with {name}: {obstacle}"
+        for obstacle in filter(None, dict.fromkeys(map(self._obstacle_of, models))):
+            names = dict.fromkeys(x.name for x in models if self._obstacle_of(x) == obstacle)
+            yield f"a second PC won't help with {' or '.join(names)}: {obstacle}"
         if not free:
             return
         # An evaluation or a checkpoint may have followed one of the passes.
@@ -333,7 +332,7 @@ class Outlook:
         for model in [x for x in free if x.effect and not x.prospect.serves][:1]:
             yield (
                 f"{model.name}'s call also sets {model.effect}. If that depends on the rows, a "
-                "second PC can't help it. Returning the value instead would help"
+                "second PC can't take some of them. Returning the value instead may help"
             )
 
     def _obstacle_of(self, model: _Model) -> str:
@@ -365,11 +364,15 @@ def _rows_of(inputs: Any) -> int:
     return next((len(tensor) for tensor in tensors_of(inputs) if tensor.ndim), 0)
 
 
-def _too_few(rows: int, has_norms: bool) -> str:
-    """Why a call with so many rows can't be divided; empty if it can."""
+def _too_few(inputs: Any, has_norms: bool) -> str:
+    """Why a call has too few rows to be divided; empty if it has enough."""
+    rows = _rows_of(inputs)
     if not rows:
         return "its call gets no tensor that could be cut. Passing the batch to it would help"
     if has_norms and rows < 2 * NORM_ROWS:
+        # In a list of images, these "rows" are the first one's channels, whatever the batch.
+        if any(cut.leaves_whole(inputs) for cut in cuts_of(inputs, in_trainer=False)[:1]):
+            return f"its {RAGGED}"
         return (
             f"its batch is too small to divide. Batch norm needs {NORM_ROWS} rows on each machine, "
             f"so a batch of {2 * NORM_ROWS} or more would help"

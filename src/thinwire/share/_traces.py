@@ -25,6 +25,10 @@ from thinwire.share._whole_calls.turns import Taken
 INNER = "the loss uses a value from inside its call that it doesn't return"
 RETURN_IT = "Returning the value would help"
 INSPECTED = "the script reads the gradient of one of its outputs"
+_ONE_ADAPTER = (
+    "Training only the largest of them would help, as --network_train_unet_only does in kohya's "
+    "scripts"
+)
 
 
 @dataclass(eq=False)
@@ -125,11 +129,11 @@ def why_it_cannot_wait(
     """Why a backward pass through these calls can't leave its gradients for later."""
     if has_inner:
         return UndividableError(INNER, RETURN_IT)
-    if len({trace.ways() for trace in traces}) > 1:
-        return UndividableError(
-            "its loss comes from several models that train",
-            "Training one of them would help, as --network_train_unet_only does in kohya's scripts",
-        )
+    if len(models := {trace.ways() for trace in traces}) > 1:
+        # A GAN or a policy needs all of its models, but one of several adapters can be left out.
+        has_adapters = any(ways and ways.of_adapters for ways in models)
+        advice = _ONE_ADAPTER if has_adapters else ""
+        return UndividableError("its loss comes from several models that train", advice)
     if len(traces) > 1:
         return UndividableError("its loss comes from several calls")
     if traces[0].inputs is None or is_looked_at(traces[0].plain_inputs):

@@ -84,6 +84,7 @@ class Ways:
 
     Attributes:
         splitters: By the kinds of a call's inputs and the model's modes.
+        of_adapters: Whether it trains LoRA and little else.
     """
 
     def __init__(self, pool: Pool, state: State, reads: Reads, pause: Pause):
@@ -91,9 +92,9 @@ class Ways:
         self.splitters: dict[Hashable, RowSplitter] = {}
         self.turns = Turns(self._workload(Way.WHOLE), state, reads, pause)
         self.way = Way.ROWS
+        self.of_adapters = trains_adapters(state)
         self._pool = pool
         self._pause = pause
-        self._of_adapters = trains_adapters(state)
         self._obstacles: dict[Way, _Obstacle] = {}
         self._told: object = None
         self._contest_at: int | None = None
@@ -177,8 +178,16 @@ class Ways:
         elif not prospect.serves:
             is_alike = str(self._why_not_whole()) == str(rows.error)
             pool.keep_alone(name, rows.error, rows.is_for_now, "" if is_alike else prospect.remark)
-        elif not (rows.is_for_now or isinstance(rows.error, SmallBatchError)):
+        elif not rows.is_for_now and self._is_worth_saying(rows.error):
             pool.say_once(f"{name} isn't cut by rows: {describe_obstacle(rows.error, False)}")
+
+    def _is_worth_saying(self, error: Exception) -> bool:
+        """Whether the user needs an obstacle to rows, although whole calls serve."""
+        if isinstance(error, SmallBatchError):
+            return False
+        # It tells why the delay is needed, or what has gone wrong in a call that was cut.
+        was_cut = any(splitter.workload.num_divided for splitter in self.splitters.values())
+        return was_cut or not self.turns.loop.accumulates
 
     def _workload(self, way: Way) -> Workload:
         note = functools.partial(_note_obstacle, weakref.ref(self), way)
@@ -191,7 +200,7 @@ class Ways:
 
     def _may_delay(self) -> bool:
         settings = self._pool.settings
-        is_allowed = settings.delay or (self._of_adapters and settings.bits is None)
+        is_allowed = settings.delay or (self.of_adapters and settings.bits is None)
         return is_allowed and self.turns.loop.steps_each_pass(needs_optimizer=not settings.delay)
 
     def _have_rows_failed(self) -> bool:

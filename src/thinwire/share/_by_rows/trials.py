@@ -29,6 +29,7 @@ from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_usable
 from thinwire.share._script.marks import alike, name_of
 from thinwire.share._script.rows import (
+    RAGGED,
     Cut,
     Weighting,
     agree,
@@ -42,9 +43,8 @@ from thinwire.share._script.trees import tensors_of
 
 _ATTEMPTS = 3
 
-
-_ACROSS_ROWS = "Computing what compares rows, such as a contrastive loss, outside it would help"
-_RAGGED = "Its inputs differ in length, as boxes in one table, graphs and lists of images do"
+# The trials end at the first difference, so there may be further ones.
+_ACROSS_ROWS = "Computing what combines rows, such as a contrastive loss, outside it may help"
 
 
 class CallTrials:
@@ -93,10 +93,8 @@ class CallTrials:
             "Each input needs one entry for each row, and the model must take any number of rows",
         )
         error = next((x for x in errors if isinstance(x, UndividableError)), failure)
-        pairs = zip(tensors_of(inputs), cuts[0].tensor_dims(inputs), strict=False)
-        is_ragged = any(dim is None for tensor, dim in pairs if tensor.ndim)
-        if is_ragged and (error is failure or error.advice == _ACROSS_ROWS):
-            error.advice = _RAGGED
+        if cuts[0].leaves_whole(inputs) and (error is failure or error.advice == _ACROSS_ROWS):
+            error.advice = f"Its {RAGGED}"
         raise error
 
     def spot_check(self, cut: Cut) -> None:
@@ -122,15 +120,18 @@ class CallTrials:
         division = Division(cut, batch, trial_parts(cut.count(batch)))
         indices = range(len(whole.outputs))
         parts = [self._probe(part, cut=cut) for part in division.parts]
-        _compare_effects(self._state, whole, parts)
+        _compare_others(whole, parts)
         counted = Veto.of(whole, parts).divisors
         if whole.still.has_choice:  # the other branch, which may mix the rows, must fit too
             other, *others = (self._probe(x, low=True) for x in (batch, *division.parts))
-            _compare_effects(self._state, other, others)
+            _compare_others(other, others)
             for index in range(len(other.outputs)):
                 self._merges(index, division, other, others, counted)
+            _compare_effects(self._state, other, others)
         options = [self._merges(index, division, whole, parts, counted) for index in indices]
         merges = self._with_equal_gradients(cut, division, whole, options)
+        # Only now, since returning such a value doesn't help a call that also combines its rows.
+        _compare_effects(self._state, whole, parts)
         singles = self._narrow_by_single_rows(cut, batch, whole, merges)
         veto = Veto.of(whole, parts + singles)
         veto.confirm([[] if isinstance(merge, Rows) else merge for merge in merges])
@@ -290,13 +291,16 @@ def _grouped(division: Division, fitting: list[Weighting], epsilon: float) -> li
     return [*groups]
 
 
+def _compare_others(whole: Probe, parts: Sequence[Probe]) -> None:
+    if any(part.others != whole.others for part in parts):
+        raise UndividableError(
+            "it returns numbers or objects that depend on the rows",
+            "Returning them as tensors would help",
+        )
+
+
 def _compare_effects(state: State, whole: Probe, parts: Sequence[Probe]) -> None:
     for part in parts:
-        if part.others != whole.others:
-            raise UndividableError(
-                "it returns numbers or objects that depend on the rows",
-                "Returning them as tensors would help",
-            )
         for path in whole.effects | part.effects:
             marks = [probe.effects.get(path, state.marks.get(path)) for probe in (whole, part)]
             if not alike(*marks):

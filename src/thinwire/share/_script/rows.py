@@ -19,6 +19,8 @@ from thinwire.share._script.trees import leaves_of, map_leaves, tensors_of
 NORM_ROWS = 8
 """The fewest rows over which a host computes batch norm."""
 
+RAGGED = "inputs differ in length, as boxes in one table, graphs and lists of images do"
+
 _PADDING_NAMES = ("ignore_index", "padding_idx", "pad_token_id", "pad_id", "pad_idx")
 
 
@@ -52,6 +54,11 @@ class Cut:
         """The `dims` of the batch's tensors."""
         pairs = zip(sized_leaves(batch), self.dims, strict=True)
         return [dim for leaf, dim in pairs if isinstance(leaf, torch.Tensor)]
+
+    def leaves_whole(self, batch: Any) -> bool:
+        """Whether one of the batch's tensors has a length, but no entry for each row."""
+        pairs = zip(sized_leaves(batch), self.dims, strict=True)
+        return any(dim is None for leaf, dim in pairs if torch.is_tensor(leaf) and leaf.ndim)
 
     def take(self, batch: Any, rows: range) -> Any:
         """The batch with only these rows."""
