@@ -37,7 +37,7 @@ def test_make_bench_runs_the_scripts_that_say_so_and_need_no_argument():
     assert [file for file in run if needs_an_argument(file)] == []
     left_out = set(FOLDER.glob("*/[!_]*.py")) - set(run)
     silent = [file for file in left_out if "`make bench` leaves" not in file.read_text()]
-    assert {file.parent.name for file in silent} <= {"common", "sharing"}
+    assert {file.parent.name for file in silent} <= {"common"}
 
 
 def needs_an_argument(script: Path) -> bool:

@@ -15,6 +15,8 @@ runs from the command to its end.
 The benchmark needs Linux, root, diffusers, and distilbert/distilgpt2 and google/ddpm-cifar10-32 in
 the hub's cache. Finished runs are kept in --out, and are not repeated.
 
+`make bench` leaves this script out: it takes an hour.
+
 Target: at the usual rate, both LoRAs keep at least 97 %, in 32 and in 4 bits.
 """
 
@@ -39,22 +41,34 @@ from common._stored_rows import Row, StoredRows
 from common.netns import Lab, awake
 
 SCRIPT = Path(__file__).resolve().with_name("_delay_script.py")
-SEEDS = (1, 2, 3)
 VARIANTS = ((1, 32), (1, 4), (3, 32))
 """The factor on the usual rate, and the bits."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
+    """`kind` is the script's name for it, and `factors` are those on the usual rate."""
+
     title: str
+    kind: str
     steps: int
     rate: float
+    seeds: tuple[int, ...] = (1, 2, 3)
+    factors: tuple[int, ...] = (1, 3)
 
 
 WORKLOADS = {
-    "language": Workload(title="LoRA on DistilGPT2", steps=100, rate=1e-3),
-    "diffusion": Workload(title="LoRA on a DDPM", steps=120, rate=1e-3),
-    "cnn": Workload(title="a CNN", steps=400, rate=0.1),
+    "language": Workload(title="LoRA on DistilGPT2", kind="language", steps=100, rate=1e-3),
+    "diffusion": Workload(
+        title="LoRA on a DDPM",
+        kind="diffusion",
+        steps=240,
+        rate=1e-3,
+        seeds=(4, 5, 6),
+        factors=(1,),
+    ),
+    "short-diffusion": Workload(title="LoRA on a DDPM", kind="diffusion", steps=120, rate=1e-3),
+    "cnn": Workload(title="a CNN", kind="cnn", steps=400, rate=0.1),
 }
 
 
@@ -63,7 +77,7 @@ def settings_of(name: str, seed: int, factor: float = 1, bits: int | None = None
     workload = WORKLOADS[name]
     steps = workload.steps if factor else 0
     rate = round(factor * workload.rate, 6)
-    return {"workload": name, "steps": steps, "rate": rate, "seed": seed, "bits": bits}
+    return {"workload": workload.kind, "steps": steps, "rate": rate, "seed": seed, "bits": bits}
 
 
 def untrained(name: str, seed: int) -> Row:
@@ -73,9 +87,10 @@ def untrained(name: str, seed: int) -> Row:
 
 def data_of(name: str, args: argparse.Namespace, folder: Path) -> list[Path]:
     """Write the files that a workload reads."""
-    if name == "language":
+    kind = WORKLOADS[name].kind
+    if kind == "language":
         return [Path(shutil.copy(args.text, folder / "text.txt"))]
-    if name == "diffusion":
+    if kind == "diffusion":
         return []
     import torch
 
@@ -135,7 +150,7 @@ def print_times(store: StoredRows, name: str, data: list[Path], args: argparse.N
     print("| seed | `python` | `share` | gain | joiner's part | `python`'s loss | `share`'s loss |")
     print("|---" * 7 + "|")
     gains = []
-    for seed in args.seeds:
+    for seed in args.seeds or WORKLOADS[name].seeds:
         common = settings_of(name, seed) | {"steps": args.steps}
         runs = [common | {"command": command} for command in ("python", "share")]
         alone, shared = (store.get(x, functools.partial(measure_time, x, data)) for x in runs)
@@ -149,9 +164,11 @@ def print_times(store: StoredRows, name: str, data: list[Path], args: argparse.N
 
 def wanted(name: str, args: argparse.Namespace) -> list[Row]:
     """The settings of a workload's runs, seed by seed."""
-    runs = [untrained(name, seed) for seed in args.seeds]
-    for seed, (factor, bits) in itertools.product(args.seeds, VARIANTS):
-        if factor in args.factors:
+    workload = WORKLOADS[name]
+    seeds = args.seeds or workload.seeds
+    runs = [untrained(name, seed) for seed in seeds]
+    for seed, (factor, bits) in itertools.product(seeds, VARIANTS):
+        if factor in args.factors and factor in workload.factors:
             runs.append(settings_of(name, seed, factor))
             runs += [] if args.python_only else [settings_of(name, seed, factor, bits)]
     return runs
@@ -160,12 +177,12 @@ def wanted(name: str, args: argparse.Namespace) -> list[Row]:
 def table(store: StoredRows) -> str:
     """A row for each variant, with the means of its finished seeds."""
     lines = [
-        "| training | rate | bits | untrained | `python` | delayed | kept, seed by seed |",
-        "|---" * 7 + "|",
+        "| training | steps | rate | bits | untrained | `python` | delayed | kept, seed by seed |",
+        "|---" * 8 + "|",
     ]
     for (name, workload), (factor, bits) in itertools.product(WORKLOADS.items(), VARIANTS):
         losses = []
-        for seed in SEEDS:
+        for seed in workload.seeds:
             plain = settings_of(name, seed, factor)
             rows = [store.find(x) for x in (untrained(name, seed), plain, plain | {"bits": bits})]
             if all(rows):
@@ -173,7 +190,7 @@ def table(store: StoredRows) -> str:
         if not losses:
             continue
         kept = [100 * (start - delayed) / (start - plain) for start, plain, delayed in losses]
-        cells = [workload.title, f"{factor * workload.rate:g}", str(bits)]
+        cells = [workload.title, str(workload.steps), f"{factor * workload.rate:g}", str(bits)]
         cells += [f"{mean(column):#.4g}" for column in zip(*losses, strict=True)]
         cells.append(", ".join(f"{part:.1f}" for part in kept) + " %")
         lines.append(f"| {' | '.join(cells)} |")
@@ -191,7 +208,7 @@ def main() -> None:
     add("--text", type=Path, help="a text file, such as Tiny Shakespeare")
     add("--cifar", type=Path, help="the folder of CIFAR-10's binary version, or its .npz file")
     add("--factors", nargs="+", type=int, choices=[1, 3], default=[1, 3], help="on the usual rate")
-    add("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    add("--seeds", nargs="+", type=int, help="by default three")
     add("--steps", type=int, default=650, help="for `time`")
     add("--python-only", action="store_true", help="leave out the runs of `share`")
     add("--out", type=Path, default=SCRIPT.parents[1] / "results/share_delay.jsonl")

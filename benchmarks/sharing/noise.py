@@ -8,6 +8,8 @@ Both are in one process, so the weights are exact, as they are in a run's first 
 
 The targets: a correct joiner always passes. Each fault is caught, or the check calls itself weak,
 which it may in at most four of the 16 settings. A finished setting is kept in --out.
+
+`make bench` leaves this script out: it downloads two models.
 """
 
 from __future__ import annotations

@@ -18,6 +18,8 @@ whose group is a loss that the script prints. The mean of the last third of the 
 
 Everything runs in a network namespace without a route out. A finished run is kept in --out, and
 --again repeats it.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations

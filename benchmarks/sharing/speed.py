@@ -8,6 +8,8 @@ is that of tests/helpers, an RTX 4090 by published figures. The last steps are t
 first checks. `python` runs once, since the card's clock sets its steps.
 
 It needs root and two idle cores. Each run is kept in `--out`, and is not repeated.
+
+`make bench` leaves this script out: it needs root and half an hour.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ FILES = [SCRIPT, LOOP, SCRIPT.with_name("_real_size.py")]
 HELPERS = SCRIPT.parents[2] / "tests/helpers"
 VALUES = 42_000_000
 TIMED_STEPS = 6
+TIMED_CALLS = 18
+"""For a loop with one call a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +71,7 @@ class Loop(Scenario):
 
 
 FOUR_CALLS = Loop(step="6 1 4", steps=12)
-ONE_CALL = Loop(step="1.5 1 1", steps=34, options="--hosts 2 --delay")
+ONE_CALL = Loop(step="1.5 1 1", steps=46, options="--hosts 2 --delay")
 FAST = Scenario(step="1.5 1 4", steps=28)
 
 SCENARIOS = {
@@ -117,7 +121,8 @@ def cells_of(scenario: Scenario, pairs: list[tuple[Row, Row]]) -> list[str]:
     # A full collection of garbage takes 0.3 s, and may lie in the last steps of either run.
     # Under the delay, short and long steps take turns.
     middle = statistics.mean if isinstance(scenario, Loop) else statistics.median
-    times = [[middle(row["steps"][-TIMED_STEPS:]) for row in pair] for pair in pairs]
+    count = TIMED_CALLS if scenario.step == ONE_CALL.step else TIMED_STEPS
+    times = [[middle(row["steps"][-count:]) for row in pair] for pair in pairs]
     said = " ".join(line for _, shared in pairs for line in shared["lines"])
     bits = ", ".join(dict.fromkeys(re.findall(r"travel in (\d+) bits", said)))
     estimates = [b["seconds_alone"] / a["seconds"] for a, b in pairs if b["seconds_alone"]]
@@ -126,7 +131,7 @@ def cells_of(scenario: Scenario, pairs: list[tuple[Row, Row]]) -> list[str]:
         spread([alone for alone, _ in times]),
         spread([alone / shared for alone, shared in times]),
         bits + ", delayed" * ("the step before" in said or "step late" in said),
-        f"{max(max(shared['steps'][-TIMED_STEPS:]) for _, shared in pairs):.3g}",
+        f"{max(max(shared['steps'][-count:]) for _, shared in pairs):.3g}",
         spread(estimates) if estimates else "",
     ]
 

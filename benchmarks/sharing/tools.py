@@ -19,6 +19,8 @@ as they are. A run is not repeated while TOOLS/runs has it, or --results has its
 
 Targets, by `time`: the joiner computes at least 35 %, and `share` is no slower than `python`.
 By `parts`: an exact way ends as near to `python` as `python` does from one rounding error away.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations

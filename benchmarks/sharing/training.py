@@ -17,6 +17,8 @@ until its held-out loss is at most 0.5 % above that of `python`. Only its last r
 
 Runs need root and two idle cores, and torchft as torchft_diloco.py says. Each run is one line of
 `--out`, and is repeated only if you delete that line. Outputs go to build/share_training.log.
+
+`make bench` leaves this script out: it needs arguments.
 """
 
 from __future__ import annotations

@@ -615,3 +615,21 @@ def test_a_graph_is_captured_on_the_first_host_alone(share):
             net(**rows)["loss"].backward()
         record(net.head.bias.grad)
     """).is_pythons(part=0.2)
+
+
+@pytest.mark.parametrize("is_faulty", [False, True])
+def test_a_check_that_fails_with_rounded_weights_is_repeated_with_exact_ones(share, is_faulty):
+    """Rounding throws a switch, as it may a ReLU's, and further rounding doesn't throw it back."""
+    script = f"""
+        class Model(Net):
+            def logits(self, x):
+                is_rounded = self.head.weight.sum() != self.total
+                is_wrong = {is_faulty} and HOST == "bob" and self.steps > 4
+                return super().logits(x) * (1 + 0.05 * is_rounded + 0.5 * is_wrong)
+        def before(step):
+            net.total, net.steps = net.head.weight.sum().detach(), torch.tensor(step)
+        loop(net := Model(), before, steps=30)
+    """
+    result = share(script, bits=4)
+    assert ("fails the check" in result.output) == is_faulty
+    assert (result.part() > 0.3) != is_faulty

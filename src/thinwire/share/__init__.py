@@ -11,7 +11,8 @@ _checking                                   comparing two passes
 _joiner                                     a joiner's end, which runs any task and all trials
 _pool                                       the joiners, as the first host sees them
 _calls                                      a model's call outside a Trainer
-_by_rows _trainer                           the ways of dividing
+_by_rows _trainer _whole_calls              the ways of dividing
 _coded                                      `--coded`, a separate engine
-_router _outlook _first                     the first host's end, which chooses the way
+_ways _traces                               which way a model's calls take, and what reaches them
+_router _outlook _first                     the first host's end
 """

@@ -51,6 +51,7 @@ class Check:
         revision: That of the schedule when the check began.
         requests: Each joiner's, one for each stage.
         error: What has gone wrong while the pass was recorded.
+        is_exact: Whether the joiners have the first host's weights without rounding.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class Check:
         self.requests: dict[Replica, list[Request]] = {}
         self.error: Exception | None = None
         self.is_cancelled = False
+        self.is_exact = True
         self.expected: Result | None = None
         self.finished_at = math.inf
         self.rows = 1
@@ -89,6 +91,7 @@ class Check:
         self.adopt = adopt
         self._device = state.device
         replicas.send(state, {}, self._precision)
+        self.is_exact = replicas.is_exact
         errors = replicas.weight_errors(state)
         tasks = {}
         for replica in self.tested:
@@ -155,6 +158,7 @@ class _Standing:
     is_passed: bool = False
     has_ever_passed: bool = False
     needs_deterministic: bool = False
+    needs_exact: bool = False
     steps: list[int] = field(default_factory=list)
 
 
@@ -223,6 +227,8 @@ class Checks:
             is_deterministic=any(self._standings[x].needs_deterministic for x in tested),
             weight_errors=[],
         )
+        if any(self._standings[replica].needs_exact for replica in tested):
+            bits = 32
         precision = Precision(bits if bits >= 16 else 2 * bits)
         check = Check(self._replicas, tested, terms, precision, schedule.revision)
         self._open.update(dict.fromkeys(tested, check))
@@ -316,6 +322,10 @@ class Checks:
     def _note_verdict(self, replica: Replica, check: Check, expected: Result, done: Done) -> None:
         verdict = msgspec.convert(done.effects, Verdict)
         standing = self._standings[replica]
+        # A rounded weight may switch a ReLU or a maximum, which no estimate of the noise foresees.
+        standing.needs_exact = bool(verdict.problem) and not check.is_exact
+        if standing.needs_exact:
+            return
         if verdict.problem and (check.terms.is_deterministic or not verdict.may_differ):
             self._refuse(replica, standing, verdict.problem[:300])
             return

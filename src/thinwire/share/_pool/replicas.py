@@ -9,10 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import torch
-
 from thinwire._base.allocator import keep_freed_memory
-from thinwire._base.flat import widened
 from thinwire._base.printing import printable
 from thinwire.share import _time
 from thinwire.share._dealing.precision import Precision, trains_adapters
@@ -21,7 +18,7 @@ from thinwire.share._pool.pool import Pool
 from thinwire.share._script.following import Follower, History
 from thinwire.share._script.names import model_name
 from thinwire.share._script.state import State, structure_of
-from thinwire.share._script.trees import dump, plain_data
+from thinwire.share._script.trees import dump
 from thinwire.share._transport.messages import Accepted, Failed, Offer, Weights, Work, pack
 from thinwire.share._transport.peer import Peer, Request
 from thinwire.share._transport.stream import WeightStream
@@ -224,12 +221,7 @@ class Replicas:
 
     def weight_errors(self, state: State) -> list[float]:
         """See `Terms`."""
-        if self.is_exact:
-            return []
-        pairs = zip(map(plain_data, state.params), self.stream.reference.weights(), strict=True)
-        norms = [torch.dist(widened(x), widened(y.to(x.device))).to(state.device) for x, y in pairs]
-        counts = (max(1, param.numel()) for param in state.params)
-        return [x / math.sqrt(n) for x, n in zip(torch.stack(norms).tolist(), counts, strict=True)]
+        return [] if self.is_exact else self.stream.errors(state.params)
 
     @property
     def gradient_size(self) -> int:

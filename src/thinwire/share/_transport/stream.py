@@ -222,6 +222,18 @@ class WeightStream:
         """Whether the weights have other values than when `is_behind` was last asked."""
         return do_differ(self._sums, checksums(self.reference.groups, params))
 
+    def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
+        """The root mean square of each parameter's distance from the reference. Blocks."""
+        sums = []
+        for number, group in enumerate(self.reference.groups):
+            weights = widened(group.flatten(params))
+            weights -= self.reference.read(number, weights.device)
+            sums.append(torch.linalg.vector_norm(weights.view(-1, codec.BLOCK), dim=1))
+        lengths = [size // codec.BLOCK for span in self.reference.spans for size in span.sizes]
+        blocks = torch.cat([x.cpu() for x in sums]).split(lengths)
+        pairs = zip(blocks, params, strict=True)
+        return [float(x.norm()) / max(1, param.numel()) ** 0.5 for x, param in pairs]
+
     def measure_gap(self, params: Sequence[torch.Tensor], passes: int) -> int:
         """How many usual steps the weights have moved since this was last asked.
 

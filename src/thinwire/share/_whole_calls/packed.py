@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 import torch
 
@@ -31,18 +31,18 @@ class Packing:
         self._spans: list[tuple[list[int], Span]] = []
         for indices in alike.values():
             weights = [self._in_memory_order(index) for index in indices]
-            spans = spans_of([x.shape for x in weights], [x.dtype for x in weights], GROUP)
+            full = None if weights[0].is_cpu else GROUP
+            spans = spans_of([x.shape for x in weights], [x.dtype for x in weights], full)
             self._spans += [([indices[x] for x in span.members], span) for span in spans]
         self.firsts = [indices[0] for indices, _ in self._spans]
 
-    def read(self) -> list[torch.Tensor]:
-        """New vectors with the present weights."""
-        return [
-            span.flatten(list(map(self._in_memory_order, indices)), self._params[indices[0]].device)
-            for indices, span in self._spans
-        ]
+    def read(self) -> Iterator[torch.Tensor]:
+        """New vectors with the present weights, each made when it is asked for."""
+        for indices, span in self._spans:
+            weights = list(map(self._in_memory_order, indices))
+            yield span.flatten(weights, weights[0].device)
 
-    def split(self, vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    def split(self, vectors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
         """Each weight, in the memory of such vectors."""
         weights = {}
         for (indices, span), vector in zip(self._spans, vectors, strict=True):

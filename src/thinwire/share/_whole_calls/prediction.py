@@ -26,8 +26,8 @@ class Prediction:
         self.params = list(params)
         groups = _groups_of(params, optimizers)
         self._packing = Packing(params, [x and id(x[1]) for x in groups])
-        self._before = self._packing.read()
-        self._change: list[torch.Tensor] | None = None
+        self._before = list(self._packing.read())
+        self._changes: dict[int, torch.Tensor] = {}
         self._sample = self._take_sample()
         self._stepped: torch.Tensor | None = None
         self._stride = 0.0
@@ -58,16 +58,17 @@ class Prediction:
 
     def ahead(self, optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
         """New tensors with the weights after the next step. Call it once for each step."""
-        weights = self._packing.read()
-        change = [x - y for x, y in zip(weights, self._before, strict=True)]
-        earlier = self._change or change
-        self._before = weights
-        self._change = change
         groups = _groups_of(self.params, optimizers)
         predicted = []
-        for first, w, d, last in zip(self._packing.firsts, weights, change, earlier, strict=True):
-            a, b = _factors(*groups[first]) if groups[first] else (0.0, 0.0)
-            predicted.append(w.add(d, alpha=a).add_(last, alpha=b))
+        # Vector by vector and in place, so that a CPU has each in its cache.
+        for number, weights in enumerate(self._packing.read()):
+            group = groups[self._packing.firsts[number]]
+            a, b = _factors(*group) if group else (0.0, 0.0)
+            change = torch.sub(weights, self._before[number], out=self._before[number])
+            earlier = self._changes.pop(number) if number in self._changes else change.clone()
+            predicted.append(earlier.mul_(b).add_(change, alpha=a).add_(weights))
+            self._before[number] = weights
+            self._changes[number] = change
         return self._packing.split(predicted)
 
     def _take_sample(self) -> torch.Tensor:
