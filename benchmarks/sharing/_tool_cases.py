@@ -23,11 +23,7 @@ Case = dict[str, Any]
 
 EXACT = {"parts": "--bits 32"}
 DELAYED = {"parts": "--bits 32 --delay", "time": "--delay"}
-AWAITED = {"time": "--hosts 2"}
-"""The options of `share` for each mode. Adapters get the delay without asking for it.
-
-A joiner that must load a large model would miss much of a short run, so the first host waits.
-"""
+"""The options of `share` for each mode. Adapters get the delay without asking for it."""
 
 COLOURS = {"red": (220, 40, 40), "green": (40, 180, 60), "blue": (50, 80, 230)}
 SHAPES = ("rectangle", "ellipse")
@@ -121,7 +117,7 @@ def litgpt(project: Path, tools: Path) -> Case:
         "command": "litgpt finetune_lora checkpoints/small-llama --data JSON "
         "--data.json_path data.json --data.val_split_fraction 0.01 --precision 32-true "
         "--train.max_steps 8",
-        "longer": "--train.max_steps 24",
+        "longer": "--train.max_steps 48",
         "share": EXACT,
     }
 
@@ -175,8 +171,7 @@ def kohya_text_encoder(project: Path, tools: Path) -> Case:
         "--tokenizer_cache_dir tokenizers --train_data_dir images --caption_extension .txt "
         "--resolution 64 --network_module networks.lora --learning_rate 1e-4 --seed 1 "
         "--output_dir output --max_train_steps 16",
-        "longer": "--max_train_steps 60",
-        "share": AWAITED,
+        "longer": "--max_train_steps 150",
     }
 
 
@@ -218,21 +213,20 @@ def ai_toolkit(project: Path, tools: Path) -> Case:
         },
         "model": {"name_or_path": str(model), "dtype": "fp32"},
     }
-    for name, steps in (("short", 20), ("long", 60)):
+    for name, steps in (("short", 20), ("long", 300)):
         process["train"]["steps"] = steps
         job = {"job": "extension", "config": {"name": "shapes", "process": [process]}}
         write(project / f"config/{name}.json", json.dumps(job, indent=1))
     return {
         "command": "run.py config/short.json",
         "timed": "run.py config/long.json",
-        "share": AWAITED,
     }
 
 
 def mask_rcnn(project: Path, tools: Path) -> Case:
     """torchvision's package has the model but no command, so the loop is ours."""
     shutil.copy(Path(__file__).with_name("_mask_rcnn_script.py"), project / "train.py")
-    return {"command": "train.py --steps 14", "longer": "--steps 48 --warm-up", "share": DELAYED}
+    return {"command": "train.py --steps 14", "longer": "--steps 110 --warm-up", "share": DELAYED}
 
 
 def geometric(project: Path, tools: Path) -> Case:
@@ -281,7 +275,7 @@ def open_clip(project: Path, tools: Path) -> Case:
     return {
         "command": "-m open_clip_train.main --model local-dir:small --train-data train.csv "
         "--name run --device cpu --precision fp32 --epochs 2",
-        "longer": "--epochs 6",
+        "longer": "--epochs 12",
         "share": DELAYED,
     }
 

@@ -99,6 +99,8 @@ class Session:
             with contextlib.suppress(Exception):  # one may be half built
                 if next(nn.Module.parameters(module), None) is not None:
                     self._modules.setdefault(structure_of(module), []).append(module)
+        # The script stands still for good, and searching its objects would stop a pass for 0.4 s.
+        gc.freeze()
         with contextlib.suppress(_RunOverError), contextlib.closing(self._terminal):
             while not self._is_over:
                 with self._connected():
@@ -198,6 +200,7 @@ class Session:
                 link.close(linger=1.0)
                 os._exit(_RESTART)
         if isinstance(reply, Failed) and reply.cause == "memory":
+            gc.unfreeze()
             gc.collect()
         if isinstance(reply, Done):
             reply.rate = max(1.0, link.rate)
