@@ -586,11 +586,10 @@ def test_adapters_get_the_delay_by_default_unless_bits_are_given(share, bits, is
     assert ("With --delay" in result.output) != is_late
 
 
-@pytest.mark.parametrize("is_asked_for", [False, True])
-def test_only_a_delay_that_was_asked_for_is_also_rounded(share, is_asked_for):
-    result, _ = sums(share, bits=None, delay=is_asked_for, rate=1e4)
+def test_the_default_delay_is_rounded_on_a_slow_link(share):
+    result, _ = sums(share, bits=None, rate=1e4)
     assert "one step late" in result.output
-    assert ("travel in 4 bits" in result.output) == is_asked_for
+    assert "travel in 4 bits" in result.output
 
 
 @pytest.mark.parametrize("rate", [0.1, 0.75], ids=["stable", "stable only without the delay"])

@@ -57,7 +57,6 @@ class Workload:
         serial: Stands for it without keeping it alive. An id would be given out again.
         num_divided: The passes that were sent out.
         precision: That of the present pass.
-        may_round: Whether a slow link gets fewer than 32 bits without `--bits`.
     """
 
     def __init__(self, pool: Pool, replicas: Replicas, on_alone: OnAlone | None = None):
@@ -70,7 +69,6 @@ class Workload:
         self.checks = Checks(replicas, self.speeds)
         self.graphs = Graphs()
         self.precision = Precision(pool.settings.bits or 32)
-        self.may_round = True
         self.is_refused = False
         self.num_divided = 0
         self._num_surprises = 0
@@ -291,8 +289,8 @@ class Workload:
     def _choose_precision(self, load: Load, rates: list[float]) -> None:
         settings = self.pool.settings
         precision = load.choose_for_all(rates, self.precision if self.num_divided else None)
-        if settings.bits or not self.may_round:
-            precision = Precision(settings.bits or 32)
+        if settings.bits:
+            precision = Precision(settings.bits)
         if settings.delay and self.replicas.in_trainer and (settings.bits or 0) > 8:
             self.pool.say_once("in a Trainer, --delay has an effect only with 8 bits or fewer")
         elif settings.delay and self.replicas.in_trainer:

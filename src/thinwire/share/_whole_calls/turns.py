@@ -346,8 +346,6 @@ class Turns:
         size = sum(param.nbytes for param in state.params)
         if is_delayed and not self._room.allows_delay(state.device, size):
             raise UndividableError("this card has no room for the weights that the delay needs")
-        # Together with 4 bits, the delay has cost a diffusion model more than a default may.
-        self.workload.may_round = not is_delayed or self._pool.settings.delay
         may_wait = self._room.allows_waiting(state.device, size, is_delayed)
         return self._order.next(able, work, is_delayed, may_wait)
 
