@@ -121,7 +121,7 @@ def test_a_run_that_nobody_has_joined_tells_the_most_that_an_equal_pc_gains(alon
     step = "torch.optim.SGD.step = lambda *_, plain=torch.optim.SGD.step: spend(0.18) or plain(*_)"
     [verdict] = alone(step, script)
     assert "may help: the forward and backward passes that could be shared take 80 %" in verdict
-    assert "send 3.34 kB each way" in verdict
+    assert "send at least 3.34 kB each way" in verdict
     assert "at most 1.66× as fast" in verdict
     assert verdict.endswith("only checked once a PC joins")
 

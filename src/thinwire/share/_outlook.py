@@ -77,7 +77,7 @@ def describe_gain(seconds: float, load: Load, part: float = 0.5, way: str = _BY_
     )
     exact = format_size(size_of(load.count, 32))
     rounded = format_size(size_of(load.count, 4))
-    traffic = f"A step would send {exact} each way, or {rounded} in 4 bits"
+    traffic = f"A step would send at least {exact} each way, or {rounded} in 4 bits"
     cable, wifi = (best_gain(seconds, load, rate, part) for rate in _RATES)
     if cable >= _WORTH_IT:
         return (

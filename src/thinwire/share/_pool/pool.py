@@ -154,7 +154,7 @@ class Pool:
         if self.clock.is_slower:
             self.say_once(
                 "divided steps take longer than this machine's own, so it trains alone and tries "
-                "again now and then. A part of the batch saves less than the exchange costs. A "
+                "again now and then. Dividing saves less than the exchange costs. A "
                 f"larger batch would help, and {LOCAL_STEPS}"
             )
 

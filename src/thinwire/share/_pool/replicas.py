@@ -17,7 +17,7 @@ from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.following import Follower, History
 from thinwire.share._script.names import model_name
-from thinwire.share._script.state import State, structure_of
+from thinwire.share._script.state import State, postpone_full_collections, structure_of
 from thinwire.share._script.trees import dump
 from thinwire.share._transport.messages import Accepted, Failed, Offer, Weights, Work, pack
 from thinwire.share._transport.peer import Peer, Request
@@ -260,6 +260,7 @@ class Replicas:
         try:
             digests = dict(zip(reply.tensors, replica.offer.tensors, strict=False))
             replica.follower = Follower(state, digests)
+            postpone_full_collections()
             # Between parts, glibc would give up the memory of a whole pass. Such a pass would then
             # take a quarter longer than under `python`, and the gain would be judged by it.
             if self.is_on_cpu:

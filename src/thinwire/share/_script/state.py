@@ -64,6 +64,9 @@ _MAX_DEPTH = 5
 _BATCH = 256
 """Attributes whose marks are made anew when one of them changes."""
 
+_USUAL_THRESHOLD = 10
+"""Python's, for the oldest generation. Another one is the script's choice."""
+
 _HOOKS = "<hooks>"
 _OUTSIDE = "<module "
 """Begins the name of a module that the code reaches, and that is no part of the model."""
@@ -99,6 +102,16 @@ def _without_collecting() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def postpone_full_collections() -> None:
+    """The marks that outlive a few calls would cause a full collection in every tenth call.
+
+    A training under `python` has next to none, and a card stands still during each.
+    """
+    *young, oldest = gc.get_threshold()
+    if oldest == _USUAL_THRESHOLD:
+        gc.set_threshold(*young, 30 * oldest)
 
 
 class State:
