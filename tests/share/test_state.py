@@ -11,7 +11,7 @@ from torch import nn
 
 from thinwire.share._script import flat, marks, modules, state
 from thinwire.share._script.marks import differences, name_of
-from thinwire.share._script.state import State, structure_of
+from thinwire.share._script.state import State, postpone_full_collections, structure_of
 
 
 def network(layers=40):
@@ -144,3 +144,15 @@ def test_readings_keep_neither_a_model_nor_its_tensors_alive():
     gc.collect()
     assert kept
     assert reference() is None
+
+
+@pytest.mark.parametrize(("given", "expected"), [(10, 300), (25, 25)])
+def test_full_collections_are_postponed_unless_the_script_has_chosen_a_threshold(given, expected):
+    usual = gc.get_threshold()
+    try:
+        gc.set_threshold(700, 10, given)
+        postpone_full_collections()
+        postpone_full_collections()
+        assert gc.get_threshold() == (700, 10, expected)
+    finally:
+        gc.set_threshold(*usual)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -51,10 +52,19 @@ def named_in_code(texts: Iterable[tuple[str, Path]], selection: Selection) -> li
         for folder in dict.fromkeys([selection.root, file.parent]):
             paths.update(dict.fromkeys(below(folder, text)))
     tails = list(dict.fromkeys(text.lstrip("/\\") for text, _ in texts if ".." not in text))
+    # A tool has tens of thousands of strings, of which few begin with a name in a folder.
+    by_entry: dict[str | None, list[int]] = defaultdict(list)
+    for index, tail in enumerate(tails):
+        by_entry[entry_for(tail)].append(index)
     pending = [path for path in paths if path.is_relative_to(selection.root) and path.is_dir()]
     for _ in range(_MAX_FOLDERS):
         if pending and not selection.why_not(folder := pending.pop(0)):
-            joined = [path for tail in tails for path in below(folder, tail) if path not in paths]
+            indices = sorted(
+                x for entry in (None, *entries(folder)) for x in by_entry.get(entry, ())
+            )
+            joined = [
+                path for x in indices for path in below(folder, tails[x]) if path not in paths
+            ]
             paths.update(dict.fromkeys(joined))
             pending += filter(Path.is_dir, joined)
     return list(paths)
