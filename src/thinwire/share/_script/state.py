@@ -109,9 +109,9 @@ def postpone_full_collections() -> None:
 
     A training under `python` has next to none, and a card stands still during each.
     """
-    *young, oldest = gc.get_threshold()
+    youngest, middle, oldest = gc.get_threshold()
     if oldest == _USUAL_THRESHOLD:
-        gc.set_threshold(*young, 30 * oldest)
+        gc.set_threshold(youngest, middle, 30 * oldest)
 
 
 class State:
