@@ -105,7 +105,7 @@ def _without_collecting() -> Iterator[None]:
 
 
 def postpone_full_collections() -> None:
-    """The marks that outlive a few calls would cause a full collection in every tenth call.
+    """The marks that outlive a few calls would cause a full collection every few dozen calls.
 
     A training under `python` has next to none, and a card stands still during each.
     """
