@@ -13,7 +13,8 @@ from thinwire._base.system.kind import refuse_windows
 
 ADVICE = """Train a PyTorch model on the machines that you have: slow links, uneven speeds.
 
-* A script for one PC: `thinwire share train.py`, then `thinwire join` on the others
+* A script for one card: `thinwire share --devices all train.py` for more cards; \
+`thinwire share train.py` and `thinwire join` for more PCs
 
 * A script for several ranks, a named method, or a very slow link: `thinwire run --hosts 2 train.py`
 
