@@ -1,6 +1,7 @@
 """A reading of a model builds on the one before, and must notice all that a first one would."""
 
 import gc
+import random
 import weakref
 from types import SimpleNamespace
 
@@ -12,6 +13,20 @@ from torch import nn
 from thinwire.share._script import flat, marks, modules, state
 from thinwire.share._script.marks import differences, name_of
 from thinwire.share._script.state import State, postpone_full_collections, structure_of
+
+
+def script():
+    code = """
+FACTOR = 1.0
+class Settings:
+    margin = 0.5
+def make(shift):
+    def scaled(x, low=[0.0]):
+        return FACTOR * x + shift + Settings.margin + LATER
+    return scaled
+"""
+    exec(code, names := {"__name__": "__main__"})
+    return names["make"](2.0)
 
 
 def network(layers=40):
@@ -32,6 +47,11 @@ def network(layers=40):
     net[5].rows = [[0.5] for _ in range(3000)]
     net[5].features = [torch.zeros(2) for _ in range(300)]
     net[6].teachers = [nn.Sequential(nn.Dropout(0.1))]
+    net[7].table = np.zeros(3)
+    net[7].chance = random.Random(0)
+    net[7].turned = torch.zeros(2, 3).T
+    net[7].parts = [torch.zeros(2)]
+    net[8].scaled = script()
     return net
 
 
@@ -70,28 +90,71 @@ CHANGES = {
     "net[30][1] = nn.Dropout(0.75)": "30.1.p",
     "net[30].kept = [net[30][1]]; net[30][1] = nn.Dropout(0.75)": "30.1.p",
     "net[30].append(nn.Identity())": "30.2.training",
+    "net[30].count.data = torch.ones(3)": "30.count",
+    "net[30].count.data[1] = 1": "30.count",
+    "net[30].count = None": "30.count",
+    "net[30][1].p = object()": "30.1.p",
+    "net[30][1].p = [torch.ones(1)]": "30.1.p 30.1.p.0",
+    "net[30][1].__dict__ = vars(net[30][1]) | {'p': 0.25}": "30.1.p",
+    "net[4].frozen.requires_grad_()": "4.frozen",
+    "net[7].table[1] = 1": "7.table",
+    "net[7].chance.random()": "7.chance",
+    "net[7].turned.data[1] = 1": "7.turned",
+    "net[7].parts[0].data += 1": "7.parts.0",
+    "net[7].parts.append(torch.zeros(2))": "7.parts 7.parts.1",
+    "net[8].scaled.__globals__['FACTOR'] = 2.0": "FACTOR",
+    "net[8].scaled.__globals__['LATER'] = 2.0": "LATER",
+    "net[8].scaled.__globals__['Settings'].margin = 1": "Settings.margin",
+    "net[8].scaled.__closure__[0].cell_contents = 3.0": "8.scaled: shift",
+    "net[8].scaled.__defaults__[0][0] = 1.0": "8.scaled.scaled: defaults.0",
+    "net[8].scaled.calls = 1": "8.scaled.scaled.calls",
+    "del net[30][1]": "30.1.training 30.1.p 30.1.inplace",
     "net[30][1].inner = nn.Identity()": "30.1.inner.training",
 }
 
 
+@pytest.mark.parametrize("is_held", [True, False])
 @pytest.mark.parametrize("code", CHANGES)
-def test_a_later_reading_notices_a_change_as_a_first_one_does(code):
+def test_a_later_reading_notices_a_change_as_a_first_one_does(code, is_held):
     net = network()
-    before = State({"": net}).again()
+    held = [State({"": net}).again()]
+    before = held[0].marks
+    if not is_held:
+        held.clear()
     exec(code)
     later = State({"": net})
-    changed = [name_of(path) for path in differences(before.marks, later.marks)]
+    changed = [name_of(path) for path in differences(before, later.marks)]
     if "kept" in code or "teachers" in code:
         assert CHANGES[code] in changed
     else:
-        assert changed == CHANGES[code].split()
+        assert " ".join(changed) == CHANGES[code]
+    assert not later.changes()
     state._memos.clear()
     modules._layouts.clear()
     first = State({"": net})
     assert not differences(later.marks, first.marks)
     assert later.modules == dict(net.named_modules())
     assert later.structure == structure_of(net)
+    assert later.trained.keys() == first.trained.keys()
+    assert later.objects.keys() == first.objects.keys()
     assert all(later.objects[path] is value for path, value in first.objects.items())
+
+
+def test_switches_and_tensors_that_change_in_each_step_need_no_walk(monkeypatch):
+    net = network()
+    held = State({"": net})
+    for step in range(1, 6):
+        if step == 4:
+            monkeypatch.setattr(State, "_read", None)
+        net[30][1].p = step / 10
+        net[30].merged = [step]
+        net[30].count = torch.full((3,), step)
+        net[31].count += 1
+        held, before = held.again(), held
+        changed = sorted(map(name_of, before.changes(held)))
+        assert changed == ["30.1.p", "30.count", "30.merged", "31.count"]
+    assert before.restore() == []
+    assert (net[30].merged, int(net[30].count[0]), int(net[31].count[0])) == ([4], 4, 4)
 
 
 @pytest.mark.parametrize("code", [x for x in CHANGES if "merged" in x or "scores" in x])
@@ -108,7 +171,7 @@ def test_what_has_not_changed_is_neither_walked_nor_hashed_again(monkeypatch):
     net = network(layers=100)
     del net[5].features
     before = State({"": net})
-    net[99][1].p = np.float32(0.25)
+    net[99][1].p = torch.device("cpu")
     hashed, marked = [], []
     plain = flat.FlatAttributes._add
     monkeypatch.setattr(flat.FlatAttributes, "_add", lambda *x: marked.append(1) or plain(*x))

@@ -22,26 +22,30 @@ def with_adapters(tree: Modules) -> Modules:
 
     An adapter's name is that of its layer, followed by `forward`.
     """
-    replaced = list(tree.having("forward"))
-    known = set(tree.modules) if replaced else set()
-    trees = [tree]
-    for name, layer in replaced:
-        prefix = f"{name}.forward".lstrip(".")
-        for adapter in _modules_behind(vars(layer)["forward"], known, 0):
-            if next((own := read_modules(adapter, prefix, known)).parameters(), None) is not None:
-                trees.append(own)
-                known.update(own.modules)
-                prefix += "'"
-    if len(trees) == 1:
+    if not (adapters := list(_adapters_of(tree))):
         return tree
-    columns = zip(*(vars(own).values() for own in trees), strict=True)
+    columns = zip(*(vars(own).values() for own in [tree, *adapters]), strict=True)
     return Modules(*(list(itertools.chain.from_iterable(column)) for column in columns))
 
 
 def weights_of(model: nn.Module) -> Iterator[nn.Parameter]:
     """A model's parameters and its adapters'. The first few come at once, and later again."""
     yield from itertools.islice(nn.Module.parameters(model), _AT_ONCE)
-    yield from with_adapters(read_modules(model)).parameters()
+    tree = read_modules(model)
+    for own in itertools.chain(_adapters_of(tree), [tree]):
+        yield from own.parameters()
+
+
+def _adapters_of(tree: Modules) -> Iterator[Modules]:
+    replaced = list(tree.having("forward"))
+    known = set(tree.modules) if replaced else set()
+    for name, layer in replaced:
+        prefix = f"{name}.forward".lstrip(".")
+        for adapter in _modules_behind(vars(layer)["forward"], known, 0):
+            if next((own := read_modules(adapter, prefix, known)).parameters(), None) is not None:
+                yield own
+                known.update(own.modules)
+                prefix += "'"
 
 
 def _modules_behind(value: Any, known: Container[nn.Module], depth: int) -> Iterator[nn.Module]:

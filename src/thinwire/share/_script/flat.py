@@ -56,6 +56,10 @@ class FlatAttributes:
         """The flat lists and tuples among the values."""
         return self._select(values, self._are_sequences)
 
+    def containers(self, values: Sequence[Any]) -> list[Any]:
+        """The flat lists, tuples and dicts among the values."""
+        return list(compress(values, self._are_containers))
+
     def others(self, values: Sequence[Any]) -> list[tuple[Path, Any]]:
         """The attributes that have no marks here."""
         return self._select(values, self._are_others)
@@ -85,4 +89,4 @@ class FlatAttributes:
 
     def _fingerprint_of(self, values: Sequence[Any]) -> tuple[bytes, list[int]]:
         flat = marshal.dumps(list(compress(values, self._are_flat)), _WITHOUT_SHARING)
-        return flat, list(map(id, compress(values, self._are_containers)))
+        return flat, list(map(id, self.containers(values)))

@@ -10,7 +10,7 @@ import operator
 import pickle
 import random
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -49,7 +49,7 @@ class Kept:
 
     Args:
         by_version: Keep no value at all. That spares a card the work for thousands of scales.
-        is_copied: If not, the values are a view until `copy_together` has run.
+        is_copied: If not, the values are a view until `Views` has copied them.
         data: The `plain_data` of a dense tensor, if the caller has it.
 
     Attributes:
@@ -90,30 +90,16 @@ class Kept:
             self._values = self.vector[start : start + self._shape.numel()].view(self._shape)
         return self._values
 
-    def move_to(self, vector: torch.Tensor, place: range) -> None:
-        """Note where a copy of the values lies."""
-        self.vector = vector
-        self.place = place
-        self._values = None
+    @property
+    def has_values(self) -> bool:
+        """False if it goes by the version alone."""
+        return self._values is not _NOTHING
 
-
-def copy_together(marks: Iterable[Kept]) -> None:
-    """Copy the values of many marks, in one kernel for each device and type."""
-    groups: dict[object, list[Kept]] = defaultdict(list)
-    for mark in marks:
-        if mark.values is not _NOTHING:
-            groups[mark.values.device, mark.values.dtype].append(mark)
-    for group in groups.values():
-        views = [x if x.ndim == 1 else x.reshape(-1) for x in (mark.values for mark in group)]
-        try:
-            vector = torch.cat(views)
-        except RuntimeError:  # a packed type that torch can't join
-            for mark, view in zip(group, views, strict=True):
-                mark.move_to(view.clone(), range(view.nbytes))
-            continue
-        edges = itertools.accumulate((view.nbytes for view in views), initial=0)
-        for mark, (start, stop) in zip(group, itertools.pairwise(edges), strict=True):
-            mark.move_to(vector, range(start, stop))
+    def copied_to(self, vector: torch.Tensor, place: range) -> Kept:
+        """The same mark, with a copy of its values."""
+        mark = object.__new__(Kept)
+        vars(mark).update(vars(self), vector=vector, place=place, _values=None)
+        return mark
 
 
 _NOTHING = torch.zeros(0, device="cpu")
@@ -341,9 +327,12 @@ def _unequal(pairs: list[tuple[Kept, Kept]]) -> list[bool]:
             size += len(sides[0][-1])
         places.append(slice(starts[key] + place.start, starts[key] + place.stop))
     old_bytes, new_bytes = (side[0] if len(side) == 1 else torch.cat(side) for side in sides)
-    if torch.equal(old_bytes, new_bytes):
+    if old_bytes.is_cpu:  # numpy compares bytes ten times as fast
+        differs = old_bytes.numpy() != new_bytes.numpy()
+    else:
+        differs = not torch.equal(old_bytes, new_bytes) and (old_bytes != new_bytes).cpu().numpy()
+    if differs is False or not differs.any():
         return [False] * len(pairs)
-    differs = (old_bytes != new_bytes).cpu().numpy()
     return [bool(differs[place].any()) for place in places]
 
 

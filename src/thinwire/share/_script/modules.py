@@ -17,12 +17,16 @@ from typing import Any
 from torch import nn
 
 from thinwire._base.torch_internals import HOOK_TABLES
+from thinwire.share._script.snapshot import Places
 
 _OWN_TABLES = frozenset(vars(nn.Module())) - {"training"} | {"_flat_weights", "_flat_weight_refs"}
 
+CALL_HOOKS = tuple(key for key in HOOK_TABLES if key.endswith("_hooks") and "state_dict" not in key)
+"""The tables of the hooks that a pass runs."""
+
 _call: Any = operator.call
 _children_of = operator.itemgetter("_modules")
-_hooks_of = operator.itemgetter(*HOOK_TABLES)
+_hooks_of = operator.itemgetter(*CALL_HOOKS)
 
 
 @dataclass(frozen=True)
@@ -45,12 +49,22 @@ class Modules:
         """The modules that have something in this table, such as "_buffers"."""
         return self._where(map(dict.get, self.tables, repeat(key)))
 
+    def add_to(self, places: Places) -> None:
+        """Note where these modules, their attributes, tensors and hooks were found."""
+        prefixes = list(zip(self.names))
+        places.add_tables(self.tables, prefixes)
+        places.add_field(self.modules, "__class__")
+        places.add_field(self.modules, "__dict__")
+        for key in ("_buffers", "_modules", "_parameters", *CALL_HOOKS):
+            inner = map(dict.get, self.tables, repeat(key), repeat({}))
+            places.add_tables(inner, prefixes if key == "_buffers" else ())
+
     def with_hooks(self) -> Iterator[tuple[str, nn.Module]]:
         """The modules that have a hook."""
         try:
             return self._where(list(map(any, map(_hooks_of, self.tables))))
         except KeyError:  # a module that an older torch has pickled
-            return self._where(any(map(table.get, HOOK_TABLES)) for table in self.tables)
+            return self._where(any(map(table.get, CALL_HOOKS)) for table in self.tables)
 
     def parameters(self) -> Iterator[nn.Parameter]:
         """All parameters. One that is shared comes several times."""

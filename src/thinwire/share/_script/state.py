@@ -15,8 +15,8 @@ import itertools
 import operator
 import types
 import weakref
-from collections import deque
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import HOOK_TABLES, BatchNorm
+from thinwire._base.torch_internals import BatchNorm
 from thinwire.share import _time
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.flat import FlatAttributes
@@ -50,19 +50,23 @@ from thinwire.share._script.marks import (
     Items,
     Kept,
     Path,
-    copy_together,
     differences,
     is_table,
     name_of,
     same,
 )
-from thinwire.share._script.modules import Modules, read_modules
+from thinwire.share._script.modules import CALL_HOOKS, Modules, read_modules
+from thinwire.share._script.snapshot import Places, Snapshot
 from thinwire.share._script.trees import PLAIN, plain_data
+from thinwire.share._script.views import Views, has_lasting_view
 
 _MAX_RESTORED = 1 << 18
 _MAX_DEPTH = 5
 _BATCH = 256
 """Attributes whose marks are made anew when one of them changes."""
+
+_MAX_UPDATES = 64
+"""Readings in a row that build on a snapshot. Another thread may have written while it was made."""
 
 _USUAL_THRESHOLD = 10
 """Python's, for the oldest generation. Another one is the script's choice."""
@@ -73,6 +77,7 @@ _OUTSIDE = "<module "
 
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
 _ATOMS = frozenset(PLAIN)
+_LEAVES = (*PLAIN, list, tuple, torch.Tensor, np.ndarray, np.number, Enum)
 _UNMARKED = frozenset([torch.device, torch.dtype])
 _LIGHTNING_PROGRESS = (
     "fit_loop.epoch_progress.current",
@@ -83,10 +88,17 @@ _LIGHTNING_PROGRESS = (
 
 @dataclass
 class _Memo:
-    """What one reading of a model leaves for the next, which verifies it before any use."""
+    """What one reading of a model leaves for the next, which verifies it before any use.
+
+    Attributes:
+        recent: The last readings. One that somebody still holds only needs an update.
+        moves: How often each tensor has been replaced or written to.
+    """
 
     digests: Digests = field(default_factory=Digests)
     flat: dict[Path, FlatAttributes] = field(default_factory=dict)
+    recent: deque[weakref.ref[State]] = field(default_factory=lambda: deque(maxlen=8))
+    moves: Counter[Path] = field(default_factory=Counter)
 
 
 _memos: weakref.WeakKeyDictionary[nn.Module, _Memo] = weakref.WeakKeyDictionary()
@@ -136,40 +148,15 @@ class State:
         began = _time.now()
         self.roots = roots
         self._untrained = untrained
-        self.marks: dict[Path, Any] = {}
-        self.objects: dict[Path, Any] = {}
-        self.trained: dict[Path, torch.Tensor] = {}
-        self.modules: dict[str, nn.Module] = {}
-        self.norms: list[Any] = []
-        self.hooked: list[str] = []
-        self.attached: set[Path] = set()
-        self._mentioned: set[tuple[int, str]] = set()
-        self._holders: dict[Path, Any] = {}
-        self._memory: dict[Path, torch.Tensor] = {}
-        self._contents: dict[Path, Any] = {}
-        self._seen: set[int] = set(map(id, roots.values()))
-        self._settings: set[int] = set()
-        self._visited: set[nn.Module] = set()
-        self._outside: dict[str, nn.Module] = {}
-        self._last = _memos.get(roots[""]) or _Memo()
-        self._memo = _Memo(Digests(self._last.digests))
-        trees = [self._visit(x, prefix) for prefix, x in roots.items() if isinstance(x, nn.Module)]
-        self._tree = trees[0] = with_adapters(trees[0])  # the model's
-        self._visited.update(self._tree.modules)
-        for tree in trees:
-            self.modules.update(zip(tree.names, tree.modules, strict=True))
-        # First, since a module that is only reached by an attribute may share these parameters.
-        for tree in trees:
-            self._add_parameters(tree)
-        for tree in trees:
-            self._add_modules(tree)
-        for prefix, root in roots.items():
-            if not isinstance(root, nn.Module):
-                self._add_all((prefix,), root, vars(root).items())
-        self._add_surroundings()
-        copy_together(x for x in map(self.marks.get, self.objects) if type(x) is Kept)
-        self._memo.digests.finish()
-        self._last = _memos[roots[""]] = self._memo
+        memo = self._memo = _memos.setdefault(roots[""], _Memo())
+        memo.digests = Digests(memo.digests)
+        earlier = next(filter(None, map(operator.call, reversed(memo.recent))), None)
+        if not (earlier and self._update(earlier)):
+            self._read()
+        leaves = {path: x for path in self._leaves if type(x := self.marks[path]) is Kept}
+        self.marks.update(self._views.copies() | Views(leaves).copies())
+        memo.digests.finish()
+        memo.recent.append(weakref.ref(self))
         self.seconds = _time.now() - began
 
     @property
@@ -196,7 +183,11 @@ class State:
     @property
     def structure(self) -> str:
         """The model's `structure_of`, without reading its modules again."""
-        return _structure_of(self._tree)
+        shapes = [x.shape for x in self.trained.values() if not nn.parameter.is_lazy(x)]
+        shapes += [x.shape for x in self._leaves.values() if isinstance(x, nn.Parameter)]
+        if self._structure is None or self._structure[0] != shapes:  # an update has seen the rest
+            self._structure = shapes, _structure_of(self._tree)
+        return self._structure[1]
 
     def again(self) -> State:
         """The same model's state now."""
@@ -295,12 +286,103 @@ class State:
                 return modules[path[0]]
         return self._holders.get(path, Absent)
 
+    def _read(self) -> None:
+        self.marks: dict[Path, Any] = {}
+        self.objects: dict[Path, Any] = {}
+        self.trained: dict[Path, torch.Tensor] = {}
+        self.modules: dict[str, nn.Module] = {}
+        self.norms: list[Any] = []
+        self.hooked: list[str] = []
+        self.attached: set[Path] = set()
+        self._mentioned: set[tuple[int, str]] = set()
+        self._holders: dict[Path, Any] = {}
+        self._memory: dict[Path, torch.Tensor] = {}
+        self._contents: dict[Path, Any] = {}
+        self._leaves: dict[Path, Any] = {}  # whose marks may change while they stay the same object
+        self._seen: set[int] = set(map(id, self.roots.values()))
+        self._settings: set[int] = set()
+        self._visited: set[nn.Module] = set()
+        self._outside: dict[str, nn.Module] = {}
+        self._flat: dict[Path, FlatAttributes] = {}
+        self._places = Places()
+        self._structure: tuple[list[torch.Size], str] | None = None
+        self._num_updates = 0
+        self._add_roots()
+        self._memo.flat = self._flat
+        lasting = {path: self._leaves.pop(path) for path in filter(self._lasts, self._memory)}
+        self._views = Views({path: self.marks[path] for path in lasting}, lasting)
+        self._snapshot = None
+        with contextlib.suppress(Exception):  # TorchScript's tables are no dicts
+            self._snapshot = Snapshot(self._places)
+
+    def _lasts(self, path: Path) -> bool:
+        return self._memo.moves[path] < 2 and has_lasting_view(self.objects[path])
+
+    def _update(self, earlier: State) -> bool:
+        """Take over an earlier reading, if no more than values have changed since."""
+        roots = [[(name, id(x)) for name, x in state.roots.items()] for state in (self, earlier)]
+        is_alike = roots[0] == roots[1] and self._untrained == earlier._untrained
+        if not is_alike or earlier._num_updates >= _MAX_UPDATES:
+            return False
+        if not (renewed := earlier._snapshot and earlier._snapshot.renewed()):
+            return False
+        snapshot, replaced = renewed
+        moved = [*earlier._views.stale(), *(x for x in replaced if x in earlier._views.tensors)]
+        self._memo.moves.update(moved)
+        if moved or not all(earlier._may_replace(x, *pair) for x, pair in replaced.items()):
+            return False
+        for name, value in vars(earlier).items():
+            vars(self).setdefault(name, value.copy() if type(value) in (dict, set, list) else value)
+        self._snapshot = snapshot
+        self._places = Places()
+        self._num_updates += 1
+        for path in replaced:
+            for table in (self.objects, self._memory, self._contents, self._leaves):
+                table.pop(path, None)
+        leaves = self._leaves | {path: new for path, (_, new) in replaced.items()}
+        self.marks.update(dict.fromkeys(leaves, Absent))
+        for path, value in leaves.items():
+            (self._add_tensor if isinstance(value, nn.Parameter) else self._add)(path, value)
+        self._add_progress()
+        has_grown = len(self.marks) > len(earlier.marks) or len(self._seen) > len(earlier._seen)
+        return not has_grown and all(self.marks[path] is not Absent for path in leaves)
+
+    def _may_replace(self, path: Path, old: Any, new: Any) -> bool:
+        """Whether no other mark depends on which of the two values lies at a path."""
+        are_leaves = all(
+            isinstance(x, _LEAVES) and not isinstance(x, nn.Parameter) and id(x) not in self._seen
+            for x in (old, new)
+        )
+        return are_leaves and path in self.marks and path[-1] != "training"
+
+    def _add_roots(self) -> None:
+        roots = self.roots
+        trees = [self._visit(x, prefix) for prefix, x in roots.items() if isinstance(x, nn.Module)]
+        self._tree = trees[0] = with_adapters(trees[0])  # the model's
+        self._visited.update(self._tree.modules)
+        for tree in trees:
+            self.modules.update(zip(tree.names, tree.modules, strict=True))
+        # First, since a module that is only reached by an attribute may share these parameters.
+        for tree in trees:
+            self._add_parameters(tree)
+        for tree in trees:
+            self._add_modules(tree)
+        for prefix, root in roots.items():
+            if not isinstance(root, nn.Module):
+                self._add_table((prefix,), root, vars(root))
+        for cls in dict.fromkeys(map(type, [*self.modules.values(), *roots.values()])):
+            self._add_class(cls)
+        self._add_progress()
+
     def _visit(self, root: nn.Module, prefix: str) -> Modules:
         tree = read_modules(unwrapped(root), prefix, self._visited)
         self._visited.update(tree.modules)
         return tree
 
     def _add_parameters(self, tree: Modules) -> None:
+        params = list(tree.parameters())
+        self._places.add_field(params, "requires_grad")
+        self._places.sequences += map(vars, params)
         for name, module in tree.having("_parameters"):
             for key, param in vars(module)["_parameters"].items():
                 if param is not None and id(param) not in self._seen:
@@ -314,10 +396,11 @@ class State:
                         self.attached.add((name, key))
 
     def _add_modules(self, tree: Modules) -> None:
+        tree.add_to(self._places)
         for name, module in tree.having("_parameters") if self.attached else ():
             for key, param in vars(module)["_parameters"].items():
                 if (name, key) in self.attached:
-                    self._add_all((name, key), param, vars(param).items())
+                    self._add_table((name, key), param, vars(param))
         for start in range(0, len(tree.paths), _BATCH):
             self._add_attributes(*(x[start : start + _BATCH] for x in (tree.paths, tree.values)))
         norms = {}
@@ -330,33 +413,37 @@ class State:
             if name not in norms:
                 self._add_all((name,), module, vars(module)["_buffers"].items())
         for name, module in tree.with_hooks():
-            tables = filter(None, map(vars(module).get, HOOK_TABLES))
+            tables = filter(None, map(vars(module).get, CALL_HOOKS))
             hooks = [hook for table in tables for hook in table.values()]
             # Each name once: TRL adds the same hook again in every step.
             self.marks[name, _HOOKS] = Code(" ".join(sorted(set(map(code_name, hooks)))))
             self.hooked += [name] if any(map(may_collect, hooks)) else []
 
     def _add_attributes(self, paths: Sequence[Path], values: Sequence[Any]) -> None:
-        flat = self._last.flat.get(paths[0])
+        flat = self._memo.flat.get(paths[0])
         if flat is None or not flat.fits(paths, values, self._seen):
             flat = FlatAttributes(paths, values, self._seen)
-        self._memo.flat[paths[0]] = flat
+        self._flat[paths[0]] = flat
         self._seen.update(flat.tables)
         self._contents.update(flat.contents)
         self.marks.update(flat.marks)
         self.objects.update(flat.sequences(values))
+        containers = flat.containers(values)
+        self._places.add_tables(x for x in containers if type(x) is dict)
+        self._places.sequences += (x for x in containers if type(x) is list)
         for path, value in flat.others(values):
             self._add(path, value)
 
-    def _add_surroundings(self) -> None:
-        holders = itertools.chain(self.modules.values(), self.roots.values())
-        for cls in dict.fromkeys(map(type, holders)):
-            self._add_class(cls)
+    def _add_progress(self) -> None:
         # A LightningModule's `current_epoch` and `global_step` are properties that lead here.
         for name in _LIGHTNING_PROGRESS:
             with contextlib.suppress(AttributeError):
                 counter = operator.attrgetter(name)(vars(self.modules[""]).get("_trainer"))
                 self._add_all((f"<{name}>",), counter, vars(counter).items())
+
+    def _add_table(self, path: Path, holder: Any, table: Mapping[Any, Any]) -> None:
+        self._places.add_tables([table], [path])
+        self._add_all(path, holder, table.items())
 
     def _add_all(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
         if len(path) == 1:
@@ -460,18 +547,25 @@ class State:
         module = (f"<{namespace['__name__']}>",)
         if self._holders.setdefault(module, namespace) is not namespace:
             module = (f"<{name}: globals>",)
-        keys = [(id(namespace), x) for x in global_names(function.__code__) if x in namespace]
-        keys = [key for key in keys if key not in self._mentioned]
-        self._mentioned.update(keys)
-        self._add_all(module, namespace, [(key, namespace[key]) for _, key in keys])
+        names = global_names(function.__code__)
+        names = [key for key in names if (id(namespace), key) not in self._mentioned]
+        self._mentioned.update((id(namespace), key) for key in names)
+        self._add_excerpt(module, namespace, functools.partial(_globals_in, namespace, names))
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         for variable, cell in cells:
-            with contextlib.suppress(ValueError):  # the variable has no value yet
-                content = [("cell_contents", cell.cell_contents)]
-                self._descend((f"<{name}: {variable}>",), cell, content)
+            if id(cell) not in self._seen:
+                self._seen.add(id(cell))
+                self._add_excerpt((f"<{name}: {variable}>",), cell, functools.partial(_in, cell))
+        self._places.add_field([function], "__defaults__")
         self._add_constants(f"<{name}.{function.__name__}: defaults>", function.__defaults__ or ())
         if attributes := vars(function):
-            self._add_all((f"<{name}.{function.__name__}>",), function, attributes.items())
+            self._add_table((f"<{name}.{function.__name__}>",), function, attributes)
+        else:
+            self._places.sequences.append(attributes)
+
+    def _add_excerpt(self, path: Path, holder: Any, read: Callable[[], dict[str, Any]]) -> None:
+        self._places.excerpts[read] = path
+        self._add_all(path, holder, read().items())
 
     def _add_constants(self, name: str, values: tuple[Any, ...]) -> None:
         """A tuple's items can't be replaced, but what is in them can."""
@@ -481,6 +575,12 @@ class State:
     def _descend(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
         if id(holder) not in self._seen and len(path) < _MAX_DEPTH:
             self._seen.add(id(holder))
+            if isinstance(holder, list | tuple):
+                self._places.sequences.append(holder)
+            elif isinstance(holder, dict):
+                self._places.add_tables([holder], [path])
+            else:
+                self._places.excerpts[functools.partial(getattr, holder, "__dict__", {})] = path
             self._add_all(path, holder, items)
 
     def _add_tensor(self, path: Path, tensor: torch.Tensor) -> None:
@@ -496,6 +596,19 @@ class State:
     def _mark(self, path: Path, value: Any, mark: Any) -> None:
         self.marks[path] = mark
         self.objects[path] = value
+        if type(mark) is not Code:
+            self._leaves[path] = value
+
+
+def _globals_in(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    return {name: namespace[name] for name in names if name in namespace}
+
+
+def _in(cell: types.CellType) -> dict[str, Any]:
+    try:
+        return {"cell_contents": cell.cell_contents}
+    except ValueError:  # the variable has no value yet
+        return {}
 
 
 def structure_of(model: nn.Module) -> str:
