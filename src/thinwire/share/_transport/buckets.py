@@ -204,7 +204,9 @@ def groups_of(spans: Sequence[Span], params: Sequence[torch.Tensor], parts: int 
     for index, span in enumerate(spans):
         device = params[span.members[0]].device if params else torch.device("cpu")
         kind = None if device.type == "cpu" else (device, span.dtype, span.bits(2))
-        if kind is None or kind != last_kind or filled + sizes[index] > limit:
+        # No host computes while the first weights and the last gradients are on their way.
+        room = limit if len(runs) > 1 else limit // 4
+        if kind is None or kind != last_kind or filled + sizes[index] > room:
             runs.append([])
             filled = 0
         runs[-1].append(index)

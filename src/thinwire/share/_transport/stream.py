@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import cmath
 import itertools
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 
 import torch
@@ -393,6 +393,7 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
     """Raise a MalformedError or a NotFiniteError unless a joiner's gradient is whole and finite."""
     if sorted(packets) != list(range(len(spans))):
         raise MalformedError("a gradient with missing layers")
+    units: dict[int, list[torch.Tensor]] = defaultdict(list)
     for index, (bucket, buffers) in packets.items():
         count = sum(spans[index].sizes)
         allowed = [codec.layouts(count, bucket.bits)]
@@ -401,9 +402,12 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
             allowed = [[(dtype, (count,))] for dtype in dtypes]
         if [(buffer.dtype, tuple(buffer.shape)) for buffer in buffers] not in allowed:
             raise MalformedError("a gradient of a wrong size")
-        largest = buffers[0] if bucket.bits == 32 else buffers[1].float() * 2**bucket.bits
-        if not is_finite(largest.abs() if largest.is_complex() else largest):
+        if bucket.bits < 32:
+            units[bucket.bits].append(buffers[1])
+        elif not is_finite(buffers[0].abs() if buffers[0].is_complex() else buffers[0]):
             raise NotFiniteError
+    if not all(is_finite(torch.cat(own).float() * 2**bits) for bits, own in units.items()):
+        raise NotFiniteError
 
 
 def accumulate(

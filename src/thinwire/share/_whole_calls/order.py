@@ -81,7 +81,8 @@ class Order:
         if workload.pool.fixed:
             return self._by_parts([None, *replicas], speeds, min(left, HORIZON))
         alone = speeds[0].seconds(work)
-        times = self._call_times(replicas, speeds, work)
+        # At a window's end, nothing hides the decoding of a gradient. It takes as long as sending.
+        times = self._call_times(replicas, speeds, work, 0 if is_delayed else workload.speeds.cost)
         if is_delayed:
             order, seconds = deal_cycle(times, may_wait)
         else:
@@ -102,7 +103,7 @@ class Order:
         return order
 
     def _call_times(
-        self, replicas: Sequence[Replica], speeds: Sequence[Speed], work: float
+        self, replicas: Sequence[Replica], speeds: Sequence[Speed], work: float, decoding: float
     ) -> tuple[CallTimes, ...]:
         """In the first host's calls, and rounded so that a plan is seldom made twice."""
         workload = self._workload
@@ -114,7 +115,7 @@ class Order:
         for speed, transfer in zip(speeds, transfers, strict=True):
             forward = part * speed.pace * work + speed.delay / 2
             backward = (1 - part) * speed.pace * work + speed.delay / 2
-            seconds = forward, backward, max(0.0, transfer - backward)
+            seconds = forward, backward, max(0.0, transfer - backward) + decoding
             times.append(CallTimes(*(max(0.01, round(x / unit, 2)) for x in seconds)))
         return tuple(times)
 

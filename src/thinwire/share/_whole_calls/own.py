@@ -102,7 +102,11 @@ class OwnBackward:
         """Compute until that is true, or to the end. `now` saves reading the model's state."""
         if self.is_done or (until and until()):
             return
-        with self._as_handed_over(now or self._state.again()), self._watch.running():
+        now = now or self._state.again()
+        # Comparing two states waits for the card, and the joiner's answer may come before that.
+        if until and _comes_first(until, Moment(self._state.device, 0.0)):
+            return
+        with self._as_handed_over(now), self._watch.running():
             self._until = until
             if self.has_begun:
                 self._go.release()
@@ -174,12 +178,19 @@ class OwnBackward:
         # Whatever the script queues next would wait for all that this pass has queued.
         earlier = self._queued
         self._queued = Moment(self._state.device, 0.0)
-        while earlier is not None and not earlier.is_reached and not until():
-            time.sleep(0.0005)
-        if until():
+        if (earlier and _comes_first(until, earlier)) or until():
             self._back.release()
             self._go.acquire()
         self._resumed = _time.now()
+
+
+def _comes_first(until: Until, moment: Moment) -> bool:
+    """Whether that becomes true before the card has reached a moment. Blocks."""
+    while not moment.is_reached:
+        if until():
+            return True
+        time.sleep(0.0005)
+    return False
 
 
 def add_gradients(params: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None]) -> None:
