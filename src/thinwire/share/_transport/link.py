@@ -26,6 +26,7 @@ _TURN = 1 << 18
 """Bytes that move in one direction before the other gets its turn."""
 
 _TIMED_FROM = 1 << 16
+_TIMED_FRAMES = 64
 _MAX_WAITING = 1 << 14
 _WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 
@@ -72,7 +73,9 @@ class Link:
         self._buffer = bytearray(8)
         self._filled = 0
         self._frame_began: float | None = None
-        self._transfers: deque[tuple[int, float]] = deque(maxlen=64)
+        self._transfers: deque[tuple[int, float]] = deque(maxlen=_TIMED_FRAMES)
+        self._rates: deque[float] = deque(maxlen=3 * _TIMED_FRAMES)
+        self._rate = math.inf
         self._wake_reader, self._wake_writer = socket.socketpair()
         for end in (sock, self._wake_reader, self._wake_writer):
             end.setblocking(False)
@@ -86,11 +89,7 @@ class Link:
     @property
     def rate(self) -> float:
         """Bytes per second at which the last large frames came. Infinite while it is unknown."""
-        with self._changed:
-            seconds = sum(seconds for _, seconds in self._transfers)
-            size = sum(size for size, _ in self._transfers)
-        # One short frame shows TCP's slow start, and not the link.
-        return size / seconds if seconds > 0.5 or (seconds and size > 1 << 20) else math.inf
+        return self._rate
 
     def post(self, *buffers: bytes | bytearray | memoryview) -> None:
         """Send these bytes as one frame. Never blocks or fails. They may not change afterwards."""
@@ -216,11 +215,21 @@ class Link:
                 self._buffer = bytearray(size)
                 self._frame_began = self.heard
             return
+        if len(self._buffer) >= _TIMED_FROM:
+            self._note_transfer(len(self._buffer), self.heard - self._frame_began)
         with self._changed:
-            if len(self._buffer) >= _TIMED_FROM:
-                self._transfers.append((len(self._buffer), self.heard - self._frame_began))
             self._inbox.append(Frame(self._buffer, self.heard))
             self._inbox_size += len(self._buffer)
             self._changed.notify_all()
         self._buffer = bytearray(8)
         self._frame_began = None
+
+    def _note_transfer(self, size: int, seconds: float) -> None:
+        self._transfers.append((size, seconds))
+        size, seconds = map(sum, zip(*self._transfers, strict=True))
+        # One short frame shows TCP's slow start, and not the link.
+        rate = size / seconds if seconds > 0.5 or (seconds and size > 1 << 20) else math.inf
+        # While the script keeps this thread from reading, frames are slower than the link.
+        if len(self._transfers) == _TIMED_FRAMES and rate < math.inf:
+            self._rates.append(rate)
+        self._rate = max([rate, *self._rates])
