@@ -614,6 +614,16 @@ def test_a_loop_that_accumulates_says_that_it_needs_no_delay(share):
     share("train(Net())", delay=True).is_pythons(says="--delay has no effect on them")
 
 
+def test_a_rest_ends_when_the_windows_grow(share):
+    script = """
+        def after(net):
+            if HOST == "first" and train.call == 5:
+                ENGINE.pool.clock.is_slower, ENGINE.pool.clock.alone_until = True, 1000
+        train(Net(), after=after, calls=80, window=lambda step: 2 if step < 10 else 4)
+    """
+    share(script).is_pythons(part=0.25)
+
+
 def test_packed_weights_keep_their_values_types_and_strides():
     params = [torch.randn(shape) for shape in [(4, 3, 2, 2), (), (5, 1), (0,), (7, 9), (70,)]]
     params[0] = params[0].contiguous(memory_format=torch.channels_last)

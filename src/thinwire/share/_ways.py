@@ -99,6 +99,7 @@ class Ways:
         self._told: object = None
         self._contest_at: int | None = None
         self._prefers_rows = False
+        self._longest = 0
         self._last_rows: RowSplitter | None = None
 
     @property
@@ -145,8 +146,10 @@ class Ways:
                 way = Way.DELAYED
         if way is not Way.DELAYED:
             self.turns.end_delay()
-        if way is not self.way and self._pool.clock.is_slower:
+        # More calls share one exchange in a longer window, as after Ultralytics' warm-up.
+        if (way is not self.way or loop.length > self._longest) and self._pool.clock.is_slower:
             self._pool.clock.wake()
+        self._longest = max(self._longest, loop.length)
         self.way = way
         return way
 
