@@ -267,7 +267,8 @@ class _Collector:
 
     def _add_inputs(self) -> None:
         self._selection.program.update(self._imports.imported - self._imports.plain)
-        for path in [*self._inputs, *self._imports.files]:
+        taken = set(self._selection.files.values())
+        for path in [*self._inputs, *(file for file in self._imports.files if file not in taken)]:
             self._selection.add(path)
         self._needed.update(self._inputs, self._imports.imported)
         self._inputs.clear()
@@ -495,7 +496,7 @@ class _Collector:
 
     def _token_warning(self, files: Iterable[Path]) -> list[str]:
         for file in sorted(files, key=lambda file: file.suffix == ".py"):
-            if holds_secret(text_of(self._rewritten.get(file) or file.read_bytes()), file.name):
+            if _holds_secret(self._rewritten.get(file) or file.read_bytes(), file.name):
                 self._tokens[self._selection.shown(file)] = None
         if not self._tokens:
             return []
@@ -503,6 +504,12 @@ class _Collector:
             f"warning: a token or password seems to stand in {some(list(self._tokens), 12)}, and "
             "each joiner gets it. To keep it here, use an environment variable such as HF_TOKEN"
         ]
+
+
+@functools.lru_cache(maxsize=1024)
+def _holds_secret(content: bytes, name: str) -> bool:
+    """A run lists its files twice."""
+    return holds_secret(text_of(content), name)
 
 
 def _is_output(key: str, patterns: Sequence[re.Pattern[str]] = (_OUTPUT, _LIKELY_OUTPUT)) -> bool:

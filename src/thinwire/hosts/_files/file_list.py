@@ -8,6 +8,7 @@ list, of what the command leads to. The same process makes both lists, and so re
 from __future__ import annotations
 
 import contextlib
+import gc
 import hashlib
 import os
 import pickle
@@ -189,6 +190,7 @@ class FileList:
 
 def answer() -> None:
     """The listing process: for each request, print the bundle or what is wrong."""
+    gc.disable()  # which would search each syntax tree many times, on a core of the training
     while True:
         try:
             command, send, out, opened, read, is_early = pickle.load(sys.stdin.buffer)
@@ -196,7 +198,7 @@ def answer() -> None:
             return
         try:
             if unseen := {*opened} - {*read}:
-                read += [path for path in named_by(command) if path in unseen]
+                read += named_by(command, unseen)
             read = read or [Path(command[0])]
             bundle = make_bundle(
                 command, send or (), out, files=send is not None, read=read, is_early=is_early

@@ -8,7 +8,7 @@ import functools
 import itertools
 import os
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
@@ -42,6 +42,7 @@ class Imports:
     imported: set[Path] = field(default_factory=set)
     settings: list[Path] = field(default_factory=list)
     plain: set[Path] = field(default_factory=set)
+    _stems: Callable[[Path], set[str]] = field(default_factory=lambda: functools.cache(_stems_in))
 
     def read(self, script: Path, roots: Sequence[Path], *, required: bool = True) -> None:
         """Add a file, and all that it imports from these folders."""
@@ -69,6 +70,8 @@ class Imports:
                 pending += [(sibling, False) for sibling in sorted(siblings)]
             for parts, level, certain in source.imports:
                 folders = [*file.parents[level - 1 : level]] if level else [*roots, file.parent]
+                # A tool has thousands of imports, and most are of installed packages.
+                folders = [folder for folder in folders if parts[0].lower() in self._stems(folder)]
                 if files := _module_files(parts, folders):
                     self.imported.update(files)
                     pending += [(module, required and certain) for module in files]
@@ -226,6 +229,13 @@ def _module_files(parts: Sequence[str], roots: Sequence[Path]) -> list[Path]:
         if files:
             return files
     return []
+
+
+def _stems_in(folder: Path) -> set[str]:
+    try:
+        return {name.partition(".")[0].lower() for name in os.listdir(folder)}
+    except OSError:
+        return set()
 
 
 def _compiled(folder: Path, name: str) -> list[Path]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from pathlib import Path
 
 from thinwire.hosts._files.imports import Imports
@@ -24,10 +24,16 @@ _MAX_STEMS = 1000
 _SAVED_DATA_SET = ("dataset_dict.json", "state.json")
 
 
-def named_by(command: Sequence[str]) -> list[Path]:
-    """The files and folders that strings and patterns in the code name, alone or joined."""
-    written, guessed = _texts(command)
-    return _inside([*written, *guessed])
+def named_by(command: Sequence[str], files: Set[Path]) -> list[Path]:
+    """Those of some files that strings and patterns in the code name, alone or joined."""
+    names = {"", ".", "..", *(part.lower() for file in files for part in file.parts)}
+
+    def may_lead_there(text: str) -> bool:
+        last = re.split(r"[/\\]", text)[-1].lower()
+        return last in names or "*" in last or "?" in last
+
+    texts = [(text, file) for own in _texts(command) for text, file in own if may_lead_there(text)]
+    return [path for path in _inside(texts) if path in files]
 
 
 def state_named_by(command: Sequence[str]) -> list[Path]:
