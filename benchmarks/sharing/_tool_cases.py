@@ -223,10 +223,15 @@ def ai_toolkit(project: Path, tools: Path) -> Case:
     }
 
 
-def mask_rcnn(project: Path, tools: Path) -> Case:
+def mask_rcnn_96(project: Path, tools: Path) -> Case:
     """torchvision's package has the model but no command, so the loop is ours."""
     shutil.copy(Path(__file__).with_name("_mask_rcnn_script.py"), project / "train.py")
     return {"command": "train.py --steps 14", "longer": "--steps 110 --warm-up", "share": DELAYED}
+
+
+def mask_rcnn(project: Path, tools: Path) -> Case:
+    """Timed on images of 224 pixels. torchvision's default is 800."""
+    return mask_rcnn_96(project, tools) | {"timed": "train.py --steps 60 --warm-up --size 224"}
 
 
 def geometric(project: Path, tools: Path) -> Case:
@@ -287,6 +292,7 @@ CASES: dict[str, tuple[str, Callable[[Path, Path], Case]]] = {
     "kohya-text-encoder": ("sd-scripts", kohya_text_encoder),
     "ai-toolkit": ("ai-toolkit", ai_toolkit),
     "mask-rcnn": ("torchvision", mask_rcnn),
+    "mask-rcnn-96": ("torchvision", mask_rcnn_96),
     "geometric": ("pytorch_geometric", geometric),
     "open-clip": ("open_clip", open_clip),
 }

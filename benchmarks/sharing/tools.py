@@ -26,7 +26,6 @@ By `parts`: an exact way ends as near to `python` as `python` does from one roun
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
 import re
 import shlex
@@ -39,13 +38,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from _tool_cases import CASES
 from public import NUDGED, OFFLINE, Script, late_step, leave_the_network
 
+from common._spread import spread
 from common._stored_rows import Row, StoredRows
 
 HERE = Path(__file__).resolve().parent
 COLUMNS = {
     "python": ["time"],
     "parts": ["way", "joiner's part", "bytes for its call", "weights", "`python`, nudged"],
-    "time": ["way", "`python`", "`share`", "gain", "in the last third", "joiner's part", "bytes"],
+    "time": ["way", "pairs", "`python`, s", "`share`, s", "gain", "in the last third", "joiner, %"],
 }
 WAYS = {
     "whole calls": "take whole calls of .* in turn, and add",
@@ -103,32 +103,52 @@ def way_of(log: str) -> str:
     return " and ".join(way for way, line in WAYS.items() if re.search(line, log)) or "rows"
 
 
-def cells_of(row: Row, mode: str) -> list[str]:
-    """A case's row of the table."""
-    part = f"{100 * row['part']:.0f} %"
-    if mode == "parts":
-        num_calls = row["part"] * row["calls"]
-        each_call = f"{row['bytes'] / num_calls / 1e6:.1f} MB" if num_calls else ""
-        nudged = f"{row['nudged']:.1e}" if "nudged" in row else ""
-        return [row["way"], part, each_call, f"{row['distance']:.1e}", nudged]
-    times = [f"{row[run]:.0f} s" for run in ("python", "share")]
-    plain_step, shared_step = row["late_steps"]
-    gains = [f"{row['python'] / row['share']:.2f}×", f"{plain_step / shared_step:.2f}×"]
-    return [row["way"], *times, *gains, part, f"{row['bytes'] / 1e6:,.0f} MB"]
+def weight_cells(row: Row) -> list[str]:
+    """A case's row of the table of `parts`."""
+    num_calls = row["part"] * row["calls"]
+    each_call = f"{row['bytes'] / num_calls / 1e6:.1f} MB" if num_calls else ""
+    nudged = f"{row['nudged']:.1e}" if "nudged" in row else ""
+    return [row["way"], f"{100 * row['part']:.0f} %", each_call, f"{row['distance']:.1e}", nudged]
 
 
-def run_case(name: str, repeat: int, args: argparse.Namespace) -> list[str]:
+def time_cells(rows: list[Row]) -> list[str]:
+    """A case's row of the table of `time`: the median and range of its pairs of runs."""
+    columns = [
+        [row["python"] for row in rows],
+        [row["share"] for row in rows],
+        [row["python"] / row["share"] for row in rows],
+        [row["late_steps"][0] / row["late_steps"][1] for row in rows],
+        [100 * row["part"] for row in rows],
+    ]
+    ways = ", ".join(dict.fromkeys(row["way"] for row in rows))
+    return [ways, str(len(rows)), *map(spread, columns)]
+
+
+def run_case(name: str, args: argparse.Namespace) -> list[str]:
     """A case's cells, from the stored runs if they have it."""
+    if args.mode == "python":
+        return [f"{seconds(script_of(name, 0, args), 'python'):.0f} s"]
+    if args.mode == "parts":
+        return weight_cells(row_of(name, 0, args))
+    return time_cells([row_of(name, repeat, args) for repeat in range(args.repeats)])
+
+
+def script_of(name: str, repeat: int, args: argparse.Namespace) -> Script:
+    """One pair of runs."""
     tools = args.tools.resolve()
     mode = "parts" if args.mode == "python" else args.mode
     out = tools / "runs" / mode / (f"{name}-{repeat}" if repeat else name)
-    script = Script(prepared(name, tools), out, mode, args.timeout)
-    if args.mode == "python":
-        return [f"{seconds(script, 'python'):.0f} s"]
-    command = shlex.join([*script.options, *script.command]).replace(str(tools), "TOOLS")
-    settings = {"case": name, "mode": mode, "command": command}
+    return Script(prepared(name, tools), out, mode, args.timeout)
+
+
+def row_of(name: str, repeat: int, args: argparse.Namespace) -> Row:
+    """The figures of that pair."""
+    script = script_of(name, repeat, args)
+    words = shlex.join([*script.options, *script.command])
+    command = words.replace(str(args.tools.resolve()), "TOOLS")
+    settings = {"case": name, "mode": args.mode, "command": command}
     settings |= {"repeat": repeat} if repeat else {}
-    return cells_of(StoredRows(args.results).get(settings, lambda: measure(script, mode)), mode)
+    return StoredRows(args.results).get(settings, lambda: measure(script, args.mode))
 
 
 def main() -> None:
@@ -140,7 +160,7 @@ def main() -> None:
     parser.add_argument("tools", type=Path)
     parser.add_argument("names", nargs="*", help=", ".join(CASES))
     parser.add_argument("--results", type=Path, default=HERE.parent / "results/share_tools.jsonl")
-    parser.add_argument("--repeats", type=int, default=1, help="pairs of runs for each case")
+    parser.add_argument("--repeats", type=int, default=1, help="pairs of runs for `time`")
     parser.add_argument("--timeout", type=float, default=900, help="seconds for one run")
     args = parser.parse_args()
     if unknown := [name for name in args.names if name not in CASES]:
@@ -148,9 +168,9 @@ def main() -> None:
     leave_the_network()
     print("| case |", " | ".join(COLUMNS[args.mode]), "|")
     print("|---" * (len(COLUMNS[args.mode]) + 1) + "|")
-    for name, repeat in itertools.product(args.names or CASES, range(args.repeats)):
+    for name in args.names or CASES:
         try:
-            cells = run_case(name, repeat, args)
+            cells = run_case(name, args)
         except Failed as failure:
             cells = [str(failure)]
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
