@@ -205,3 +205,14 @@ def test_both_ends_send_much_at_once():
     assert [link.receive(60).data == b"head" + content for link in links] == [True, True]
     links[0].close()
     assert links[1].closed.wait(60)
+
+
+def test_frames_that_a_busy_script_has_slowed_lower_a_links_rate_only_if_that_lasts():
+    ours, theirs = socket.socketpair()
+    with theirs, contextlib.closing(Link(ours)) as link:
+        rates = []
+        for seconds in (0.01, 0.02, 0.02, 0.02, 0.02):
+            for _ in range(64):
+                link._note_transfer(10**6, seconds)
+            rates.append(round(link.rate / 1e6))
+    assert (rates[:3], rates[-1]) == ([100, 100, 100], 50)
