@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import operator
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -11,6 +12,8 @@ import torch
 
 from thinwire._base.torch_internals import version, without_subclasses
 from thinwire.share._script.marks import Kept, Path
+
+_dispatch_of = operator.attrgetter("__torch_dispatch__")
 
 
 @dataclass(frozen=True)
@@ -59,7 +62,7 @@ class Views:
 
 def has_lasting_view(tensor: torch.Tensor) -> bool:
     """Whether its mark's view shows later values too, unless `Views.stale` names it."""
-    is_ordinary = type(tensor).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
+    is_ordinary = _dispatch_of(type(tensor)) is _dispatch_of(torch.Tensor)
     is_dense = is_ordinary and tensor.layout == torch.strided
     return is_dense and tensor.is_contiguous() and not tensor.is_inference()
 
