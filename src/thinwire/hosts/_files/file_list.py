@@ -190,7 +190,7 @@ class FileList:
 
 def answer() -> None:
     """The listing process: for each request, print the bundle or what is wrong."""
-    gc.disable()  # which would search each syntax tree many times, on a core of the training
+    gc.disable()  # collections would search the syntax trees again and again
     while True:
         try:
             command, send, out, opened, read, is_early = pickle.load(sys.stdin.buffer)

@@ -327,12 +327,13 @@ def _unequal(pairs: list[tuple[Kept, Kept]]) -> list[bool]:
             size += len(sides[0][-1])
         places.append(slice(starts[key] + place.start, starts[key] + place.stop))
     old_bytes, new_bytes = (side[0] if len(side) == 1 else torch.cat(side) for side in sides)
-    if old_bytes.is_cpu:  # numpy compares bytes ten times as fast
-        differs = old_bytes.numpy() != new_bytes.numpy()
+    if old_bytes.is_cpu:  # torch compares bytes there one at a time
+        are_equal = np.array_equal(old_bytes.numpy(), new_bytes.numpy())
     else:
-        differs = not torch.equal(old_bytes, new_bytes) and (old_bytes != new_bytes).cpu().numpy()
-    if differs is False or not differs.any():
+        are_equal = torch.equal(old_bytes, new_bytes)
+    if are_equal:
         return [False] * len(pairs)
+    differs = (old_bytes != new_bytes).cpu().numpy()
     return [bool(differs[place].any()) for place in places]
 
 

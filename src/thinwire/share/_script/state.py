@@ -555,7 +555,8 @@ class State:
         for variable, cell in cells:
             if id(cell) not in self._seen:
                 self._seen.add(id(cell))
-                self._add_excerpt((f"<{name}: {variable}>",), cell, functools.partial(_in, cell))
+                read = functools.partial(_contents_of, cell)
+                self._add_excerpt((f"<{name}: {variable}>",), cell, read)
         self._places.add_field([function], "__defaults__")
         self._add_constants(f"<{name}.{function.__name__}: defaults>", function.__defaults__ or ())
         if attributes := vars(function):
@@ -604,7 +605,7 @@ def _globals_in(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, An
     return {name: namespace[name] for name in names if name in namespace}
 
 
-def _in(cell: types.CellType) -> dict[str, Any]:
+def _contents_of(cell: types.CellType) -> dict[str, Any]:
     try:
         return {"cell_contents": cell.cell_contents}
     except ValueError:  # the variable has no value yet

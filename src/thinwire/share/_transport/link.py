@@ -88,7 +88,7 @@ class Link:
 
     @property
     def rate(self) -> float:
-        """Bytes per second at which the last large frames came. Infinite while it is unknown."""
+        """The best recent rate of large frames, in bytes per second. Infinite while unknown."""
         return self._rate
 
     def post(self, *buffers: bytes | bytearray | memoryview) -> None:

@@ -81,7 +81,7 @@ class Order:
         if workload.pool.fixed:
             return self._by_parts([None, *replicas], speeds, min(left, HORIZON))
         alone = speeds[0].seconds(work)
-        # At a window's end, nothing hides the decoding of a gradient. It takes as long as sending.
+        # At a window's end, nothing hides the decoding of a gradient. Sending's cost stands for it.
         times = self._call_times(replicas, speeds, work, 0 if is_delayed else workload.speeds.cost)
         if is_delayed:
             order, seconds = deal_cycle(times, may_wait)
