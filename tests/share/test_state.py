@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.share._script import flat, marks, modules, state
+from thinwire.share._script import flat, marks, modules, reading
 from thinwire.share._script.marks import differences, name_of
 from thinwire.share._script.state import State, postpone_full_collections, structure_of
 
@@ -129,7 +129,7 @@ def test_a_later_reading_notices_a_change_as_a_first_one_does(code, is_held):
     else:
         assert " ".join(changed) == CHANGES[code]
     assert not later.changes()
-    state._memos.clear()
+    reading._memos.clear()
     modules._layouts.clear()
     first = State({"": net})
     assert not differences(later.marks, first.marks)

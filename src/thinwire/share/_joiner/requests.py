@@ -26,7 +26,8 @@ from thinwire.share._joiner.terminal import Terminal
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import describe_device, is_out_of_memory, is_usable
 from thinwire.share._script.following import digests_of
-from thinwire.share._script.state import structure_of, unwrapped
+from thinwire.share._script.modules import unwrapped
+from thinwire.share._script.state import structure_of
 from thinwire.share._transport.link import SILENCE, Link, LinkClosedError
 from thinwire.share._transport.messages import (
     FROM_FIRST,

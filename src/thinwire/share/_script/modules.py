@@ -151,3 +151,10 @@ def _getter(keys: Sequence[str]) -> Any:
     if len(keys) > 1:
         return operator.itemgetter(*keys)
     return (lambda table, key=keys[0]: (table[key],)) if keys else lambda _: ()
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """The model inside the wrappers that a script may add on one machine only."""
+    while isinstance(model, nn.DataParallel) or type(model).__name__ == "OptimizedModule":
+        model = next(model.children())
+    return model

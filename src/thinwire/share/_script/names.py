@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from thinwire.share._script.state import unwrapped
+from thinwire.share._script.modules import unwrapped
 
 
 def model_name(model: nn.Module) -> str:

@@ -7,8 +7,8 @@ from typing import Any
 from torch import nn
 
 from thinwire.share._errors import UndividableError
-from thinwire.share._script.modules import read_modules
-from thinwire.share._script.state import State, unwrapped
+from thinwire.share._script.modules import read_modules, unwrapped
+from thinwire.share._script.state import State
 
 ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches could be dealt"
 """The advice for a Trainer whose single micro-batch can't be cut."""
