@@ -272,3 +272,22 @@ def test_a_script_that_waits_for_its_loader_is_told_of_no_gain(share):
     result = share(PREFETCHING)
     assert result.gain == pytest.approx(1, abs=0.02)
     assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.02)
+
+
+@pytest.mark.parametrize(("outside", "pauses"), [(0.0, 1), (0.4, 0)])
+def test_the_first_hosts_pass_pauses_only_for_a_joiner_that_is_short_of_time(
+    share, outside, pauses
+):
+    """The joiner's backward pass takes 0.24 s, and the first host's next forward pass 0.12 s."""
+    counting = f"""
+from thinwire.share._whole_calls.own import OwnBackward
+torch.optim.SGD.step = lambda *_, plain=torch.optim.SGD.step: spend({outside}) or plain(*_)
+OwnBackward._as_handed_over = lambda own, now, plain=OwnBackward._as_handed_over: (
+    print("goes on" if own.has_begun else "begins") or plain(own, now)
+)
+"""
+    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", "1").replace("200", "60")
+    result = share(counting + LAYERED.replace("NAME", "'lora'") + loop)
+    num_passes = result.output.count("begins")
+    assert num_passes > 20
+    assert result.output.count("goes on") / num_passes == pytest.approx(pauses, abs=0.2)

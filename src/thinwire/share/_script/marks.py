@@ -6,6 +6,7 @@ import array
 import contextlib
 import dataclasses
 import itertools
+import math
 import operator
 import pickle
 import random
@@ -307,10 +308,8 @@ def differences(before: Mapping[Path, Any], after: Mapping[Path, Any]) -> list[P
 
 def _unequal(pairs: list[tuple[Kept, Kept]]) -> list[bool]:
     """Which pairs have other values. Asking for each pair would wait for a card each time."""
-    sides: tuple[list[torch.Tensor], ...] = ([], [])
-    starts: dict[object, int] = {}
+    compared: dict[object, tuple[Any, Any]] = {}
     places = []
-    size = 0
     for old, new in pairs:
         vectors = old.vector, new.vector
         place = new.place
@@ -319,29 +318,37 @@ def _unequal(pairs: list[tuple[Kept, Kept]]) -> list[bool]:
             vectors = old.values, new.values
             place = range(new.values.nbytes)
             key = len(places)
-        if key not in starts:
-            starts[key] = size
-            for side, vector in zip(sides, vectors, strict=True):
-                assert vector is not None
-                side.append(as_bytes(vector))
-            size += len(sides[0][-1])
-        places.append(slice(starts[key] + place.start, starts[key] + place.stop))
-    old_bytes, new_bytes = (side[0] if len(side) == 1 else torch.cat(side) for side in sides)
-    if old_bytes.is_cpu:  # torch compares bytes there one at a time
-        are_equal = np.array_equal(old_bytes.numpy(), new_bytes.numpy())
-    else:
-        are_equal = torch.equal(old_bytes, new_bytes)
-    if are_equal:
+        compared[key] = vectors
+        places.append((key, place))
+    olds, news = (list(map(as_bytes, side)) for side in zip(*compared.values(), strict=True))
+    if _are_equal(olds, news):
         return [False] * len(pairs)
-    differs = (old_bytes != new_bytes).cpu().numpy()
-    return [bool(differs[place].any()) for place in places]
+    differs = (_joined(olds) != _joined(news)).cpu().numpy()
+    starts = dict(zip(compared, itertools.accumulate(map(len, olds), initial=0), strict=False))
+    return [bool(differs[starts[key] :][x.start : x.stop].any()) for key, x in places]
 
 
 def _lie_alike(old: Kept, new: Kept) -> bool:
     """Whether comparing the two whole vectors compares these marks."""
     if old.vector is None or new.vector is None:
         return False
+    if old.place is new.place:  # the same `Views` has copied both
+        return True
     return old.place == new.place and old.vector.nbytes == new.vector.nbytes
+
+
+def _are_equal(olds: list[torch.Tensor], news: list[torch.Tensor]) -> bool:
+    if olds[0].is_cpu:  # torch compares bytes there one at a time
+        return all(map(np.array_equal, map(_as_words, olds), map(_as_words, news)))
+    return torch.equal(_joined(olds), _joined(news))
+
+
+def _joined(vectors: list[torch.Tensor]) -> torch.Tensor:
+    return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
+
+
+def _as_words(content: torch.Tensor) -> np.ndarray:
+    return content.numpy().view(f"u{math.gcd(len(content), 8)}")
 
 
 def is_plain(value: Any) -> bool:

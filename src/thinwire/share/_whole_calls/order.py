@@ -24,11 +24,13 @@ class Turn:
         replica: None for the first host.
         waits: Whether the first host puts off its backward pass, since a joiner is next.
         is_last: Whether the joiner is expected to have no further call in this window.
+        is_urgent: Whether the first host pauses its own backward pass for the joiner's answer.
     """
 
     replica: Replica | None
     waits: bool = False
     is_last: bool = False
+    is_urgent: bool = True
 
 
 class Order:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import torch
 
+from thinwire.share import _time
 from thinwire.share._script.gradients import gradients_aside
 from thinwire.share._script.state import State
 from thinwire.share._whole_calls.own import OwnBackward, Until, add_gradients
@@ -48,16 +50,23 @@ class Collected:
 
 
 class Own:
-    """The first host's backward pass that hasn't ended. It has at most one."""
+    """The first host's backward pass that hasn't ended. It has at most one.
+
+    Attributes:
+        ended: When the last such pass has ended.
+    """
 
     def __init__(self) -> None:
         self.backward: OwnBackward | None = None
+        self.ended = -math.inf
 
     def advance(self, until: Until | None, now: State | None = None) -> None:
         """See `OwnBackward.advance`."""
         if self.backward is not None:
             self.backward.advance(until, now)
-            self.backward = None if self.backward.is_done else self.backward
+            if self.backward.is_done:
+                self.backward = None
+                self.ended = _time.now()
 
 
 class Owed:
@@ -65,11 +74,14 @@ class Owed:
 
     Attributes:
         late: Under the delay, the last call's gradient. It is due after the next backward pass.
+        has_joiner_time: Whether a joiner's last gradient would have come in time, even if it had
+            begun only after the first host's own backward pass.
     """
 
     def __init__(self) -> None:
         self.own = Own()
         self.late: Debt | None = None
+        self.has_joiner_time = False
         self._late_scale = 1.0
         self._due: list[Debt] = []
 
@@ -130,8 +142,12 @@ class Owed:
                 debt.ask()
         self._due.sort(key=lambda debt: isinstance(debt, RemoteSum))
         while self._due:
+            debt = self._due.pop(0)
+            free_time = self.own.ended, _time.now()
             with _outside_evaluation():
-                self._due.pop(0).pay()
+                debt.pay()
+            if isinstance(debt, RemoteSum):
+                self.has_joiner_time = debt.fits(*free_time)
         self.own.advance(lambda: True)  # which only lets go of a pass that has ended
 
     def collect(self) -> None:

@@ -177,6 +177,12 @@ class RemoteSum:
             with term.call.handed.repeated() as here:
                 here.accumulate(load(*term.grad_outputs, self._device))
 
+    def fits(self, start: float, end: float) -> bool:
+        """Once it is paid: whether its last pass and its way here fit between these times."""
+        assert self._last is not None
+        request = self._last.request
+        return request.ended + max(0.0, start - request.began) <= end
+
     def withdraw(self) -> None:
         """The sum isn't needed."""
         if self._last:

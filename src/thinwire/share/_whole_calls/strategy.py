@@ -192,7 +192,9 @@ class CallInTurn:
         is_other = known.has_other_noise or workload.pool.has_other_device(deal.peer)
         has_noise = is_other and known.plan.has_noise
         remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
-        returned, tensors = remote.result(lambda until: self._owed.own.advance(until, state))
+        own = self._owed.own
+        is_urgent = self.turn is None or self.turn.is_urgent
+        returned, tensors = remote.result(lambda x: own.advance(x if is_urgent else None, state))
         try:
             output = self._take(state, remote.handed, task, returned, tensors)
         except MalformedError as error:

@@ -7,7 +7,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -347,7 +347,11 @@ class Turns:
         if is_delayed and not self._room.allows_delay(state.device, size):
             raise UndividableError("this card has no room for the weights that the delay needs")
         may_wait = self._room.allows_waiting(state.device, size, is_delayed)
-        return self._order.next(able, work, is_delayed, may_wait)
+        turn = self._order.next(able, work, is_delayed, may_wait)
+        # A pause costs a reading of the model. It only serves to start the joiner's pass sooner.
+        if turn and is_delayed and not turn.waits and self.owed.has_joiner_time:
+            return replace(turn, is_urgent=False)
+        return turn
 
     def _hand_over(
         self, taken: Taken, strategy: CallInTurn, given: GradOutputs, watch: Stopwatch
