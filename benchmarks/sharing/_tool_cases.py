@@ -75,7 +75,7 @@ def ultralytics(project: Path, tools: Path) -> Case:
     shutil.copy(font, settings / "Arial.ttf")  # or it tries to download one
     return {
         "command": "yolo detect train model=yolo11n.yaml data=data.yaml imgsz=128 epochs=5",
-        "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs=8",
+        "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs=12",
         "share": EXACT,
         "env": {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"},
     }
