@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from thinwire._base.system.sockets import reset_at_close
 from thinwire.errors import InputError
 from thinwire.serve import invitation as module
 from thinwire.serve.address import Address
@@ -119,6 +120,31 @@ def test_the_first_address_that_answers_is_taken():
         with sock:
             assert (address, sock.version()) == ("127.0.0.1", "TLSv1.3")
     assert admitted == [Purpose.STORE]
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize("stages", range(4))
+def test_a_caller_reaches_the_process_that_takes_the_port_over_in_mid_handshake(stages, is_reset):
+    inviter, callers = Inviter(KEYS), []
+
+    def handle(sock):
+        callers.append(sock)
+        if len(callers) > 1:
+            inviter.accept(sock, 30)[0].close()
+            return
+        if is_reset:
+            reset_at_close(sock)
+        if stages > 0:
+            sock.recv(len(GREETING), socket.MSG_WAITALL)
+        if stages > 1:
+            sock.sendall(GREETING)
+            sock.recv(1, socket.MSG_PEEK)
+        if stages > 2:
+            KEYS.server_tls().wrap_socket(sock, server_side=True).close()
+
+    with listening(handle) as invitation:
+        find_host(invitation, Purpose.FILES, 30)[0].close()
+    assert len(callers) == 2
 
 
 def test_a_wrong_secret_is_refused():

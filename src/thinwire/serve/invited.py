@@ -32,6 +32,9 @@ _MAX_SKIPPED = 512
 _STAGGER = 0.3
 """Seconds by which each address of an invitation is tried before the next."""
 
+_HUNG_UP = (ConnectionResetError, ConnectionAbortedError, BrokenPipeError, ssl.SSLEOFError)
+"""What a caller gets when the process that has accepted it ends."""
+
 
 class Purpose(IntEnum):
     """Why a caller has come."""
@@ -133,7 +136,9 @@ def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl
         OSError: nothing answers; the message has the reason for each address.
         WrongHostError: as for `call`.
     """
-    with contextlib.suppress(WrongHostError):  # a host that ends in mid-handshake looks the same
+    # A process that ends in mid-handshake causes either error. Another may have taken its port
+    # over, as when a script replaces itself by exec.
+    with contextlib.suppress(WrongHostError, ConnectionResetError):
         return _find_host(invitation, purpose, timeout)
     time.sleep(_STAGGER)
     return _find_host(invitation, purpose, timeout)
@@ -175,7 +180,10 @@ def _find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ss
         if invitation.kind not in (Kind.RUN, Kind.SHARE):
             advice = "An invitation belongs to one --out folder of `thinwire serve`"
         raise WrongHostError(f"the invitation's host was not found ({reasons}). {advice}")
-    raise (ConnectionRefusedError if isinstance(main, ConnectionRefusedError) else OSError)(reasons)
+    if isinstance(main, ConnectionRefusedError):
+        raise ConnectionRefusedError(reasons)
+    has_hung_up = any(isinstance(error, _HUNG_UP) for _, error in errors)
+    raise (ConnectionResetError if has_hung_up else OSError)(reasons)
 
 
 def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket:
