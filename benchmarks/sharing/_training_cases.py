@@ -14,7 +14,6 @@ PEERS = {"ddp": "DDP", "torchft": "torchft"}
 TOLERANCE = 0.005
 """How far a peer's held-out loss may lie above that of `python`."""
 
-TUNING_SEED = 100
 LOGGING_STEPS = 10
 """Both scripts log the training loss after the first step, and at each multiple of this."""
 

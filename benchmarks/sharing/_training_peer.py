@@ -39,7 +39,6 @@ class Peer:
         way: "ddp" or "torchft".
         parts: Each host's micro-batches in a Trainer's step, or its rows in the plain loop's.
         bucket_mb: The size of DDP's buckets.
-        rate_factor: The learning rate over the script's.
         period: The steps in which torchft exchanges each fragment once.
         momentum: The momentum of torchft's outer optimizer.
     """
@@ -47,7 +46,6 @@ class Peer:
     way: str
     parts: list[int]
     bucket_mb: float
-    rate_factor: float = 1.0
     period: int = 0
     momentum: float = 0.0
 
@@ -103,7 +101,6 @@ def train_lora(peer: Peer, rank: int) -> None:
         args.use_cpu = True
         args.ddp_backend = "gloo"
         args.gradient_accumulation_steps = peer.parts[rank]
-        args.learning_rate *= peer.rate_factor
         args.average_tokens_across_devices = False  # a round trip in every step
         plain_post_init(args)
 
@@ -130,7 +127,7 @@ def train_images(peer: Peer, rank: int, path: str, steps: int, seed: int) -> Non
 
     data = torch.load(path)
     model = script.pretrained(seed)
-    optimizer = torch.optim.AdamW(model.parameters(), script.LEARNING_RATE * peer.rate_factor)
+    optimizer = torch.optim.AdamW(model.parameters(), script.LEARNING_RATE)
     dist.init_process_group("gloo")
     wrapped = DistributedDataParallel(model, **peer.ddp_options())
     batches = script.shuffled(len(data["train"][0]), sum(peer.parts), seed)

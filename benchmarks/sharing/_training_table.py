@@ -9,7 +9,7 @@ from statistics import mean
 
 from common._spread import spread
 from common._stored_rows import Row, StoredRows
-from sharing._training_cases import PEERS, TOLERANCE, TUNING_SEED, WORKLOADS, Case
+from sharing._training_cases import PEERS, TOLERANCE, WORKLOADS, Case
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ def compared(store: StoredRows) -> list[list[Pair]]:
     for row in sorted(store.rows(), key=lambda row: row["settings"]["length"]):
         case = Case(**row["settings"])
         alone = store.find(asdict(case.alone))
-        if alone and case.link and case.seed != TUNING_SEED:
+        if alone and case.link:
             key = (case.workload, case.steps, case.hosts != "equal", case.link.lower(), case.name)
             groups[key][case.seed] = Pair(case, row["result"], alone)
     return [list(groups[key].values()) for key in sorted(groups)]

@@ -2,7 +2,6 @@
 
     python benchmarks/sharing/training.py run lora --text book.txt --ways share limit ddp
     python benchmarks/sharing/training.py run images --cifar PATH --ways "share --bits 4" --seeds 0
-    python benchmarks/sharing/training.py tune lora --text book.txt
     python benchmarks/sharing/training.py table
     python benchmarks/sharing/training.py chart
 
@@ -11,9 +10,9 @@ host has one core. A link is scaled by the measured step of `python`, so that an
 many steps as on a GPU. `calibrate` prints the `--steps` that take one of your cores 315 seconds.
 
 `run` first runs `python` for each seed. The way `limit` sets two short runs against one.
-`ddp` has the bfloat16 hook, and `torchft` is streaming DiLoCo with the best settings that `tune`
-has found on another seed. A peer begins with the samples of one PC, and starts again with more
-until its held-out loss is at most 0.5 % above that of `python`. Only its last run counts.
+`ddp` has the bfloat16 hook, and `torchft` is streaming DiLoCo. All ways keep the script's learning
+rate. A peer begins with the samples of one PC, and starts again with more until its held-out loss
+is at most 0.5 % above that of `python`. Only its last run counts.
 
 Runs need root and two idle cores, and torchft as torchft_diloco.py says. Each run is one line of
 `--out`, and is repeated only if you delete that line. Outputs go to build/share_training.log.
@@ -27,7 +26,6 @@ import argparse
 import functools
 import importlib.util
 import itertools
-import math
 import sys
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -36,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
 from common.netns import why_not
-from sharing._training_cases import HERE, LINKS, LOGGING_STEPS, PEERS, TUNING_SEED, WORKLOADS, Case
+from sharing._training_cases import HERE, LINKS, LOGGING_STEPS, PEERS, WORKLOADS, Case
 from sharing._training_runs import measure
 from sharing._training_table import Pair, compared, table
 
@@ -45,13 +43,8 @@ BUILD = ROOT / "build"
 SECONDS_ALONE = 315
 IMAGES = {"train": 16_000, "test": 2_000}
 LENGTHS = [1.0, 1.15, 1.3, 1.5, 2.0]
-TRIALS = [
-    {"rate_factor": 1.0, "period": 20, "momentum": 0.5},
-    {"rate_factor": 2.0, "period": 20, "momentum": 0.5},
-    {"rate_factor": 2.0, "period": 20, "momentum": 0.0},
-    {"rate_factor": 1.0, "period": 12, "momentum": 0.7},
-]
-"""Settings of torchft. Each hides the exchange, so the lowest loss decides among them."""
+TORCHFT = {"period": 20, "momentum": 0.5}
+"""The period hides the exchange. The outer momentum has beaten none, on a seed that isn't shown."""
 
 
 class Benchmark:
@@ -76,12 +69,6 @@ class Benchmark:
             elif way != "python":
                 self._result(case.limit if way == "limit" else case)
         self.table()
-
-    def tune(self) -> None:
-        """Try torchft's settings on a seed that is never reported."""
-        for settings in TRIALS[: self._args.trials]:
-            self._result(self._trial(settings))
-        print(f"torchft takes {self._tuned()}")
 
     def calibrate(self) -> None:
         """Print the steps that take `python` just over five minutes, by a short run."""
@@ -115,7 +102,7 @@ class Benchmark:
 
     def _train_to_loss(self, case: Case) -> None:
         parts = self._args.parts or self._parts(case.way, case.hosts)
-        tuned = self._tuned() if case.way == "torchft" else {}
+        tuned = TORCHFT if case.way == "torchft" else {}
         for length in self._args.lengths:
             attempt = replace(case, parts=parts, tuned=tuned, length=length)
             if Pair(attempt, self._result(attempt), self._result(case.alone)).reaches_loss:
@@ -124,20 +111,6 @@ class Benchmark:
     def _parts(self, way: str, hosts: str) -> list[int]:
         workload = self._workload
         return [workload.batch // 2] * 2 if hosts == "equal" else workload.unequal_parts[way]
-
-    def _trial(self, settings: dict[str, float]) -> Case:
-        case = replace(self._base, seed=TUNING_SEED, way="torchft", hosts="equal")
-        return replace(case, parts=self._parts(case.way, case.hosts), tuned=settings)
-
-    def _tuned(self) -> dict[str, float]:
-        losses = {}
-        for number, settings in enumerate(TRIALS):
-            result = self._store.find(asdict(self._trial(settings)))
-            if result and math.isfinite(result["loss"]):
-                losses[number] = result["loss"]
-        if not losses:
-            print("torchft is NOT tuned, and takes the first trial's settings")
-        return TRIALS[min(losses, key=losses.__getitem__, default=0)]
 
     def _result(self, case: Case) -> Row:
         return self._store.get(asdict(case), lambda: self._measure(case))
@@ -188,7 +161,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("command", choices=["run", "tune", "calibrate", "table", "chart"])
+    add("command", choices=["run", "calibrate", "table", "chart"])
     add("workload", nargs="?", choices=WORKLOADS, default="lora")
     add("--text", type=Path, help="a text file of about 1 MB, such as Tiny Shakespeare")
     add("--cifar", type=Path, help="the folder of CIFAR-10's binary version, or its .npz file")
@@ -199,7 +172,6 @@ def main() -> None:
     add("--steps", type=int, help="the steps of one PC")
     add("--parts", nargs=2, type=int, help="a peer's micro-batches or rows on each host")
     add("--lengths", nargs="+", type=float, default=LENGTHS, help="a peer's samples over one PC's")
-    add("--trials", type=int, default=len(TRIALS), help="how many settings `tune` tries")
     add("--out", type=Path, default=ROOT / "benchmarks/results/share_training.jsonl")
     add("--svg", type=Path, default=ROOT / "docs/images/share.svg")
     args = parser.parse_args()
@@ -208,10 +180,7 @@ def main() -> None:
             parser.error(f"there is no way {way!r}")
     if args.steps is not None and args.steps < LOGGING_STEPS:
         parser.error(f"a step can't be timed with fewer than {LOGGING_STEPS} steps")
-    if TUNING_SEED in args.seeds:
-        parser.error(f"seed {TUNING_SEED} is kept for tuning")
-    needs_torchft = args.command == "tune" or "torchft" in args.ways
-    if needs_torchft and not importlib.util.find_spec("torchft"):
+    if "torchft" in args.ways and not importlib.util.find_spec("torchft"):
         parser.error("pip install torchft==0.2.0 opentelemetry-sdk==1.39.0")
     getattr(Benchmark(args), args.command)()
 
