@@ -83,12 +83,17 @@ def test_equal_hosts_get_equal_parts_again_although_a_cut_piece_is_slow(floor):
 
 
 def test_a_slower_link_gets_fewer_bits_and_only_adapters_get_two_and_the_delay():
-    rates = (4e6, 3.9e6, 1.1e6, 0.9e6, 0.3e6, 0.2e6)
+    rates = (8e6, 7.9e6, 1.1e6, 0.9e6, 0.3e6, 0.2e6)
     sizes = dict(count=10**6, piece=3.0, step=12.0)
     usual = list(map(Precision, [32, 16, 8, 4, 4, 4]))
     assert list(map(Load(**sizes).choose, rates)) == usual
     coarse = [*usual[:4], Precision(2), Precision(2, is_delayed=True)]
     assert list(map(Load(**sizes, of_adapters=True).choose, rates)) == coarse
+
+
+def test_more_than_eight_bits_must_cross_in_half_of_a_forward_pass():
+    load = Load(count=10**6, piece=3.0, step=12.0)
+    assert [load.choose(rate).bits for rate in (4.1e6, 3.9e6, 2.1e6)] == [16, 8, 8]
 
 
 @pytest.mark.parametrize(("backlog", "count"), [(15_000, 1), (1000, 0)])
@@ -107,9 +112,9 @@ def test_weights_that_travel_for_minutes_are_named_once(monkeypatch, backlog, co
 
 def test_in_one_pc_exact_values_travel_unless_rounding_is_faster():
     sizes = dict(count=42_000_000, piece=0.3, step=0.6)
-    assert Load(**sizes).choose(1e9).bits == 16
+    assert Load(**sizes).choose(1e9).bits == 8
     assert Load(**sizes, coding_rate=5e8).choose(1e9).bits == 32
-    assert Load(**sizes, coding_rate=1e10).choose(1e9).bits == 16
+    assert Load(**sizes, coding_rate=1e10).choose(1e9).bits == 8
     assert Load(count=42_000_000, piece=0.3, step=8.0, coding_rate=1e10).choose(1e9).bits == 32
 
 
@@ -131,8 +136,8 @@ def test_a_cost_of_dividing_counts_once_it_has_recurred():
 
 def test_neither_a_useless_link_nor_a_wavering_one_changes_the_bits():
     load = Load(count=10**6, piece=3.0, step=12.0)
-    assert load.choose_for_all([4e6, 1.1e6, 1e3], None).bits == 8
-    assert [load.choose_for_all([x], Precision(32)).bits for x in (3.9e6, 3e6)] == [32, 16]
+    assert load.choose_for_all([8e6, 1.1e6, 1e3], None).bits == 8
+    assert [load.choose_for_all([x], Precision(32)).bits for x in (7.9e6, 6e6)] == [32, 16]
 
 
 def run_clock(passes):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
@@ -68,8 +68,10 @@ class Load:
 
     def _hidden(self, rate: float) -> Precision:
         unfelt = 0.002 if self.piece else max(0.002, _BEARABLE * self.step)
-        for bits in (32, 16, 8):
-            if self.wait(Precision(bits), rate) <= unfelt:
+        # A large frozen head, as a language model's, takes up to half of a pass and hides nothing.
+        wary = replace(self, piece=self.piece / 2)
+        for bits, load in ((32, wary), (16, wary), (8, self)):
+            if load.wait(Precision(bits), rate) <= unfelt:
                 return Precision(bits)
         for bits in (4, 2):
             if not self.of_adapters or self.wait(Precision(bits), rate) <= _BEARABLE * self.step:
