@@ -107,6 +107,12 @@ class Case:
         return Case(self.workload, LOGGING_STEPS, self.seed, "limit", hosts=self.hosts)
 
     @property
+    def steps_taken(self) -> int:
+        """The optimizer's steps. A peer's differ with its length and its batch."""
+        batch = WORKLOADS[self.workload].batch
+        return round(self.steps * self.length * batch / (sum(self.parts) or batch))
+
+    @property
     def name(self) -> str:
         """The way with its settings."""
         settings = [f"{key.replace('_', ' ')} {value:g}" for key, value in self.tuned.items()]

@@ -46,7 +46,6 @@ def measure(case: Case, data: Path, rate: str, log: Path) -> Row:
 
 def _run_peer(case: Case, lab: Lab, data: Path) -> list[Run]:
     workload = WORKLOADS[case.workload]
-    steps = round(case.steps * case.length * workload.batch / sum(case.parts))
     # With as many buckets as on the GPU, DDP hides as much of its exchange behind backward.
     bucket_mb = _DDP_BUCKET_MB * workload.values / workload.gpu_values
     settings = json.dumps(dict(case.tuned, way=case.way, parts=case.parts, bucket_mb=bucket_mb))
@@ -65,7 +64,7 @@ def _run_peer(case: Case, lab: Lab, data: Path) -> list[Run]:
         settings,
         workload.script.name,
         data.name,
-        steps,
+        case.steps_taken,
         case.seed,
     ]
     return run_python(lab, [workload.script, data], list(map(str, words)), env)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from statistics import mean
+from statistics import mean, median
 
 from common._spread import spread
 from common._stored_rows import Row, StoredRows
-from sharing._training_cases import PEERS, TOLERANCE, WORKLOADS, Case
+from sharing._training_cases import LOGGING_STEPS, PEERS, TOLERANCE, WORKLOADS, Case
 
 
 @dataclass(frozen=True)
@@ -48,6 +49,33 @@ def table(store: StoredRows) -> str:
     rows = [_cells(pairs, store) for pairs in compared(store)]
     if not rows:
         return "No run on two hosts is stored yet."
+    return _markdown(rows)
+
+
+def time_table(store: StoredRows) -> str:
+    """Markdown of where each way's time goes, as medians over the seeds."""
+    groups: dict[tuple[str, ...], dict[int, tuple[float, ...]]] = defaultdict(dict)
+    for pair in itertools.chain.from_iterable(compared(store)):
+        for case, result in ((pair.case.alone, pair.alone), (pair.case, pair.result)):
+            key = (case.workload, case.link, case.hosts, case.name)
+            groups[key][case.seed] = _times(case, result)
+    names = ["training", "link", "hosts", "way", "start, s", "median step, s", "the rest, s"]
+    rows = []
+    for key, seeds in groups.items():
+        times = (f"{median(values):.3g}" for values in zip(*seeds.values(), strict=True))
+        rows.append(dict(zip(names, [*key, *times], strict=True)))
+    return _markdown(rows) if rows else ""
+
+
+def _times(case: Case, result: Row) -> tuple[float, float, float]:
+    """The seconds up to the first step's end, those of a usual step, and all that remain."""
+    start, *logs = (seconds for seconds, _ in result["curve"])
+    spans = [later - earlier for earlier, later in itertools.pairwise(logs)]
+    step = median(spans) / LOGGING_STEPS if spans else (logs[0] - start) / (LOGGING_STEPS - 1)
+    return start, step, result["seconds"] - start - step * (case.steps_taken - 1)
+
+
+def _markdown(rows: Sequence[dict[str, str]]) -> str:
     lines = [list(rows[0]), ["---"] * len(rows[0]), *(row.values() for row in rows)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 

@@ -36,7 +36,7 @@ from common._stored_rows import Row, StoredRows
 from common.netns import why_not
 from sharing._training_cases import HERE, LINKS, LOGGING_STEPS, PEERS, WORKLOADS, Case
 from sharing._training_runs import measure
-from sharing._training_table import Pair, compared, table
+from sharing._training_table import Pair, compared, table, time_table
 
 ROOT = HERE.parents[1]
 BUILD = ROOT / "build"
@@ -77,8 +77,8 @@ class Benchmark:
         print(f"--steps {steps:.0f} would take about {SECONDS_ALONE} s")
 
     def table(self) -> None:
-        """Print all stored runs."""
-        print(table(self._store))
+        """Print all stored runs, and where their time goes."""
+        print(table(self._store), time_table(self._store), sep="\n\n")
 
     def chart(self) -> None:
         """Draw the first of the links and hosts."""
