@@ -114,7 +114,7 @@ def test_a_pass_stays_whole_if_dividing_costs_more_than_it_saves(share):
     share(script).is_pythons(part=0.01, says="dividing it costs 150 ms")
 
 
-@pytest.mark.parametrize(("is_compiled", "bits"), [(False, 16), (True, 4)])
+@pytest.mark.parametrize(("is_compiled", "bits"), [(False, 8), (True, 4)])
 def test_a_joiner_that_must_wait_for_all_weights_gets_fewer_bits(share, is_compiled, bits):
     script = f"""
         net = Net(8, 4)

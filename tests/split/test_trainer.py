@@ -186,15 +186,23 @@ PACKED = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type=
 BEST = {"load_best_model_at_end": True, "greater_is_better": True, "learning_rate": 0.3}
 
 
+def in_four_bits(load, folder):
+    """On a CPU with AVX-512's bfloat16, bitsandbytes repacks the weights at their first evaluation,
+    and fails on rows as short as these. Other CPUs and cards leave them as they are."""
+    model = load(folder, quantization_config=PACKED, device_map="auto")
+    for module in model.modules():
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
+    return model
+
+
 def cases(load, out):
     """What is run whole, and split."""
     return {
         "lora": lambda root: train(with_lora(load(root / "llama")), root / out / "lora"),
         "best": lambda root: train(with_lora(load(root / "llama")), root / out / "best", **BEST),
         "4 bits": lambda root: train(
-            with_lora(load(root / "llama", quantization_config=PACKED, device_map="auto")),
-            root / out / "4 bits",
-            max_steps=2,
+            with_lora(in_four_bits(load, root / "llama")), root / out / "4 bits", max_steps=2
         ),
         "full": lambda root: train(load(root / "llama"), root / out / "full"),
         "sft": lambda root: sft(load(root / "mixtral"), root / out / "sft"),
