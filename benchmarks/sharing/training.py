@@ -1,7 +1,7 @@
 """Real trainings by `python`, `thinwire share` and two peers, timed from the command to its end.
 
     python benchmarks/sharing/training.py run lora --text book.txt --ways share limit ddp
-    python benchmarks/sharing/training.py run images --cifar PATH --ways "share --bits 4" --seeds 0
+    python benchmarks/sharing/training.py run images --cifar PATH --ways "share --bits 4" --seeds 1
     python benchmarks/sharing/training.py table
     python benchmarks/sharing/training.py chart
 
@@ -168,7 +168,7 @@ def main() -> None:
     add("--ways", nargs="+", default=["share"], help="python, limit, ddp, torchft, 'share FLAGS'")
     add("--links", nargs="+", choices=LINKS, default=["cable"])
     add("--hosts", nargs="+", choices=["equal", "2:1"], default=["equal"])
-    add("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    add("--seeds", nargs="+", type=int, default=[1, 2, 3])
     add("--steps", type=int, help="the steps of one PC")
     add("--parts", nargs=2, type=int, help="a peer's micro-batches or rows on each host")
     add("--lengths", nargs="+", type=float, default=LENGTHS, help="a peer's samples over one PC's")
