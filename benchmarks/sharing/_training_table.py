@@ -57,7 +57,7 @@ def time_table(store: StoredRows) -> str:
     groups: dict[tuple[str, ...], dict[int, tuple[float, ...]]] = defaultdict(dict)
     for pair in itertools.chain.from_iterable(compared(store)):
         for case, result in ((pair.case.alone, pair.alone), (pair.case, pair.result)):
-            key = (case.workload, case.link, case.hosts, case.name)
+            key = (f"{case.workload}, {case.steps} steps", case.link, case.hosts, case.name)
             groups[key][case.seed] = _times(case, result)
     names = ["training", "link", "hosts", "way", "start, s", "median step, s", "the rest, s"]
     rows = []

@@ -69,8 +69,8 @@ class Load:
     def _hidden(self, rate: float) -> Precision:
         unfelt = 0.002 if self.piece else max(0.002, _BEARABLE * self.step)
         # A large frozen head, as a language model's, takes up to half of a pass and hides nothing.
-        wary = replace(self, piece=self.piece / 2)
-        for bits, load in ((32, wary), (16, wary), (8, self)):
+        halved = replace(self, piece=self.piece / 2)
+        for bits, load in ((32, halved), (16, halved), (8, self)):
             if load.wait(Precision(bits), rate) <= unfelt:
                 return Precision(bits)
         for bits in (4, 2):
