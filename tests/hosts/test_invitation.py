@@ -122,9 +122,12 @@ def test_the_first_address_that_answers_is_taken():
     assert admitted == [Purpose.STORE]
 
 
+@pytest.mark.parametrize("refusing", [(), ("127.0.0.2",)])
 @pytest.mark.parametrize("is_reset", [False, True])
 @pytest.mark.parametrize("stages", range(4))
-def test_a_caller_reaches_the_process_that_takes_the_port_over_in_mid_handshake(stages, is_reset):
+def test_a_caller_reaches_the_process_that_takes_the_port_over_in_mid_handshake(
+    stages, is_reset, refusing
+):
     inviter, callers = Inviter(KEYS), []
 
     def handle(sock):
@@ -143,7 +146,8 @@ def test_a_caller_reaches_the_process_that_takes_the_port_over_in_mid_handshake(
             KEYS.server_tls().wrap_socket(sock, server_side=True).close()
 
     with listening(handle) as invitation:
-        find_host(invitation, Purpose.FILES, 30)[0].close()
+        addresses = (*refusing, *invitation.addresses)
+        find_host(replace(invitation, addresses=addresses), Purpose.FILES, 30)[0].close()
     assert len(callers) == 2
 
 

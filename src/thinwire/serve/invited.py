@@ -139,12 +139,14 @@ def find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl
     # A process that ends in mid-handshake causes either error. Another may have taken its port
     # over, as when a script replaces itself by exec.
     with contextlib.suppress(WrongHostError, ConnectionResetError):
-        return _find_host(invitation, purpose, timeout)
+        return _find_host(invitation, purpose, timeout, is_last=False)
     time.sleep(_STAGGER)
-    return _find_host(invitation, purpose, timeout)
+    return _find_host(invitation, purpose, timeout, is_last=True)
 
 
-def _find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ssl.SSLSocket, str]:
+def _find_host(
+    invitation: Invitation, purpose: int, timeout: float, is_last: bool
+) -> tuple[ssl.SSLSocket, str]:
     outcomes: queue.Queue[tuple[str, ssl.SSLSocket | Exception]] = queue.Queue()
     chosen = threading.Lock()
 
@@ -180,10 +182,9 @@ def _find_host(invitation: Invitation, purpose: int, timeout: float) -> tuple[ss
         if invitation.kind not in (Kind.RUN, Kind.SHARE):
             advice = "An invitation belongs to one --out folder of `thinwire serve`"
         raise WrongHostError(f"the invitation's host was not found ({reasons}). {advice}")
-    if isinstance(main, ConnectionRefusedError):
-        raise ConnectionRefusedError(reasons)
-    has_hung_up = any(isinstance(error, _HUNG_UP) for _, error in errors)
-    raise (ConnectionResetError if has_hung_up else OSError)(reasons)
+    if not is_last and any(isinstance(error, _HUNG_UP) for _, error in errors):
+        raise ConnectionResetError(reasons)
+    raise (ConnectionRefusedError if isinstance(main, ConnectionRefusedError) else OSError)(reasons)
 
 
 def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket:
