@@ -122,7 +122,7 @@ def litgpt(project: Path, tools: Path) -> Case:
     }
 
 
-def _stable_diffusion(folder: Path, text_width: int, **unet: Any) -> None:
+def stable_diffusion(folder: Path, text_width: int, **unet: Any) -> None:
     """Stable Diffusion 1 with a small text encoder and VAE. `unet` changes the U-Net's settings."""
     if (folder / "model_index.json").exists():
         return
@@ -162,7 +162,7 @@ def _stable_diffusion(folder: Path, text_width: int, **unet: Any) -> None:
 def kohya_text_encoder(project: Path, tools: Path) -> Case:
     """kohya's U-Net has one size, so this model has 860M weights and takes 3.4 GB."""
     model = tools / "models/stable-diffusion"
-    _stable_diffusion(model, text_width=768)
+    stable_diffusion(model, text_width=768)
     shutil.copytree(tools / "sources/sd-scripts", project, dirs_exist_ok=True)
     shutil.copytree(model / "tokenizer", project / "tokenizers/openai_clip-vit-large-patch14")
     write_captioned(project / "images/5_shapes", 8, 64)
@@ -183,7 +183,7 @@ def kohya(project: Path, tools: Path) -> Case:
 def ai_toolkit(project: Path, tools: Path) -> Case:
     """The training settings of its FLUX example, on a U-Net with a fifth of the width."""
     model = tools / "models/narrow-diffusion"
-    _stable_diffusion(model, text_width=128, block_out_channels=(64, 128, 256, 256))
+    stable_diffusion(model, text_width=128, block_out_channels=(64, 128, 256, 256))
     shutil.copytree(tools / "sources/ai-toolkit", project, dirs_exist_ok=True)
     write_captioned(project / "images", 8, 128)
     process: dict[str, Any] = {
