@@ -39,8 +39,9 @@ class Reads:
         self._thread = this_thread()
         if not self._patches:
             watched = property(self._get, self._set, self._set)
-            self._patches = [
-                substitute(f"torch.nn.Parameter.{name}", watched) for name in ("grad", "_grad")
+            self._patches = [  # in each step, so without `on` a failing import would cost time
+                substitute(f"torch.nn.Parameter.{name}", watched, on=nn.Parameter)
+                for name in ("grad", "_grad")
             ]
 
     def close(self) -> None:
