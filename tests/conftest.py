@@ -75,6 +75,12 @@ def _rewrite_asserts(config: pytest.Config) -> None:
                 rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, cached)
 
 
+def pytest_collection_finish() -> None:
+    """The tests stay to the end, so no collection of garbage need go through them."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_sessionfinish() -> None:
     """pytest collects five times more, for errors in finalizers: let the rest be small."""
     gc.collect()

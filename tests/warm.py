@@ -288,6 +288,7 @@ def main(orders: int, libraries: Sequence[str]) -> NoReturn:
         finalizer.atexit = False  # or each program unregisters torch's operators at its end
     gc.collect()
     gc.freeze()
+    _use_huge_pages()
     line = socket.socket(fileno=orders)
     _detach(line)
     _serve(line)
@@ -306,6 +307,18 @@ def _do_first_uses() -> None:
         patch_everywhere(module, names.split(), print)()
     for template in _environment().list_templates():
         _environment().get_template(template)
+
+
+def _use_huge_pages() -> None:
+    """A fork copies an entry for each page, and each program takes three forks. A kernel that can't
+    join the pages refuses, which only costs time."""
+    madvise, huge, collapse = ctypes.CDLL(None).madvise, 2 << 20, 25
+    for row in Path("/proc/self/maps").read_text().splitlines():
+        span, access, _, _, inode, *_ = row.split()
+        start, end = (int(address, 16) for address in span.split("-"))
+        if access == "rw-p" and inode == "0":
+            for page in range(start + -start % huge, end - huge + 1, huge):
+                madvise(ctypes.c_void_p(page), ctypes.c_size_t(huge), collapse)
 
 
 def _serve(line: socket.socket) -> NoReturn:
