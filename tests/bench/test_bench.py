@@ -169,7 +169,7 @@ def test_a_card_that_was_written_is_read_again(tmp_path):
     (tmp_path / "card.json").write_text(card.to_json())
     assert read_card(tmp_path / "card.json") == card
     (tmp_path / "other.json").write_text('{"rows": 3}')
-    with pytest.raises(InputError, match="not a card"):
+    with pytest.raises(InputError, match="not a result"):
         read_card(tmp_path / "other.json")
     with pytest.raises(InputError, match="no row in common"):
         compare(card, card_of(row("b", 1.0)))

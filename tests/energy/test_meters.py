@@ -232,7 +232,7 @@ def test_old_drivers_average_their_power(nvml):
 def test_a_shared_card_is_said_to_be_shared(nvml):
     nvml.write(mig=1, pids=[12, 7])
     notes = " ".join(window(nvml, Clock(), 1000.0, 10.0).notes)
-    assert "the joules are the whole card's" in notes
+    assert "the joules are the whole GPU's" in notes
     assert "all its processes: 7, 12" in notes
 
 

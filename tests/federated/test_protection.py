@@ -345,7 +345,9 @@ def test_confirm_waits_before_the_first_reply_and_before_the_first_upload(run, a
     assert (len(sent_by_then), sent_by_then[0]) == (len(answers), set())
     if answers[1:]:
         assert sent_by_then[3] == {"labels", "prepare", "key"}
-        assert "Secure sums among east, north, south. Check that you know" in run.text("east")
+        assert "Secure aggregation among east, north, south. Check that you know" in run.text(
+            "east"
+        )
 
 
 @pytest.mark.parametrize(("typed", "yes"), [("Yes\n", True), ("\nwhat\nn\n", False), ("", False)])

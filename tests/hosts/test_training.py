@@ -198,7 +198,7 @@ def test_a_trainer_is_interrupted_and_the_same_run_resumes_it(pc, frameworks):
 
 @needs_frameworks
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.support("Starting and ending", "`run --hosts`: TRL, Lightning and a split", "works")
+@pytest.mark.support("Starting and ending", "`run --hosts`: TRL, Lightning and `--split`", "works")
 def test_the_two_commands_end_with_a_model_and_a_report(pc, frameworks, kind):
     a, b = pc("a", torch=True), pc("b", torch=True)
     write_project(a)

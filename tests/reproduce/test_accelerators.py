@@ -25,7 +25,7 @@ def test_sizes_and_resnets_figures_hold_and_a_card_stands_beside_the_v100(tmp_pa
 
 
 def test_a_processors_small_networks_are_not_compared_with_the_published_ones(tmp_path):
-    with pytest.raises(InputError, match="no card"):
+    with pytest.raises(InputError, match="no result"):
         AcceleratorsPaper(tmp_path).run()
     (tmp_path / "a.json").write_text(card(large=False))
     with pytest.raises(InputError, match="on an accelerator"):

@@ -88,7 +88,7 @@ def test_the_result_holds_where_the_page_says_so():
     assert all(line.section.startswith("Part of the bound") for line in result.failed)
     assert result.exit_code == 3
     bounded = [line for line in result.lines if line.name.endswith(", at 1 Gbit/s")]
-    above = [line for line in bounded if line.note.startswith("the published gain is above")]
+    above = [line for line in bounded if line.note.startswith("the published speed-up is")]
     assert above == [line for line in bounded if line.ours < (line.published or 0.0)]
     check_page(PAGE.read_text(), {(line.section, line.name): line.ours for line in result.lines})
 
@@ -98,7 +98,7 @@ def check_page(page: str, ours: dict[tuple[str, str], float]) -> None:
     (errors, first), *_ = [key for key in ours if key[1].startswith("median of")]
     bounds, gains, shares = (
         next(section for section, _ in ours if section.startswith(words))
-        for words in ("Most that", "Gain of our", "Part of")
+        for words in ("Highest possible", "Speed-up of our", "Part of")
     )
     assert f"{ours[errors, first]:.1f} % median error" in page
     for model in MODELS:

@@ -29,7 +29,7 @@ def test_the_public_form_keeps_plain_blocks_and_shifts_block_j_of_sum_i_by_i_tim
 def test_sazd_errs_less_and_deu_is_faster_but_float64_shows_no_gain_in_accuracy(monkeypatch):
     monkeypatch.setattr(sazd, "_STEPS", 10)
     result = load_reproduction("sazd").run()
-    assert all(line.name.startswith("SAZD's gain") for line in result.failed)
+    assert all(line.name.startswith("SAZD's speed-up") for line in result.failed)
     assert [line.ours for line in result.failed if "float64" in line.section] == [0, 0]
 
 

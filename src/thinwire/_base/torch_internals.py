@@ -342,12 +342,12 @@ def storage_id(tensor: torch.Tensor) -> int:
 
 def storage_users(tensor: torch.Tensor) -> int:
     """Grows by one with each tensor that has this one's storage."""
-    return require("_C._storage_Use_Count", "share whole calls")(storage_id(tensor))
+    return require("_C._storage_Use_Count", "alternate batches")(storage_id(tensor))
 
 
 def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
     """Set what `version` gives, and what autograd compares with that of a forward pass."""
-    setter = require("_C._autograd._unsafe_set_version_counter", "share whole calls")
+    setter = require("_C._autograd._unsafe_set_version_counter", "alternate batches")
     setter(tuple(tensors), tuple(versions))
 
 

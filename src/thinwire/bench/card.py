@@ -145,7 +145,7 @@ def read_card(path: str | os.PathLike[str]) -> Card:
     except (ValueError, KeyError, TypeError, msgspec.ValidationError) as error:
         if isinstance(error, InputError):
             raise
-        raise InputError(f"{path}: not a card of `thinwire bench --json`: {error}") from None
+        raise InputError(f"{path}: not a result of `thinwire bench --json`: {error}") from None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,7 +173,7 @@ def compare(first: Card, second: Card) -> list[Change]:
     """
     if first.list_ != second.list_:
         raise InputError(
-            f"the cards measured different workloads: one has the list {first.list_!r}, the other "
+            f"the files measured different workloads: one has the list {first.list_!r}, the other "
             f"{second.list_!r}"
         )
     others = {row.label: row for row in second.rows if row.times}
@@ -188,7 +188,7 @@ def compare(first: Card, second: Card) -> list[Change]:
         energy = other.joules / row.joules if row.joules and other.joules else None
         found.append(Change(name=row.label, ratio=ratio, told=told, energy=energy))
     if not found:
-        raise InputError("the cards have no row in common")
+        raise InputError("the files have no row in common")
     return found
 
 

@@ -43,7 +43,7 @@ def nvml_sources(visible: str | None = None) -> tuple[list[Source], list[str]]:
 def _source(device: Device) -> Source:
     def notes() -> Iterator[str]:
         if _is_cut(device):
-            yield f"{device.name}: split into instances (MIG): the joules are the whole card's"
+            yield f"{device.name}: split into instances (MIG): the joules are the whole GPU's"
         processes = device.processes()
         if len(processes) > 1:
             listed = ", ".join(map(str, processes))

@@ -61,7 +61,7 @@ def _amd_gpus(module: Any) -> Any:
 
 def _amd_source(index: int, gpu: Any) -> Source:
     name = f"gpu{index} {gpu.get_name()}"
-    notes = (f"{name}: the joules are those of both dies of the card",) if "MI250" in name else ()
+    notes = (f"{name}: the joules are those of both dies of the GPU",) if "MI250" in name else ()
 
     def source(kind: Kind, how: str, read_milli: Callable[[], int], **timing: Any) -> Source:
         read_milli()

@@ -79,10 +79,10 @@ def answering_of(task: VisionTask, answer: str | None) -> Answering:
     if not caution:
         caution = _on_held_back(task, shifts) or _on_outranked(task, shifts)
         return Answering(
-            rule, shifts, caution and f"{caution} To mend it, train again in a new folder."
+            rule, shifts, caution and f"{caution} To fix it, train again in a new folder."
         )
     other = ", or give --answer probable" if "probable" in shifts else ""
-    return Answering(rule, shifts, f"{caution} To mend it, train again in a new folder{other}.")
+    return Answering(rule, shifts, f"{caution} To fix it, train again in a new folder{other}.")
 
 
 def _on_held_back(task: VisionTask, shifts: Shifts) -> str:

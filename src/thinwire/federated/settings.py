@@ -162,7 +162,7 @@ class Settings:
                     "the server sees only their sum: leave one of them out"
                 )
         if self.secure and self.min_sites == 1:
-            raise InputError("min_sites = 1: a secure sum needs at least 2 sites")
+            raise InputError("min_sites = 1: secure aggregation needs at least 2 sites")
         if 0 < self.per_round < max(self.min_sites, 1 + self.secure):
             raise InputError(f"per_round = {self.per_round} is below min_sites, or 2 with secure")
 

@@ -33,10 +33,10 @@ _UNSEEN = (
 _NO_POWER = "power: add power_idle, power_busy, power_network if you know them"
 _NO_CARD = "accelerators: steps were timed on the CPU; --card takes those of `thinwire bench`"
 _CARD_NOTES = {
-    "flops": "a training step of {model} on the card {card}; other models reach other rates",
-    "memory_rate": "the card's best; assumed for thinwire's kernels too",
-    "jitter": "between the card's rounds of several steps; single steps vary more",
-    "power_idle": "the card's sensors at rest; the rest of the machine isn't in it",
+    "flops": "a training step of {model} in the benchmark {card}; other models reach other rates",
+    "memory_rate": "the benchmark's best; assumed for thinwire's kernels too",
+    "jitter": "between the benchmark's rounds of several steps; single steps vary more",
+    "power_idle": "the device's sensors at rest; the rest of the machine isn't in it",
     "power_busy": "the same sensors in that training step",
 }
 _MIN_JITTER = 0.01

@@ -37,7 +37,7 @@ class PowerSGD(Method):
     Departures from the paper: each worker remembers what its own share of the sum lacks, where the
     authors' code subtracts the average of all (the memories' sum, and with it all results, are the
     same). Whole layers travel with the left factors. Gram-Schmidt is done twice, in float64 and in
-    an order that gives the same bits on unlike processors.
+    an order that gives the same bits on different processors.
 
     Args:
         rank: columns of the factors, at least 1; of a matrix never more than it has rows or

@@ -59,7 +59,7 @@ class AcceleratorsPaper:
     """Sizes of the published workloads, and published speed and energy beside other measurements.
 
     Args:
-        data: a folder with cards of `thinwire bench --json`, measured on accelerators.
+        data: a folder with results of `thinwire bench --json`, measured on accelerators.
 
     Example:
         >>> AcceleratorsPaper().name
@@ -86,7 +86,7 @@ class AcceleratorsPaper:
             "Nothing is timed here. The column 'ours' of ResNet-50 is ImageNet epochs that the "
             "authors of Zeus measured on other machines; the tolerance of 10 % was set with both "
             "in view. The published TPU, AMD and CPU results have no second measurement.",
-            "--data FOLDER puts the cards of `thinwire bench --json` in that folder beside the "
+            "--data FOLDER puts the results of `thinwire bench --json` in that folder beside the "
             "published V100. Their joules include the processor's where that has a sensor.",
         )
         counts = resting_on("formula", (*_operations(), *_networks()))
@@ -148,7 +148,7 @@ def _measured_again() -> Iterator[Line]:
 def _cards(folder: Path) -> Iterator[Line]:
     files = sorted(folder.glob("*.json"))
     if not files:
-        raise InputError(f"--data {folder}: no card; write one with `thinwire bench --json FILE`")
+        raise InputError(f"--data {folder}: no result; write one with `thinwire bench --json FILE`")
     for file in files:
         card = read_card(file)
         rows = [r for r in card.rows if r.times and (r.name, r.mode.precision) in _V100_64]

@@ -1,4 +1,4 @@
-"""gTop-k on 32 machines with 1 Gbit/s Ethernet: throughput, cost model, and what it can gain.
+"""gTop-k on 32 machines with 1 Gbit/s Ethernet: throughput, cost model, and possible speed-up.
 
 The figures are from the authors' scripts and README (hclhkbu/gtopkssgd); the paper's abstract has
 the two ranges. Each machine has one P102-100. Times are seconds of one iteration of one worker.
@@ -292,7 +292,7 @@ def _error(line: Line) -> float:
 
 
 def _their_gains(times: dict[tuple[str, str, int], float]) -> Iterator[Line]:
-    section = f"gTop-k's gain at {_MOST} workers, the authors' system"
+    section = f"gTop-k's speed-up at {_MOST} workers, the authors' system"
     for model in MODELS:
         for other in METHODS[:2]:
             ours = times[model.name, other, _MOST] / times[model.name, "gTop-k", _MOST]
@@ -319,7 +319,7 @@ def _published_gain(model: Model, other: str) -> float:
 
 def _bounds(own: OwnSteps) -> Iterator[Line]:
     """(compute + communication) / compute, on the line as sold and as their dense runs found it."""
-    section = f"Most that anything can gain over dense at {_MOST} workers, beside gTop-k's gain"
+    section = f"Highest possible speed-up over dense at {_MOST} workers, beside gTop-k's"
     for model in MODELS:
         published = _published_gain(model, "dense")
         bound = own[model.name, "dense"] / own[model.name, "alone"]
@@ -339,14 +339,14 @@ def _above(model: Model, published: float, bound: float) -> str:
     needed = exchange_time("dense", model, _MOST)
     took = model.seconds("dense", _MOST) - model.compute_time
     return (
-        f"the published gain is above it: their dense exchange took {format_time(took)}, "
+        f"the published speed-up is above it: their dense exchange took {format_time(took)}, "
         f"{took / needed:.0f} times the {format_time(needed)} that a ring needs at 1 Gbit/s: "
-        "much of the gain is over a dense exchange that doesn't reach its line's rate"
+        "much of the speed-up is over a dense exchange that doesn't reach its line's rate"
     )
 
 
 def _own_gains(own: OwnSteps) -> Iterator[Line]:
-    section = f"Gain of our gtopk over our ssgd and topk at {_MOST} workers, 1 Gbit/s"
+    section = f"Speed-up of our gtopk over our ssgd and topk at {_MOST} workers, 1 Gbit/s"
     for model in MODELS:
         for other in METHODS[:2]:
             gain = own[model.name, other] / own[model.name, "gTop-k"]
@@ -405,7 +405,7 @@ def _notes(constants: Constants) -> tuple[str, ...]:
         f"{_span('dense')} and {_span('top-k')}.",
         f"Our methods are the shipped programs with packets as they are, on the network's α and β, "
         f"computing as long as the authors' machines; selecting, merging and updating at "
-        f"{DEVICE / 1e9:g} GB/s, as in the memory of a graphics card. Sets are merged in the "
+        f"{DEVICE / 1e9:g} GB/s, as in the memory of a GPU. Sets are merged in the "
         f"host's memory today, so the truth lies between that and the line at {HOST / 1e9:g} GB/s.",
     )
 

@@ -172,7 +172,7 @@ def _simulated(model: Model, workers: int = WORKERS) -> Iterator[Line]:
         ("ssgd", dense, model.over_dense),
         ("topk", top, model.over_whole),
     ):
-        yield Line(section=f"Gain of the shipped lags, {model.title} on {workers} workers",
+        yield Line(section=f"Speed-up of the shipped lags, {model.title} on {workers} workers",
                    name=f"over {name}", ours=other / ours, published=published, unit="×",
                    kind="claim", at_least=1.01, basis="simulated")  # fmt: skip
 
@@ -306,7 +306,7 @@ def _gains(c: Constants) -> Iterator[Line]:
             ("SLGS", model.over_whole, sparse_iteration(model, False, c.host, c.beside)),
         ):
             if published is not None:
-                yield Line(section="Gain of LAGS", name=f"{model.title}, over {name}",
+                yield Line(section="Speed-up of LAGS", name=f"{model.title}, over {name}",
                            published=published, ours=other / ours, unit="×",
                            kind="fitted" if model is _FITTED else "beside",
                            series=f"over {name}")  # fmt: skip
@@ -314,7 +314,7 @@ def _gains(c: Constants) -> Iterator[Line]:
 
 def _bounds() -> Iterator[Line]:
     """(forward + backward + c) / (forward + max(backward, c)), for two values of c."""
-    section = "Most that pipelining can gain, S_max"
+    section = "Highest speed-up by pipelining, S_max"
     for model in MODELS:
         if model.bound is None:
             continue
@@ -325,10 +325,10 @@ def _bounds() -> Iterator[Line]:
         over = model.over_whole is not None and model.over_whole > ours
         yield Line(section=section, name=f"{model.title}, exchange", published=model.over_whole,
                    ours=ours, unit="×", kind="beside",
-                   note=_ABOVE if over else "published: the gain over SLGS")  # fmt: skip
+                   note=_ABOVE if over else "published: the speed-up over SLGS")  # fmt: skip
 
 
-_ABOVE = "published: the gain over SLGS, which is above what the formula allows"
+_ABOVE = "published: the speed-up over SLGS, which is above what the formula allows"
 
 
 def _bound(model: Model, exchange: float) -> float:

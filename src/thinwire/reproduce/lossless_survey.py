@@ -288,7 +288,7 @@ def _overlap(model: Model = _RESNET) -> Iterator[Line]:
     for name, seconds in steps.items():
         plain = "BSP-A2A" if name in ALL_REDUCE else "BSP-PS"
         if name != plain:
-            yield Line(section=f"Gain of the shipped methods by overlap, {model.title} on 10 GbE",
+            yield Line(section=f"Speed-up of our methods by overlap, {model.title} on 10 GbE",
                        name=f"{name} over {plain}", ours=steps[plain] / seconds, unit="×",
                        kind="claim", at_least=1.01, basis="simulated")  # fmt: skip
 
@@ -453,7 +453,7 @@ def _fusion(ours: Cells, published: Cells) -> Iterator[Line]:
 
 def _faster_network(ours: Cells, published: Cells) -> Iterator[Line]:
     """Finding 3: from 10 GbE to RDMA."""
-    section = f"Gain of RDMA over 10 GbE, {_MOST} GPUs"
+    section = f"Speed-up of RDMA over 10 GbE, {_MOST} GPUs"
     told, found = (
         {
             model: [cells[model, RDMA, m, _MOST] / cells[model, TEN, m, _MOST] for m in METHODS]
@@ -467,7 +467,7 @@ def _faster_network(ours: Cells, published: Cells) -> Iterator[Line]:
                        unit="×", series=model)  # fmt: skip
     yield Line(
         section=section,
-        name="least gain of BERT-Large over the largest of ResNet-50",
+        name="least speed-up of BERT-Large over the largest of ResNet-50",
         published=min(told[_LARGE.title]) / max(told[_RESNET.title]),
         ours=min(found[_LARGE.title]) / max(found[_RESNET.title]),
         unit="×",

@@ -218,7 +218,7 @@ def _gains(host: float) -> Iterator[Line]:
         for case in CASES:
             ours = iteration(case, other, host) / iteration(case, "MG-WFBP", host)
             yield Line(
-                section=f"MG-WFBP's gain over {other}",
+                section=f"MG-WFBP's speed-up over {other}",
                 name=f"{case.title}, {case.network}, {case.precision}",
                 published=case.seconds[index] / case.seconds[_MERGED],
                 ours=ours,
@@ -247,7 +247,7 @@ def _simulated(model: str = "resnet50", computing: float = 0.25) -> Iterator[Lin
     methods = WFBP(at_once=1), WFBP(groups="one"), WFBP(groups="merged", at_once=1)
     *others, ours = (step_time(each, model, computing, network, _SIMULATED) for each in methods)
     for name, other in zip(SCHEDULES, others, strict=False):
-        yield Line(section=f"Gain of the shipped wfbp:groups=merged, {model} on 10 GbE",
+        yield Line(section=f"Speed-up of the shipped wfbp:groups=merged, {model} on 10 GbE",
                    name=f"over {name}", ours=other / ours, unit="×", kind="claim", at_least=1.01,
                    basis="simulated")  # fmt: skip
 

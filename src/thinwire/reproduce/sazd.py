@@ -123,7 +123,7 @@ def _accuracies() -> Iterator[Line]:
         for code, title in _POLYNOMIALS.items():
             yield Line(
                 section=section,
-                name=f"SAZD's gain on {title}",
+                name=f"SAZD's speed-up on {title}",
                 ours=accuracy[_PUBLIC] - accuracy[code],
                 published=_PUBLIC_GAIN if (code, dtype) == (DRAWN, torch.float64) else None,
                 kind="claim",

@@ -1,4 +1,4 @@
-"""Steps that others have measured on four GPUs behind shaped links, beside our predictions.
+"""Steps that others have measured on four GPUs behind rate-limited links, beside our predictions.
 
 four_l40s_grid.csv has medians of the step logs of Adnan082/diloco-measured (Apache-2.0).
 """
@@ -35,7 +35,7 @@ class _Cell(msgspec.Struct, frozen=True):
 
     @property
     def link(self) -> str:
-        return f"{self.link_mbit_s} Mbit/s" if self.link_mbit_s else "not shaped"
+        return f"{self.link_mbit_s} Mbit/s" if self.link_mbit_s else "not limited"
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class WanGrid:
             "Given: the computing time of one step, and at each rate the time of one exchange, "
             "both of DiLoCo with H = 1. The exchange gives the rate that the link delivers.",
             f"Cells measured with fewer than {_FEWEST_EXCHANGES} exchanges are not judged.",
-            "DDP's exchanges took longer on shaped links than one all-reduce of the same bytes. "
+            "DDP's exchanges took longer on limited links than one all-reduce of the same bytes. "
             "Nothing was fitted to close that gap.",
         )
         return result_of(self, (*resting_on("simulated", steps), *links), notes)

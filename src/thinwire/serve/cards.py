@@ -36,7 +36,7 @@ def show_one_card(device: str | None) -> None:
         raise InputError(f"--device {device}: this host takes cuda:N, xpu:N, cpu or all")
     kind, index = found[1], int(found[2] or 0)
     if index >= (count := getattr(torch, kind).device_count()):  # which starts no card
-        there = f"{kind}:0{f' to {kind}:{count - 1}' * (count > 1)}" if count else f"no {kind} card"
+        there = f"{kind}:0{f' to {kind}:{count - 1}' * (count > 1)}" if count else f"no {kind} GPU"
         raise InputError(f"--device {device}: this host has {there}; see {_variable(kind)}")
     _show(kind, index)
 

@@ -56,6 +56,6 @@ def preview(
         yield "Without --epsilon there is no noise, so what is sent can reveal single images."
         yield from small_classes(images, FEW)
     for peers in ledger.earlier_peers():
-        how = f"in secure sums with {', '.join(peers)}" if peers else "in the clear"
+        how = f"by secure aggregation with {', '.join(peers)}" if peers else "in the clear"
         yield f"Values of these images have been sent before, {how}."
     yield "This was a dry run: no server was contacted, and nothing was sent."

@@ -141,7 +141,7 @@ class Gate:
                     "the rest. With --own-noise it adds all."
                 )
         elif not terms.secure:
-            lines.append("The run has no secure sums and no noise: this can reveal single images.")
+            lines.append("Without secure aggregation or noise, this can reveal single images.")
         if self._log:
             lines.append(f"Each reply is logged in {self._log}")
         if (text := "\n".join(lines)) != self._announced:
@@ -259,7 +259,7 @@ class Gate:
         elif self._limits.epsilon is not None:
             raise RefusalError(Kind.BUDGET, "this site has --epsilon, and the server doesn't")
         if terms.budget and terms.budget.shared_by > 1 and not terms.secure:
-            raise RefusalError(Kind.INSECURE, "sites can share the noise only in a secure sum")
+            raise RefusalError(Kind.INSECURE, "sites can share the noise only with --secure")
         self._accepted = terms
 
     def _check_keys(self, keys: Mapping[str, bytes], terms: Terms) -> None:
@@ -272,8 +272,8 @@ class Gate:
             )
         if (found := fingerprint(keys)) != self._fingerprint:
             self._say(
-                f"Secure sums among {', '.join(sorted(keys))}. Check that you know each of these "
-                f"sites, and compare this fingerprint with them, by phone or mail: {found}"
+                f"Secure aggregation among {', '.join(sorted(keys))}. Check that you know each of "
+                f"these sites, and compare this fingerprint with them, by phone or mail: {found}"
             )
             if count == 2:
                 self._say(

@@ -316,7 +316,7 @@ class Ledger:
 
 def _conflict(earlier: _Release, peers: Sequence[str]) -> str:
     def how(others: Sequence[str]) -> str:
-        return f"in a secure sum with {', '.join(others)}" if others else "in the clear"
+        return f"by secure aggregation with {', '.join(others)}" if others else "in the clear"
 
     changed = "" if earlier.peers or earlier.same_images else ", before its images changed"
     changed += f", under the name {earlier.name}" * (earlier.peers == peers)

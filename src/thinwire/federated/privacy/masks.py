@@ -43,7 +43,7 @@ class FixedPoint(NamedTuple):
         if not (largest := np.abs(steps).max(initial=0)) <= most:
             raise RefusalError(
                 Kind.RANGE,
-                f"the value {largest * self.step:g} is outside the range of a secure sum of "
+                f"the value {largest * self.step:g} is outside the range of secure aggregation for "
                 f"{num_sites} sites, ±{most * self.step:g}; nothing was sent",
             )
         return np.asarray(steps, f"<i{self.bits // 8}").view(self.dtype)

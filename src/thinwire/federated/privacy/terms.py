@@ -44,7 +44,9 @@ class Terms:
 
     def sentences(self) -> list[str]:
         """The protection, for reports and closing lines."""
-        masked = "Secure sums: the server saw updates and scores only as sums over the sites."
+        masked = (
+            "Secure aggregation: the server saw updates and scores only as sums over the sites."
+        )
         found = [masked] if self.secure else []
         if budget := self.budget:
             whose = f"any {budget.shared_by} sites together" if self.secure else "each site"
@@ -54,7 +56,7 @@ class Terms:
                 f"{budget.releases} sums, to which {whose} added noise of deviation "
                 f"{budget.noise:.3g}."
             )
-        return found or ["No secure sums and no noise: the server saw each site's own replies."]
+        return found or ["No secure aggregation or noise: the server saw each site's own replies."]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,10 +64,10 @@ class Limits:
     """A site's own conditions.
 
     Args:
-        secure: take part only in runs with secure sums.
+        secure: take part only in runs with secure aggregation.
         epsilon: take part only in runs with a budget, and only up to this ε for all runs together.
         delta: at which that ε is counted.
-        min_sites: take part only in secure sums of at least so many sites, this one included.
+        min_sites: take part only in sums of at least so many sites, this one included.
         own_noise: add all the noise that the budget needs, instead of a share of it.
         accept_disclosure: send values without noise although, with earlier ones, they reveal a
             site's values.
@@ -88,7 +90,7 @@ class Limits:
         elif self.own_noise:
             raise InputError("--own-noise has no effect without --epsilon")
         if self.min_sites is not None and self.min_sites < 2:
-            raise InputError(f"--min-sites {self.min_sites}: a secure sum has at least 2 sites")
+            raise InputError(f"--min-sites {self.min_sites}: secure aggregation needs at least 2")
 
     @property
     def needs_secure_sums(self) -> bool:

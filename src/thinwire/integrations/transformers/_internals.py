@@ -23,7 +23,9 @@ SPLIT_METHODS = dict(
 )  # fmt: skip
 """The private methods that a split model wraps, by their roles."""
 
-_SPLIT = Row("transformers.Trainer", " ".join(SPLIT_METHODS.values()), "to save and resume a split")
+_SPLIT = Row(
+    "transformers.Trainer", " ".join(SPLIT_METHODS.values()), "to save and resume a split model"
+)
 _SERVE = Row("transformers.Trainer", "_run_epoch", "to keep the server from training")
 register("In the ranks of a split model", _SPLIT)
 register("Under `thinwire serve` and `join`", _SERVE)
