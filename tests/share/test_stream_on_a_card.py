@@ -9,6 +9,7 @@ from share_lab import Lab
 from simulated_card import needs_card, simulate_card
 from torch import nn
 
+from thinwire.share._checking.sketch import Sketch, SketchBuilder
 from thinwire.share._errors import NotFiniteError
 from thinwire.share._transport import buckets, stream
 from thinwire.share._transport.messages import FROM_FIRST, pack, unpack
@@ -212,6 +213,26 @@ def the_reference_leaves_a_card_that_fills_and_what_was_lent_stays(card):
     assert held == [8 * pair.reference.count] * 2 + [0] * 4
     assert all(bits_of([x]) == kept for x, kept in lent)
     assert bits_of(pair.copies) == bits_of(pair.weights.reference.weights())
+
+
+@case()
+def a_sketch_of_many_small_tensors_is_the_cpus_for_few_kernels(card):
+    tensors = {str(i): torch.randn(shape) for i, shape in enumerate([*LLAMA_8B, *ODD, (600, 600)])}
+    moved = {name: tensor.to(card.device) for name, tensor in tensors.items()}
+    card.restart()
+    rows = Sketch.of(moved).rows
+    assert card.kernels < len(tensors) / 4
+    torch.testing.assert_close(rows, Sketch.of(tensors).rows, atol=1e-3, rtol=0)
+
+
+@case()
+def a_sketch_adds_up_what_a_tensor_held_each_time(card):
+    builder = SketchBuilder({"w": 5, "other": 5})
+    tensor = torch.ones(5).to(card.device)
+    builder.add("w", tensor)
+    builder.add("other", tensor)
+    builder.add("w", tensor.mul_(2))
+    assert builder.sketch(names=["w"]).rows.equal(Sketch.of({"w": torch.full([5], 3.0)}).rows)
 
 
 def program(rank, size):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
+import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -40,6 +41,9 @@ FEW = 16
 
 _LINES = 4096
 
+_SMALL = 1 << 18
+"""The values up to which a GPU spends more on a tensor's launches than on its sums."""
+
 
 @dataclass(frozen=True)
 class Sketch:
@@ -54,7 +58,7 @@ class Sketch:
         """Sketch the tensors, divided by `scale`."""
         sums = SketchBuilder({name: 1 if x is None else x.numel() for name, x in tensors.items()})
         for name, tensor in tensors.items():
-            sums.add(name, tensor)
+            sums.add(name, tensor, may_change=False)
         return sums.sketch(scale)
 
     @property
@@ -144,38 +148,64 @@ class Sketch:
 class SketchBuilder:
     """Builds a sketch from tensors that come one by one, without waiting for their device.
 
+    A GPU's small tensors wait, and those of one shape then share their kernels.
+
     Args:
         counts: Each tensor's name and number of values.
     """
 
     def __init__(self, counts: Mapping[str, int]):
         self.counts = counts
-        self._rows: dict[str, torch.Tensor] = {}
+        self._folded: list[tuple[Sequence[str], torch.Tensor]] = []
+        self._waiting: dict[object, list[tuple[str, torch.Tensor]]] = defaultdict(list)
+        self._num_waiting = 0
+        self._reached: dict[str, None] = {}
+        self._lock = threading.Lock()  # autograd has a thread for each device
 
-    def add(self, name: str, tensor: torch.Tensor | None) -> None:
-        """Add to the tensor of this name."""
+    def add(self, name: str, tensor: torch.Tensor | None, may_change: bool = True) -> None:
+        """Add to the tensor of this name. Without `may_change`, it must last until `sketch`."""
         if tensor is not None and tensor.layout != torch.strided:
             raise UndividableError(f"{name} is sparse", "sparse=False would help")
-        if tensor is not None and tensor.numel():
-            row = _fold(tensor.detach(), is_output=name.startswith("output"))
-            self._rows[name] = self._rows[name] + row if name in self._rows else row
+        if tensor is None or not tensor.numel():
+            return
+        self._reached[name] = None
+        tensor = tensor.detach()
+        is_output = name.startswith("output")
+        if is_output or tensor.is_cpu or tensor.numel() > _SMALL:
+            self._folded.append(([name], _fold(tensor[None], is_output)))
+            return
+        with self._lock:
+            kind = tensor.device, tensor.dtype, tensor.shape
+            self._waiting[kind].append((name, tensor.clone() if may_change else tensor))
+            self._num_waiting += tensor.numel()
+            if self._num_waiting >= _LINES * WIDTH:
+                self._fold_waiting()
 
     @property
     def reached(self) -> list[str]:
         """The names to which something was added."""
-        return list(self._rows)
+        return list(self._reached)
 
     def sketch(self, scale: float = 1.0, names: Iterable[str] | None = None) -> Sketch:
         """The sums so far, divided by `scale`. Blocks."""
         names = list(self.counts if names is None else names)
-        rows = torch.zeros(len(names), WIDTH, dtype=torch.float32, device="cpu")
-        by_device: dict[torch.device, list[int]] = defaultdict(list)
-        for index, name in enumerate(names):
-            if name in self._rows:
-                by_device[self._rows[name].device].append(index)
-        for indices in by_device.values():
-            rows[indices] = torch.stack([self._rows[names[index]] for index in indices]).cpu()
-        return Sketch(rows / scale, names, [max(1, self.counts[name]) for name in names])
+        self._fold_waiting()
+        positions = {name: index for index, name in enumerate(names)}
+        # The last row takes what isn't asked for.
+        rows = torch.zeros(len(names) + 1, WIDTH, dtype=torch.float32, device="cpu")
+        for device in dict.fromkeys(sums.device for _, sums in self._folded):
+            folded = [pair for pair in self._folded if pair[1].device == device]
+            places = [positions.get(name, len(names)) for group, _ in folded for name in group]
+            sums = torch.cat([sums for _, sums in folded]).cpu()
+            rows.index_add_(0, torch.tensor(places, device="cpu"), sums)
+        return Sketch(rows[:-1] / scale, names, [max(1, self.counts[name]) for name in names])
+
+    def _fold_waiting(self) -> None:
+        for pairs in self._waiting.values():
+            names, tensors = zip(*pairs, strict=True)
+            self._folded.append((names, _fold(torch.stack(tensors), is_output=False)))
+        self._waiting.clear()
+        self._num_waiting = 0
 
 
 def tolerance(epsilon: float) -> float:
@@ -197,18 +227,32 @@ def gradient_name(path: Path) -> str:
     return f"the gradient of {name_of(path)}"
 
 
-def _fold(tensor: torch.Tensor, is_output: bool) -> torch.Tensor:
-    if tensor.is_complex():
-        tensor = torch.view_as_real(tensor.resolve_conj())
-    flat = tensor.reshape(-1)
-    signs = _signs(flat.device, (len(flat) // WIDTH).bit_length())
+def _fold(stacked: torch.Tensor, is_output: bool) -> torch.Tensor:
+    """A row of sums for each tensor of a stack."""
+    if stacked.is_complex():
+        stacked = torch.view_as_real(stacked.resolve_conj())
+    flat = stacked.reshape(len(stacked), -1)
+    signs = _signs(flat.device, (flat.shape[1] // WIDTH).bit_length())
+    is_plain = type(flat) is torch.Tensor and flat.is_cpu and flat.dtype == torch.float32
+    if is_plain and not is_output:
+        return _fold_without_copies(flat.numpy(force=True), signs.numpy()[:, 0])
     sums = []
-    for index, chunk in enumerate(flat.split(_LINES * WIDTH)):
-        lines = F.pad(chunk.float(), (0, -len(chunk) % WIDTH)).view(-1, WIDTH)
+    for index, chunk in enumerate(flat.split(_LINES * WIDTH, dim=1)):
+        lines = F.pad(chunk.float(), (0, -chunk.shape[1] % WIDTH)).view(len(flat), -1, WIDTH)
         if is_output:  # the huge values by which models mask their scores would hide all others
             lines = lines.masked_fill(lines.abs() > 1e8, 0)
-        sums.append((lines * signs[index * _LINES :][: len(lines)]).sum(0))
+        sums.append((lines * signs[index * _LINES :][: lines.shape[1]]).sum(1))
     return functools.reduce(torch.add, sums)
+
+
+def _fold_without_copies(values: np.ndarray, signs: np.ndarray) -> torch.Tensor:
+    """On a CPU, the padded copy and the products take several times as long as one reading."""
+    num_lines, rest = divmod(values.shape[1], WIDTH)
+    lines = values[:, : num_lines * WIDTH].reshape(len(values), num_lines, WIDTH)
+    with np.errstate(all="ignore"):  # a GradScaler's gradients overflow on purpose
+        sums = np.einsum("i,kij->kj", signs[:num_lines], lines)
+        sums[:, :rest] += signs[num_lines] * values[:, num_lines * WIDTH :]
+    return torch.from_numpy(sums)
 
 
 @functools.cache

@@ -65,5 +65,5 @@ class AddedGradients:
         sums = SketchBuilder({name: param.numel() for name, param in self._params.items()})
         for name, param in self._params.items():
             if name not in self._tapped.counts:
-                sums.add(name, param.grad)
+                sums.add(name, param.grad, may_change=False)
         return sums.sketch()
