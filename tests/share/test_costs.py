@@ -92,7 +92,7 @@ def test_a_check_that_records_while_the_card_works_does_not_make_a_joiner_seem_s
         from thinwire.share._checking.sketch import SketchBuilder
         SLOWNESS = 2
         if HOST == "first":
-            SketchBuilder.add = lambda *x, plain=SketchBuilder.add: spend(0.07) or plain(*x)
+            SketchBuilder.add = lambda *x, f=SketchBuilder.add, **y: spend(0.07) or f(*x, **y)
         optimizer = torch.optim.SGD(track(net := Net(8, 4).to(device)).parameters(), 0.01)
         for call, x in enumerate(torch.randn(64, 24, 8), 1):
             net(x.to(device)).square().mean().backward()
@@ -103,6 +103,17 @@ def test_a_check_that_records_while_the_card_works_does_not_make_a_joiner_seem_s
     result = share(script)
     result.is_pythons(part=0.15, says="take alternating batches")
     assert "times as long" not in result.output
+
+
+def test_equal_hosts_get_equal_shares_although_both_inspect_their_weights_after_a_call(share):
+    script = """
+        from thinwire.share._joiner.worker import Worker
+        from thinwire.share._pool.workload import Workload
+        Workload.refuse_writes = lambda *x, plain=Workload.refuse_writes: spend(0.04) or plain(*x)
+        Worker._refuse_writes = lambda *x, plain=Worker._refuse_writes: spend(0.04) or plain(*x)
+        train(Net(8, 4), 200)
+    """
+    share(script).is_pythons(part=0.46)
 
 
 def test_a_pass_stays_whole_if_dividing_costs_more_than_it_saves(share):

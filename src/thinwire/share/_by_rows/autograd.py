@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from thinwire._base.torch_internals import gradient_hooks, next_node_number, queue_callback
+from thinwire.share import _time
 from thinwire.share._by_rows.batch_norm import Tape, coupling, joint_norms, taped_norms, uses_behind
 from thinwire.share._by_rows.division import CallPlan, Division, Outputs, Rows, relative_error
 from thinwire.share._by_rows.norm_exchange import Lockstep, Seat
@@ -173,6 +174,7 @@ class DividedCall:
                 output = self._model(*self.division.parts[0][0], **self.division.parts[0][1])
             nodes = next_node_number() - self._first_node
             self._own_seconds = self._end_own_pass()
+            ended = _time.now()
             self._workload.refuse_writes(state)
             self._workload.note_graph(None, nodes)
             self._plain_values = plain_values(output)
@@ -180,6 +182,8 @@ class DividedCall:
                 raise SurpriseError("its outputs change from call to call")
             self._refuse_effects()
             own = tensors_of(output)
+            # Joiners inspect their models meanwhile. As a delay, that would shrink their shares.
+            self._began += _time.now() - ended
             values = self._join(own)
         except BaseException:
             for part in self._parts:
