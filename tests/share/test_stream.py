@@ -3,6 +3,7 @@
 import contextlib
 import random
 import socket
+import threading
 import time
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._errors import MalformedError, NotFiniteError
+from thinwire.share._memory import side_thread
 from thinwire.share._script.random import Generators
 from thinwire.share._trainer.task import StepRecords
 from thinwire.share._transport import codec as _codec
@@ -141,6 +143,41 @@ def test_weights_arrive_and_gradients_leave_between_the_layers():
         (loss := (hidden @ layers[1].weight.data.T + layers[1](hidden)).sum()).backward()
     assert events == ["in 0", "between", "in 1", "out 1", "between", "out 0"]
     assert (loss.item(), type(params[1])) == (512, nn.Parameter)
+
+
+def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkeypatch):
+    monkeypatch.setattr(side_thread, "LEAST", 0)
+    params = [nn.Parameter(torch.ones(300, 250))]
+    stream = WeightStream(params)
+    has_written = threading.Event()
+    side_thread.start(lambda: has_written.wait(10), beside=True)
+    list(stream.update(params, 32, 1, hold=lambda _: None))
+    params[0].data[7, 7] = 2
+    has_written.set()
+    assert stream.has_changed(params)
+    params[0].data[7, 7] = 1
+    assert not stream.has_changed(params)
+
+
+def test_a_gradient_that_grows_after_the_side_thread_has_sent_it_leaves_again():
+    params = [nn.Parameter(torch.randn(256, 256)) for _ in range(2)]
+    sent = {}
+
+    def send(index):
+        sent[index] = params[index].grad.clone()
+
+    with leaving(params, WeightStream(params).reference.spans, send, beside=True):
+        (params[0] * params[1]).sum().backward()
+        side_thread.start(lambda: None, beside=True).result()
+        params[1].square().sum().backward()
+    assert all(torch.equal(sent[index], params[index].grad) for index in range(2))
+
+
+@pytest.mark.parametrize("size", [1, 1020, 1021, 1022, 2042, 4084, 70_000])
+def test_a_sketch_is_the_same_in_each_type(size):
+    values = torch.randn(size)
+    plain, wide = (Sketch.of({"w": x}).rows for x in (values, values.double()))
+    torch.testing.assert_close(plain, wide, atol=1e-4, rtol=0)
 
 
 def test_a_sketch_keeps_the_distance_of_one_wrong_row(params):

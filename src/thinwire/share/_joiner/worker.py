@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections import deque
 from collections.abc import Container, Generator, Iterator
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 import torch
@@ -17,6 +19,7 @@ from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._checking.deterministic import guarding_arrays
 from thinwire.share._errors import SurpriseError
 from thinwire.share._joiner.exchange import Answer, EffectsError, Exchange
+from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._script.devices import finished
 from thinwire.share._script.following import Changes, apply_changes, set_statistics
@@ -27,8 +30,8 @@ from thinwire.share._script.trees import detached, load, map_tensors, tensors_of
 from thinwire.share._transport.buckets import checksums, do_differ, spans_of
 from thinwire.share._transport.codec import load_kernels
 from thinwire.share._transport.messages import Done, Resume, Work
-from thinwire.share._transport.overlap import Values, arriving, is_arriving, leaving
-from thinwire.share._transport.stream import GradientStream, Parcel, Reference
+from thinwire.share._transport.overlap import Values, arriving, await_weights, leaving
+from thinwire.share._transport.stream import JOINER_PARTS, GradientStream, Parcel, Reference
 
 _MAX_KINDS = 16
 
@@ -89,7 +92,7 @@ class Worker:
         self.params: list[torch.Tensor] = []
         self._reference = Reference([])
         self._gradients: dict[int, tuple[int, GradientStream]] = {}
-        self._given: dict[int, list[torch.Tensor]] = {}  # each group's checksums
+        self._given: dict[int, Future[list[torch.Tensor]]] = {}  # each group's checksums
         self._after: list[torch.Tensor] = []  # those after the present task's pass
         self._is_stale = True
         self._broken: Exception | None = None
@@ -97,6 +100,7 @@ class Worker:
         self._is_compiled = any(map(may_be_compiled, [model, *self.state.modules.values()]))
         self._num_tasks = 0
         self._is_exact = False
+        self._uses_side_thread = False
 
     # Requests.
 
@@ -127,7 +131,8 @@ class Worker:
         self._after = []
         torch.clear_autocast_cache()
         try:
-            with arriving(self.params, self._values(message, exchange), lazily):
+            values = self._values(message, exchange)
+            with arriving(self.params, values, lazily, self._uses_side_thread):
                 exchange.waited = 0.0
                 answer = self._advance(message.request, task.run(self), None, exchange)
             self._refuse_writes()
@@ -188,9 +193,9 @@ class Worker:
 
     def state_after_pass(self) -> State:
         """Read what a pass may have changed. A card goes on computing meanwhile."""
+        await_weights()
         began = _time.now()
-        if not is_arriving():
-            self._after = checksums(self._reference.groups, self.params)
+        self._after = checksums(self._reference.groups, self.params)
         state = self.state.again()
         if self.device.type == "cpu":
             self.exchange.waited += _time.now() - began
@@ -205,7 +210,7 @@ class Worker:
 
     def _refuse_writes(self) -> None:
         """The first host would never see what a pass has written into a trained weight."""
-        given = [checksum for sums in self._given.values() for checksum in sums]
+        given = [checksum for sums in self._given.values() for checksum in sums.result()]
         if do_differ(given, self._after or checksums(self._reference.groups, self.params)):
             raise SurpriseError("its pass writes to a trained weight")
 
@@ -234,6 +239,10 @@ class Worker:
             if self.device.type == "cpu":  # a card goes on computing meanwhile
                 exchange.waited += _time.now() - began
 
+        def copy_out(number: int) -> None:
+            for packet in gradients.encode(number, self.params, scale, bits).packets():
+                exchange.send(*packet)
+
         def post(blocks: bool) -> None:
             while parcels and (blocks or parcels[0].has_arrived()):
                 for packet in parcels.popleft().packets():
@@ -243,7 +252,8 @@ class Worker:
                         exchange.held.append(packet)
 
         spans = [group.span for group in self._reference.groups]
-        with leaving(self.params, spans, encode, post):
+        beside = self._uses_side_thread
+        with leaving(self.params, spans, copy_out if beside else encode, post, beside):
             yield
         exchange.flush()
         gradients.commit()
@@ -295,7 +305,9 @@ class Worker:
             self.params = [self.state.get(path) for path in changes.trained]
             shapes = [param.shape for param in self.params]
             spans = spans_of(shapes, list(changes.trained.values()), full_bucket)
-            self._reference = Reference(spans, self.params)
+            # Small groups hide a link. Through shared memory they would only cost launches.
+            self._reference = Reference(spans, self.params, 1 if self._is_exact else JOINER_PARTS)
+            self._uses_side_thread = self._is_exact and side_thread.suits(self.params)
             self._gradients.clear()
             self._given.clear()
             self.kept = 0, []
@@ -322,7 +334,8 @@ class Worker:
             values = group.span.split(vector)
             same = vector if set(dtypes) == {vector.dtype} and not group.span.has_gaps else None
             values = values if same is not None else list(map(torch.Tensor.to, values, dtypes))
-            self._given[number] = group.span.checksums(values, device, same)
+            sums = functools.partial(group.span.checksums, values, device, same)
+            self._given[number] = side_thread.start(sums, self._uses_side_thread)
             exchange.waited += _time.now() - began
             yield group.span.members, values
         self._is_stale = message.predicted

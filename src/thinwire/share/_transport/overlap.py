@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from typing import Any
 
 import torch
 from torch import nn
 
 from thinwire._base.torch_internals import tree_leaves, without_subclasses
+from thinwire.share._memory import side_thread
 from thinwire.share._script.trees import assign
 from thinwire.share._transport.buckets import Span, read_checksums
 
@@ -25,6 +29,9 @@ METADATA = frozenset(
     + [torch.Tensor.is_floating_point, torch.Tensor.register_post_accumulate_grad_hook]
 )
 """The functions that read no values of a tensor."""
+
+_AHEAD = 2
+"""The groups of weights that the side thread copies before the pass asks for them."""
 
 _awaited: dict[int, Callable[[], object]] = {}
 """By a parameter's id, how to receive the next value."""
@@ -46,31 +53,38 @@ class _Awaited(nn.Parameter):
             return func(*args, **(kwargs or {}))
 
 
-def is_arriving() -> bool:
-    """Whether a parameter still waits for its values."""
-    return bool(_awaited)
+def await_weights() -> None:
+    """Receive the values of the parameters that no pass has asked for. Blocks."""
+    while _awaited:
+        next(iter(_awaited.values()))()
 
 
 @contextlib.contextmanager
 def arriving(
-    params: Sequence[torch.Tensor], values: Iterator[Values], lazily: bool
+    params: Sequence[torch.Tensor], values: Iterator[Values], lazily: bool, beside: bool = False
 ) -> Iterator[None]:
     """Give each parameter its value: at once, or before its first use.
 
-    All have their values when the block ends.
+    All have their values when the block ends. With `beside`, the side thread copies them.
     """
+    copying: deque[tuple[Sequence[int], Future[None]]] = deque()
 
     def release(param: torch.Tensor) -> None:
         if _awaited.pop(id(param), None):
             param.__class__ = nn.Parameter
 
     def receive() -> bool:
-        indices, tensors = next(values, (range(len(params)), None))
+        for indices, tensors in itertools.islice(values, 1 + beside * _AHEAD - len(copying)):
+            with without_subclasses():
+                targets = [params[index].data for index in indices]
+            copy = functools.partial(assign, targets, tensors, add=False)
+            copying.append((indices, side_thread.start(copy, beside)))
+        indices, job = copying.popleft() if copying else (range(len(params)), None)
         for index in indices:
             release(params[index])
-        if tensors is not None:
-            assign([params[index].data for index in indices], tensors, add=False)
-        return tensors is not None
+        if job is not None:
+            job.result()
+        return job is not None
 
     try:
         if lazily and all(type(param) is nn.Parameter for param in params):
@@ -84,6 +98,7 @@ def arriving(
     finally:
         for param in params:
             release(param)
+        wait(job for _, job in copying)
         while receive():
             pass
 
@@ -94,6 +109,7 @@ def leaving(
     spans: Sequence[Span],
     send: Callable[[int], None],
     poll: Callable[[bool], None] = lambda _: None,
+    beside: bool = False,
 ) -> Iterator[None]:
     """Send each span as soon as the block's backward pass has reached all its parameters.
 
@@ -104,36 +120,43 @@ def leaving(
         spans: The sets of parameters that leave together.
         send: Starts to send the span of this number.
         poll: Sends what the device has coded. With True, it waits for all that was started.
+        beside: Whether the side thread calls `send` while the pass goes on.
     """
     missing = [set(span.members) for span in spans]
-    sent: dict[int, list[torch.Tensor]] = {}
+    sent: dict[int, Future[list[torch.Tensor]]] = {}
 
     def fingerprint(index: int) -> list[torch.Tensor]:
         members = [params[member] for member in spans[index].members]
         return spans[index].checksums([param.grad for param in members], members[0].device)
 
+    def send_early(index: int) -> list[torch.Tensor]:
+        # First, so that it also shows a gradient which another stream had yet to write.
+        before = fingerprint(index)
+        send(index)
+        return before
+
     def reached(index: int, member: int) -> None:
         missing[index].discard(member)
         if not missing[index] and index not in sent:
-            # First, so that it also shows a gradient which another stream had yet to write.
-            sent[index] = fingerprint(index)
-            send(index)
+            sent[index] = side_thread.start(functools.partial(send_early, index), beside)
         poll(False)
 
     with contextlib.ExitStack() as hooks:
+        hooks.callback(wait, sent.values())  # nothing may leave after the answer
         for index, span in enumerate(spans if len(spans) > 1 else []):
             for member in span.members:
                 register = params[member].register_post_accumulate_grad_hook
                 hooks.enter_context(register(lambda _, i=index, m=member: reached(i, m)))
         yield
-    for index in range(len(spans)):
-        if index not in sent:
-            send(index)
-    now = {index: fingerprint(index) for index in sent}
+        for index in range(len(spans)):
+            if index not in sent:
+                send(index)
+        now = {index: fingerprint(index) for index in sent}
+    early = {index: job.result() for index, job in sent.items()}
     poll(True)
-    numbers = iter(read_checksums([x for index in sent for x in (*sent[index], *now[index])]))
+    numbers = iter(read_checksums([x for index in sent for x in (*early[index], *now[index])]))
     for index in sent:
-        before = list(itertools.islice(numbers, len(sent[index])))
+        before = list(itertools.islice(numbers, len(early[index])))
         if before != list(itertools.islice(numbers, len(now[index]))):
             send(index)
     poll(True)

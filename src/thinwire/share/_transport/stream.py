@@ -11,15 +11,18 @@ were finite is seen only when their codes have reached main memory, so that cost
 from __future__ import annotations
 
 import cmath
+import functools
 import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 
 import torch
 
 from thinwire._base.flat import is_finite, widened
 from thinwire._base.torch_internals import version
 from thinwire.share._errors import MalformedError, NotFiniteError
+from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import Download, is_shared, shared_empty, uploaded
 from thinwire.share._script.trees import assign
 from thinwire.share._transport import codec
@@ -45,7 +48,7 @@ _MOMENTUM = 0.8
 
 _COMPILED_FROM = 1 << 22
 
-_JOINER_PARTS = 16
+JOINER_PARTS = 16
 """A joiner's groups are small, since it computes while the others are on the link."""
 
 _SAMPLED = 32
@@ -124,7 +127,7 @@ class Reference:
     """
 
     def __init__(
-        self, spans: list[Span], params: Sequence[torch.Tensor] = (), parts: int = _JOINER_PARTS
+        self, spans: list[Span], params: Sequence[torch.Tensor] = (), parts: int = JOINER_PARTS
     ):
         self.spans = spans
         self.groups = groups_of(spans, params, parts)
@@ -256,6 +259,7 @@ class WeightStream:
         self.reference = Reference(spans, params, parts=1)
         self.version = 0
         self._sums: list[torch.Tensor] = []
+        self._summing: deque[Future[list[torch.Tensor]]] = deque()
         self._versions: list[int] = []
         self.has_trend = False
         self._gap = 0
@@ -267,14 +271,14 @@ class WeightStream:
         versions = list(map(version, params))
         has_stepped = bool(self._versions) and versions != self._versions
         self._versions = versions
-        before = self._sums
+        before = self._last_sums()
         # After a step, `update` takes the checksums of the vectors that it makes anyway.
         self._sums = [] if has_stepped else checksums(self.reference.groups, params)
         return has_stepped or do_differ(before, self._sums)
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""
-        return do_differ(self._sums, checksums(self.reference.groups, params))
+        return do_differ(self._last_sums(), checksums(self.reference.groups, params))
 
     def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
         """The root mean square of each parameter's distance from the reference. Blocks."""
@@ -334,12 +338,21 @@ class WeightStream:
         self.version += 1
         queued: dict[int, Parcel] = {}
         held: deque[Parcel] = deque()
-        lacks_sums = not self._sums
-        for number, group in enumerate(reference.groups):
+        lacks_sums = not self._last_sums()
+
+        def read(group: Group) -> torch.Tensor:
             is_direct = group.span.bits(bits) == 32 and group.device(params).type == "cpu"
             out = shared_empty([sum(group.sizes)], group.span.dtype) if is_direct else None
-            weights = group.flatten(params, out)
-            if lacks_sums:
+            return group.flatten(params, out)
+
+        beside = bits == 32 and hold is not None and side_thread.suits(params)
+        vectors = side_thread.in_pairs(read, reference.groups, beside)
+        for number, group in enumerate(reference.groups):
+            weights = next(vectors)
+            if lacks_sums and beside:  # of the copy, which the pass can't change meanwhile
+                job = functools.partial(_checksums_of, group.span, weights)
+                self._summing.append(side_thread.start(job, beside))
+            elif lacks_sums:
                 self._sums += group.checksums(params, weights)
             parcel = self._encode(number, weights, group.span.bits(bits), predicted)
             del weights
@@ -367,6 +380,11 @@ class WeightStream:
         pairs = zip(self.reference.groups, self.reference.lend(), strict=True)
         parcels = [Parcel(_heads(group, 32), group, [vector]) for group, vector in pairs]
         return [packet for parcel in parcels for packet in parcel.packets()]
+
+    def _last_sums(self) -> list[torch.Tensor]:
+        while self._summing:
+            self._sums += self._summing.popleft().result()
+        return self._sums
 
     def _encode(self, number: int, weights: torch.Tensor, bits: int, predicted: bool) -> Parcel:
         reference = self.reference
@@ -441,6 +459,10 @@ class GradientStream:
         self._residuals.review()
 
 
+def _checksums_of(span: Span, vector: torch.Tensor) -> list[torch.Tensor]:
+    return span.checksums(span.split(vector), vector.device, vector)
+
+
 def _heads(group: Group, bits: int, predicted: bool = False) -> list[Bucket]:
     return [Bucket(index=index, bits=bits, predicted=predicted) for index in group.buckets]
 
@@ -506,8 +528,13 @@ def accumulate(
     """Add to `.grad`, so that few of the gradients are in memory at a time. It may keep them."""
     batch: list[tuple[torch.Tensor, torch.Tensor]] = []
     count = 0
+    beside = side_thread.suits(params) and not torch.is_inference_mode_enabled()
+    in_place: list[tuple[torch.Tensor, torch.Tensor]] = []
     for index, gradient in gradients:
         param = params[index]
+        if beside and param.grad is not None and is_shared(gradient):
+            in_place.append((param.grad, gradient))
+            continue
         if gradient.is_cpu:  # at once, while the gradient is in the cache
             if param.grad is None:
                 param.grad = torch.empty_like(param).copy_(gradient)
@@ -524,6 +551,8 @@ def accumulate(
             batch = []
             count = 0
     _accumulate(batch)
+    in_place.sort(key=lambda pair: pair[0].numel())  # for halves of about equal size
+    list(side_thread.in_pairs(_add, [in_place[::2], in_place[1::2]], bool(in_place)))
 
 
 def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
@@ -531,10 +560,12 @@ def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
     return is_plain and (param.dtype, param.stride()) == (gradient.dtype, gradient.stride())
 
 
+def _add(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    assign([total for total, _ in pairs], [gradient for _, gradient in pairs], add=True)
+
+
 def _accumulate(batch: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    earlier = [(param.grad, gradient) for param, gradient in batch if param.grad is not None]
-    if earlier:
-        assign([x for x, _ in earlier], [gradient for _, gradient in earlier], add=True)
+    _add([(param.grad, gradient) for param, gradient in batch if param.grad is not None])
     if new := [(param, gradient) for param, gradient in batch if param.grad is None]:
         targets = [torch.empty_like(param) for param, _ in new]
         assign(targets, [gradient for _, gradient in new], add=False)

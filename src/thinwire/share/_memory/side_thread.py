@@ -1,0 +1,57 @@
+"""A thread that is to a CPU what the side stream is to a GPU: it moves tensors beside the passes.
+
+A core copies 44 MB in about 10 ms, and the exchange of one step reads or copies all weights a dozen
+times. Its jobs only touch plain tensors, and never run the script's code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import TypeVar
+
+import torch
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+LEAST = 1 << 22
+"""The values from which a model's copies take longer than handing them to a thread does."""
+
+
+def suits(params: Sequence[torch.Tensor]) -> bool:
+    """Whether these weights and their gradients are worth the thread."""
+    are_plain = all(type(param) is torch.nn.Parameter and param.is_cpu for param in params)
+    return are_plain and sum(param.numel() for param in params) >= LEAST
+
+
+def start(job: Callable[[], Result], beside: bool) -> Future[Result]:
+    """Run a job on the side thread, after the earlier ones. Without `beside`, run it now."""
+    if beside:
+        with contextlib.suppress(RuntimeError):  # a script may train after its main thread's end
+            return _executor().submit(job)
+    done: Future[Result] = Future()
+    done.set_result(job())
+    return done
+
+
+def in_pairs(
+    function: Callable[[Item], Result], items: Sequence[Item], beside: bool
+) -> Iterator[Result]:
+    """As `map`. With `beside`, the side thread takes every second item.
+
+    This is for work that the other hosts of the PC wait for, so that their cores are idle.
+    """
+    others = [start(functools.partial(function, item), True) for item in items[1::2] if beside]
+    try:
+        for index, item in enumerate(items):
+            yield others[index // 2].result() if beside and index % 2 else function(item)
+    finally:
+        wait(others)
+
+
+@functools.cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, "thinwire-copies", torch.set_grad_enabled, (False,))
