@@ -295,7 +295,7 @@ class Checks:
         check.close()
         if self._pool.fixed:  # `update` waits for all
             return
-        until = check.opened_at + saving
+        until = _time.now() + saving  # the time of the own piece is spent either way
         seconds = None
         for replica in sorted(check.requests, key=self._speeds.slowness):
             replica.peer.wait(check.requests[replica][-1], until)

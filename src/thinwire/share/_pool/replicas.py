@@ -221,10 +221,9 @@ class Replicas:
                 peer.link.close()
             raise
 
-    def weight_errors(self, state: State, replica: Replica | None = None) -> list[float]:
-        """For each trained weight, how far rounding has moved a joiner's copy, or any joiner's."""
-        is_exact = self.has_exact(replica) if replica else self.is_exact
-        return [] if is_exact else self._feed.stream.errors(state.params)
+    def weight_errors(self, state: State) -> list[float]:
+        """For each trained weight, how far rounding has moved the remote joiners' copy."""
+        return [] if self.is_exact else self._feed.stream.errors(state.params)
 
     def has_exact(self, replica: Replica) -> bool:
         """As `is_exact`, for one joiner."""

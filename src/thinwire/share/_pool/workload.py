@@ -53,6 +53,9 @@ OnAlone = Callable[[Exception, bool], None]
 _UNSUITED = 16
 """Batches in a row that are too small to divide, after which a workload rests."""
 
+_LONGEST_ATTEMPT = 16
+"""More divided passes between two rests were no failed attempt, but have paid for a while."""
+
 _RESTS_WITH_COSTS = 8
 """Rests in a row during which a cost that rules sharing out is believed, and not measured again."""
 
@@ -240,7 +243,7 @@ class Workload:
     def _seconds_lost(self, in_each_pass: float) -> float:
         """What the checks and the divided passes since the last rest have cost."""
         num_divided = self.num_divided - self._num_divided_at_rest
-        if num_divided > _UNSUITED:  # that was no attempt, but sharing that has paid for a while
+        if num_divided > _LONGEST_ATTEMPT:
             return 0.0
         in_checks = self.pool.clock.overhead - self._overhead_at_rest
         return in_checks + num_divided * max(0.0, in_each_pass)
@@ -332,7 +335,7 @@ class Workload:
         for replica in filter(self.speeds.is_much_faster, working):
             name = replica.peer.name
             remedy = f"Starting `thinwire share` on {name}, and joining from {pool.name},"
-            if pool.settings.local_joiners:
+            if replica.peer.is_local:
                 remedy = "Making it the first host, as the first of --devices,"
             factor = 1 / self.speeds.slowness(replica)
             text = f"{name} is {factor:.2g} times as fast as {pool.name}. {remedy}"
