@@ -40,6 +40,7 @@ def begin() -> None:
     """Make the card, and give a run of thinwire its scale."""
     SimulatedAccelerator._call = _timed(SimulatedAccelerator._call)
     simulate_card().run_in_real_time(SCALE)
+    simulate_card().queue.guards_copies = False
     take_costs()
     if SCALE == 1 or "thinwire.share" not in sys.modules:
         return

@@ -175,6 +175,7 @@ def main() -> None:
     device = torch.device("cpu")
     if settings.on_gpu:
         simulate_card().run_in_real_time()
+        simulate_card().queue.guards_copies = False
         device = simulate_card().device
     torch.manual_seed(0)
     first_row = torch.randn(COLUMNS) / 4

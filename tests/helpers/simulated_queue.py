@@ -33,6 +33,8 @@ class Queue:
     Attributes:
         reached: The latest moment of which the host knows that the accelerator has passed it.
         is_capturing: Whether a graph is being captured, during which nobody may wait.
+        guards_copies: Whether a missing wait for a copy shows. That takes the processor three
+            passes over the bytes, where a real GPU takes none, so timed runs turn it off.
     """
 
     def __init__(self, accelerator: Any):
@@ -42,6 +44,7 @@ class Queue:
         self.reached = 0.0
         self.ends = 0.0
         self.is_capturing = False
+        self.guards_copies = True
         self._kernels_end = 0.0
         self._thread = threading.local()
         self._copies: list[_Copy] = []
@@ -99,6 +102,9 @@ class Queue:
 
     def start_to_host(self, values: torch.Tensor, host: torch.Tensor) -> None:
         """Leave NaN or nonsense in main memory until somebody has waited for the copy."""
+        if not self.guards_copies:
+            host.data.copy_(values)
+            return
         with self._lock:
             ends = self.add(1e-9, is_kernel=False)  # after all that any thread has waited for
             for copy in self._copies_of(host):
@@ -118,7 +124,7 @@ class Queue:
         with self._lock:
             writes = [copy for copy in self._copies_of(host) if copy.is_to_host]
             if not writes:
-                if ends is not None:
+                if ends is not None and self.guards_copies:
                     self._copies.append(_Copy(host.data, host.detach().clone(), False, ends))
                 return host
             for copy in writes:
