@@ -75,7 +75,8 @@ def ultralytics(project: Path, tools: Path) -> Case:
     shutil.copy(font, settings / "Arial.ttf")  # or it tries to download one
     return {
         "command": "yolo detect train model=yolo11n.yaml data=data.yaml imgsz=128 epochs=5",
-        "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs=12",
+        "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs={length}",
+        "length": 12,
         "share": EXACT,
         "env": {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"},
     }
@@ -117,7 +118,8 @@ def litgpt(project: Path, tools: Path) -> Case:
         "command": "litgpt finetune_lora checkpoints/small-llama --data JSON "
         "--data.json_path data.json --data.val_split_fraction 0.01 --precision 32-true "
         "--train.max_steps 8",
-        "longer": "--train.max_steps 48",
+        "longer": "--train.max_steps {length}",
+        "length": 48,
         "share": EXACT,
     }
 
@@ -171,7 +173,8 @@ def kohya_text_encoder(project: Path, tools: Path) -> Case:
         "--tokenizer_cache_dir tokenizers --train_data_dir images --caption_extension .txt "
         "--resolution 64 --network_module networks.lora --learning_rate 1e-4 --seed 1 "
         "--output_dir output --max_train_steps 16",
-        "longer": "--max_train_steps 150",
+        "longer": "--max_train_steps {length}",
+        "length": 150,
     }
 
 
@@ -221,27 +224,36 @@ def ai_toolkit(project: Path, tools: Path) -> Case:
         },
         "model": {"name_or_path": str(model), "dtype": "fp32"},
     }
-    for name, steps in (("short", 20), ("long", 300)):
+    for name, steps in (("short", 20), ("long", "{length}")):
         process["train"]["steps"] = steps
         # It merges its LoRA into the frozen weights for each sample. The stored times are without.
         process["train"]["disable_sampling"] = name == "long"
         job = {"job": "extension", "config": {"name": "shapes", "process": [process]}}
-        write(project / f"config/{name}.json", json.dumps(job, indent=1))
+        text = json.dumps(job, indent=1).replace('"{length}"', "{length}")  # it becomes a number
+        write(project / f"config/{name}.json", text)
     return {
         "command": "run.py config/short.json",
         "timed": "run.py config/long.json",
+        "length": 300,
+        "length_in": "config/long.json",
     }
 
 
 def mask_rcnn_96(project: Path, tools: Path) -> Case:
     """torchvision's package has the model but no command, so the loop is ours."""
     shutil.copy(Path(__file__).with_name("_mask_rcnn_script.py"), project / "train.py")
-    return {"command": "train.py --steps 14", "longer": "--steps 110 --warm-up", "share": DELAYED}
+    return {
+        "command": "train.py --steps 14",
+        "longer": "--steps {length} --warm-up",
+        "length": 110,
+        "share": DELAYED,
+    }
 
 
 def mask_rcnn(project: Path, tools: Path) -> Case:
     """Timed on images of 224 pixels. torchvision's default is 800."""
-    return mask_rcnn_96(project, tools) | {"timed": "train.py --steps 60 --warm-up --size 224"}
+    timed = "train.py --steps {length} --warm-up --size 224"
+    return mask_rcnn_96(project, tools) | {"timed": timed, "length": 60}
 
 
 def geometric(project: Path, tools: Path) -> Case:
@@ -252,7 +264,8 @@ def geometric(project: Path, tools: Path) -> Case:
     _write_rings(project / "data/TU", "MORE_RINGS", 5120)
     return {
         "command": f"{script} --dataset RINGS --hidden_channels 256 --epochs 3",
-        "longer": "--dataset MORE_RINGS",
+        "longer": "--dataset MORE_RINGS --epochs {length}",
+        "length": 3,
         "share": DELAYED,
     }
 
@@ -290,7 +303,8 @@ def open_clip(project: Path, tools: Path) -> Case:
     return {
         "command": "-m open_clip_train.main --model local-dir:small --train-data train.csv "
         "--name run --device cpu --precision fp32 --epochs 2",
-        "longer": "--epochs 12",
+        "longer": "--epochs {length}",
+        "length": 12,
         "share": DELAYED,
     }
 

@@ -14,7 +14,8 @@ SCRIPTS has a folder for each script:
 seeds, which also replace {seed} in the command. It needs "loss" in case.json: a regular expression
 whose group is a loss that the script prints. The mean of the last third of the matches counts.
 "timed" may give that longer command whole, "python" may name another environment's Python, and
-"share" may have further options for each mode.
+"share" may have further options for each mode. "length" is a number of steps or epochs, which
+replaces {length} in the command and in the project's file that "length_in" names.
 
 Everything runs in a network namespace without a route out. A finished run is kept in --out, and
 --again repeats it.
@@ -78,9 +79,21 @@ for cell in json.load(open(sys.argv[1]))["cells"]:
 
 
 class Script:
-    """One script's runs. Each has a fresh copy of the script's folder, and a log beside it."""
+    """One script's runs. Each has a fresh copy of the script's folder, and a log beside it.
 
-    def __init__(self, source: Path, out: Path, mode: str, timeout: float, seed: int = 0):
+    Args:
+        length: The steps or epochs of a timed run, in place of those in case.json.
+    """
+
+    def __init__(
+        self,
+        source: Path,
+        out: Path,
+        mode: str,
+        timeout: float,
+        seed: int = 0,
+        length: int | None = None,
+    ):
         case = json.loads((source / "case.json").read_text("utf-8"))
         self.out = out
         self._source = source
@@ -93,6 +106,9 @@ class Script:
         self._loss_pattern = case["loss"] if mode == "loss" else ""
         longer = case.get("timed", f"{case['command']} {case.get('longer', '')}")
         command = longer if mode in TIMED else case["command"]
+        self.length: int | None = length or case.get("length")
+        self._length_file = case.get("length_in")
+        command = self._with_length(command)
         self.command = shlex.split(command.replace("{seed}", str(seed)))
 
     def result(self, run: str) -> dict[str, Any]:
@@ -128,6 +144,9 @@ class Script:
             change += (last.double() - first).square().sum().item()
             error += (last.double() - others_last).square().sum().item()
         return (error / change) ** 0.5
+
+    def _with_length(self, text: str) -> str:
+        return text.replace("{length}", str(self.length))
 
     def _run(self, run: str) -> dict[str, Any]:
         words = ["-c", NOTEBOOK] if self.command[0].endswith(".ipynb") else []
@@ -177,6 +196,9 @@ class Script:
         for suffix in (".pt", ".steps"):
             host.with_suffix(suffix).unlink(missing_ok=True)
         shutil.copytree(self._source, host, ignore=lambda *_: ["project"] if is_joiner else [])
+        if self._length_file and not is_joiner:
+            file = host / "project" / self._length_file
+            file.write_text(self._with_length(file.read_text("utf-8")), "utf-8")
         (host / "home").mkdir(exist_ok=True)
         path = f"{self._python.parent}:{os.environ['PATH']}"
         env = {"PATH": path, "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}

@@ -11,14 +11,18 @@ TOOLS is a folder with your copies of the tools:
 
 TOOL is ultralytics, litgpt, sd-scripts, ai-toolkit, torchvision, pytorch_geometric or open_clip.
 The benchmark adds small models, data and the runs' logs to that folder. kohya's cases need 4 GB
-of disk and 12 GB of memory.
+of disk and 12 GB of memory. Without a GPU, ai-toolkit starts only if triton is not installed.
 
 Each tool runs by its own command and with its default batch, in a network namespace without a
 route out. `time` gives each host one core and trains for longer. Dropout and batch norm are left
 as they are. A run is not repeated while TOOLS/runs has it, or --results has its figures.
 
-Targets, by `time`: the joiner computes at least 35 %, and `share` is no slower than `python`.
-By `parts`: an exact way ends as near to `python` as `python` does from one rounding error away.
+`time --length N` trains for N epochs with ultralytics, geometric and open-clip, and for N steps
+with the others. The length is stored with the figures. A shorter run has a lower speed-up, since
+its start isn't shared.
+
+With `parts`, an exact way should end as near to `python` as `python` does from one rounding error
+away.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -51,6 +55,7 @@ COLUMNS = {
 WAYS = {
     "whole calls": "take alternating batches of .*, and add",
     "the delay": "take alternating batches of .*. Unlike on one PC",
+    "offloaded": "is faster, so it computes each batch of",
 }
 
 
@@ -61,7 +66,9 @@ class Failed(Exception):
 def prepared(name: str, tools: Path) -> Path:
     """A case's folder. The tool's own Python fills it the first time."""
     folder = tools / "cases" / name
-    if not (folder / "case.json").exists():
+    case = folder / "case.json"
+    # An earlier version's case has no length, and would ignore --length.
+    if not case.exists() or "length" not in json.loads(case.read_text("utf-8")):
         python = tools / "envs" / CASES[name][0] / "bin/python"
         if not python.exists():
             raise Failed(f"{python} is missing")
@@ -90,6 +97,8 @@ def measure(script: Script, mode: str) -> Row:
     row["calls"] = record["steps"]
     row["way"] = way_of(script.log("share")) if row["part"] else "alone"
     if mode == "time":
+        if min(len(script.steps(run)) for run in times) < 3:
+            raise Failed(f"fewer than three steps were timed: {script.out}")
         row["late_steps"] = [late_step(script.steps(run)) for run in ("python", "share")]
         return row | times
     row["distance"] = script.distance("share")
@@ -137,8 +146,9 @@ def script_of(name: str, repeat: int, args: argparse.Namespace) -> Script:
     """One pair of runs."""
     tools = args.tools.resolve()
     mode = "parts" if args.mode == "python" else args.mode
-    out = tools / "runs" / mode / (f"{name}-{repeat}" if repeat else name)
-    return Script(prepared(name, tools), out, mode, args.timeout)
+    runs = tools / "runs" / (f"{mode}-{args.length}" if args.length else mode)
+    out = runs / (f"{name}-{repeat}" if repeat else name)
+    return Script(prepared(name, tools), out, mode, args.timeout, length=args.length)
 
 
 def row_of(name: str, repeat: int, args: argparse.Namespace) -> Row:
@@ -146,7 +156,8 @@ def row_of(name: str, repeat: int, args: argparse.Namespace) -> Row:
     script = script_of(name, repeat, args)
     words = shlex.join([*script.options, *script.command])
     command = words.replace(str(args.tools.resolve()), "TOOLS")
-    settings = {"case": name, "mode": args.mode, "command": command}
+    settings: Row = {"case": name, "mode": args.mode, "command": command}
+    settings |= {"length": script.length} if args.mode == "time" else {}
     settings |= {"repeat": repeat} if repeat else {}
     return StoredRows(args.results).get(settings, lambda: measure(script, args.mode))
 
@@ -161,10 +172,13 @@ def main() -> None:
     parser.add_argument("names", nargs="*", help=", ".join(CASES))
     parser.add_argument("--results", type=Path, default=HERE.parent / "results/share_tools.jsonl")
     parser.add_argument("--repeats", type=int, default=1, help="pairs of runs for `time`")
+    parser.add_argument("--length", type=int, help="steps or epochs for `time`")
     parser.add_argument("--timeout", type=float, default=900, help="seconds for one run")
     args = parser.parse_args()
     if unknown := [name for name in args.names if name not in CASES]:
         parser.error(f"there is no case {unknown[0]}. The cases are {', '.join(CASES)}")
+    if args.length is not None and (args.mode != "time" or args.length < 1):
+        parser.error("--length is only for `time`, and must be at least 1")
     leave_the_network()
     print("| case |", " | ".join(COLUMNS[args.mode]), "|")
     print("|---" * (len(COLUMNS[args.mode]) + 1) + "|")
