@@ -160,6 +160,23 @@ def test_switches_and_tensors_that_change_in_each_step_need_no_walk(monkeypatch)
     assert (net[30].merged, int(net[30].count[0]), int(net[31].count[0])) == ([4], 4, 4)
 
 
+def test_a_held_reading_serves_after_any_number_of_dropped_ones(monkeypatch):
+    held = State({"": network()})
+    monkeypatch.setattr(State, "_read", None)
+    for _ in range(20):
+        assert not held.changes()
+
+
+def test_an_update_that_meets_new_objects_leaves_the_earlier_reading_as_it_was():
+    net = network()
+    held = State({"": net})
+    sizes = {name: len(x) for name, x in vars(held).items() if isinstance(x, dict | set | list)}
+    net[30][1].p = [nn.Linear(2, 2)]
+    for _ in range(2):
+        assert len(held.again().frozen) == len(held.frozen) + 2
+    assert sizes == {name: len(getattr(held, name)) for name in sizes}
+
+
 def test_an_update_compares_only_the_tables_that_were_written_to(monkeypatch):
     counts = []
     compared = []

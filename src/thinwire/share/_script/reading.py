@@ -61,6 +61,9 @@ _BATCH = 256
 _MAX_UPDATES = 64
 """Readings in a row that build on a snapshot. Another thread may have written while it was made."""
 
+_RENEWED = ("objects", "_memory", "_contents", "_leaves", "_holders", "_settings")
+"""The tables to which an update writes. It shares all others with the earlier reading."""
+
 HOOKS = "<hooks>"
 OUTSIDE = "<module "
 """Begins the name of a module that the code reaches, and that is no part of the model."""
@@ -77,6 +80,10 @@ _LIGHTNING_PROGRESS = (
 )
 
 
+class _GrownError(Exception):
+    """An update has met an object that the earlier reading hasn't walked through."""
+
+
 @dataclass
 class _Memo:
     """What one reading of a model leaves for the next, which verifies it before any use.
@@ -88,7 +95,7 @@ class _Memo:
 
     digests: Digests = field(default_factory=Digests)
     flat: dict[Path, FlatAttributes] = field(default_factory=dict)
-    recent: deque[weakref.ref[Reading]] = field(default_factory=lambda: deque(maxlen=8))
+    recent: list[weakref.ref[Reading]] = field(default_factory=list)
     moves: Counter[Path] = field(default_factory=Counter)
 
 
@@ -138,7 +145,7 @@ class Reading:
             self._read()
         self.marks = self._copy_values(earlier)
         memo.digests.finish()
-        memo.recent.append(weakref.ref(self))
+        memo.recent = [*filter(operator.call, memo.recent), weakref.ref(self)]
         self.seconds = _time.now() - began
 
     @property
@@ -207,7 +214,7 @@ class Reading:
         if moved or not all(earlier._may_replace(x, *pair) for x, pair in replaced.items()):
             return False
         for name, value in vars(earlier).items():
-            vars(self).setdefault(name, value.copy() if type(value) in (dict, set, list) else value)
+            vars(self).setdefault(name, value.copy() if name in _RENEWED else value)
         self._snapshot = snapshot
         self._places = Places()
         self._num_updates += 1
@@ -216,11 +223,13 @@ class Reading:
                 table.pop(path, None)
         leaves = self._leaves | {path: new for path, (_, new) in replaced.items()}
         self._marks = dict.fromkeys(leaves, Absent)
-        for path, value in leaves.items():
-            (self._add_tensor if isinstance(value, nn.Parameter) else self._add)(path, value)
-        self._add_progress()
-        has_grown = len(self._seen) > len(earlier._seen)
-        has_grown |= not all(map(earlier.marks.__contains__, self._marks))
+        try:
+            for path, value in leaves.items():
+                (self._add_tensor if isinstance(value, nn.Parameter) else self._add)(path, value)
+            self._add_progress()
+        except _GrownError:
+            return False
+        has_grown = not all(map(earlier.marks.__contains__, self._marks))
         return not has_grown and all(self._marks[path] is not Absent for path in leaves)
 
     def _may_replace(self, path: Path, old: Any, new: Any) -> bool:
@@ -231,6 +240,12 @@ class Reading:
         )
         are_leaves |= is_consumable(old) and is_consumable(new)  # as when a guard comes or goes
         return are_leaves and path in self.marks and path[-1] != "training"
+
+    def _enter(self, holder: object) -> None:
+        """Before walking through an object for the first time."""
+        if self._num_updates:
+            raise _GrownError
+        self._seen.add(id(holder))
 
     def _add_roots(self) -> None:
         roots = self.roots
@@ -252,6 +267,8 @@ class Reading:
         self._add_progress()
 
     def _visit(self, root: nn.Module, prefix: str) -> Modules:
+        if self._num_updates:
+            raise _GrownError
         tree = read_modules(unwrapped(root), prefix, self._visited)
         self._visited.update(tree.modules)
         return tree
@@ -421,7 +438,7 @@ class Reading:
             if isinstance(owner, random.Random) and owner is not _GLOBAL_RANDOM:
                 self._add_constants(f"<{name}: object>", (owner,))
         elif id(function) not in self._seen and isinstance(function, types.FunctionType):
-            self._seen.add(id(function))
+            self._enter(function)
             if (wrapped := vars(function).get("__wrapped__")) is not None:
                 self._add_function(name, wrapped)
             if is_of_script(function.__globals__.get("__name__")):
@@ -460,7 +477,7 @@ class Reading:
 
     def _descend(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
         if id(holder) not in self._seen and len(path) < _MAX_DEPTH:
-            self._seen.add(id(holder))
+            self._enter(holder)
             if isinstance(holder, list | tuple):
                 self._places.sequences.append(holder)
             elif isinstance(holder, dict):

@@ -7,6 +7,7 @@ in it are that call's effects.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import hashlib
@@ -21,6 +22,7 @@ from torch import nn
 
 from thinwire._base.torch_internals import BatchNorm
 from thinwire.share._script.adapters import with_adapters
+from thinwire.share._script.bulk import all_equal, shape_of
 from thinwire.share._script.marks import (
     SMALL,
     Absent,
@@ -79,11 +81,12 @@ class State(Reading):
         """The model's `structure_of`, without reading its modules again."""
         params = [*self.trained.values()]
         params += [x for x in self._leaves.values() if isinstance(x, nn.Parameter)]
-        try:
-            shapes = list(map(operator.attrgetter("shape"), params))
-        except RuntimeError:  # a lazy module's, before its first call
-            shapes = [x.shape for x in params if not nn.parameter.is_lazy(x)]
-        if self._structure is None or self._structure[0] != shapes:  # an update has seen the rest
+        with contextlib.suppress(RuntimeError):  # a lazy module's shape, before its first call
+            # An update has seen all but the shapes.
+            if self._structure and all_equal(params, shape_of, self._structure[0]):
+                return self._structure[1]
+        shapes = [x.shape for x in params if not nn.parameter.is_lazy(x)]
+        if self._structure is None or self._structure[0] != shapes:
             self._structure = shapes, _structure_of(self._tree)
         return self._structure[1]
 

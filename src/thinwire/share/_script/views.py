@@ -5,22 +5,17 @@ from __future__ import annotations
 import itertools
 import operator
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 import torch
 
 from thinwire._base.torch_internals import version, without_subclasses
+from thinwire.share._script.bulk import dtype_of, shape_of
 from thinwire.share._script.marks import Copies, Kept, Path
 
 _dispatch_of = operator.attrgetter("__torch_dispatch__")
 
-_STAMPS = (
-    torch.Tensor.data_ptr,
-    operator.attrgetter("shape"),
-    torch.Tensor.is_contiguous,
-    operator.attrgetter("dtype"),
-    version,
-)
+_STAMPS = (torch.Tensor.data_ptr, shape_of, torch.Tensor.is_contiguous, dtype_of, version)
 
 
 class _Group:
@@ -54,7 +49,8 @@ class Views:
 
     def __init__(self, marks: Mapping[Path, Kept], tensors: Mapping[Path, torch.Tensor] = {}):
         self.tensors = tensors
-        self._stamps = _stamps(tensors.values())
+        with without_subclasses():
+            self._stamps = list(_stamps(tensors.values()))
         alike: dict[object, dict[Path, Kept]] = defaultdict(dict)
         for path, mark in marks.items():
             if mark.has_values:
@@ -65,11 +61,9 @@ class Views:
 
     def stale(self) -> list[Path]:
         """The tensors that have got other memory, or have been written to."""
-        stamps = _stamps(self.tensors.values())
-        if stamps == self._stamps:
-            return []
-        rows = (zip(*columns, strict=True) for columns in (self._stamps, stamps))
-        return [path for path, old, new in zip(self.tensors, *rows, strict=True) if old != new]
+        with without_subclasses():
+            have_changed = map(operator.ne, _stamps(self.tensors.values()), self._stamps)
+            return list(itertools.compress(self.tensors, have_changed))
 
     def copies(self) -> list[Copies]:
         """Copies of the present values. Nothing waits for a GPU."""
@@ -83,6 +77,6 @@ def has_lasting_view(tensor: torch.Tensor) -> bool:
     return is_dense and tensor.is_contiguous() and not tensor.is_inference()
 
 
-def _stamps(tensors: Collection[torch.Tensor]) -> list[list[object]]:
-    with without_subclasses():
-        return [list(map(stamp, tensors)) for stamp in _STAMPS]
+def _stamps(tensors: Collection[torch.Tensor]) -> Iterator[tuple[object, ...]]:
+    """Tensor by tensor, so that each is fetched into the processor's cache only once."""
+    return zip(*(map(stamp, tensors) for stamp in _STAMPS), strict=True)
