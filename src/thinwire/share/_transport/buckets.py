@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import functools
 import itertools
+import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
+from thinwire._base.torch_internals import storage_id
+from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
 from thinwire.share._script.trees import as_bytes, plain_data
 from thinwire.share._transport import codec
 
@@ -45,16 +49,19 @@ class Span:
         out: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """The members' tensors as a new vector, or in `out`. None gives zeros."""
+        if stretches := _packed_stretches(self, tensors):
+            return torch.cat([moved(stretch, device) for stretch in stretches], out=out)
         pairs = zip(tensors, self.sizes, strict=True)
         gaps = [size if x is None else size - x.numel() for x, size in pairs]
         dtype = next((x.dtype for x in tensors if x is not None), self.dtype)
         zeros = torch.zeros(max(gaps), dtype=dtype, device=device) if any(gaps) else None
+        paddings = {gap: zeros[:gap] for gap in set(gaps) if gap and zeros is not None}
         pieces = []
         for tensor, gap in zip(tensors, gaps, strict=True):
             if tensor is not None:
                 pieces.append(moved(flat_data(tensor), device))
-            if gap and zeros is not None:
-                pieces.append(zeros[:gap])
+            if gap:
+                pieces.append(paddings[gap])
         return torch.cat(pieces, out=out)
 
     def split(self, vector: torch.Tensor, start: int = 0) -> list[torch.Tensor]:
@@ -62,17 +69,18 @@ class Span:
         offset = vector.storage_offset() + start
         return [
             vector.data.as_strided_(shape, strides, offset + at)
-            for shape, strides, at in self._views
+            for shape, strides, at in zip(self.shapes, self.strides, self.starts, strict=False)
         ]
 
     @functools.cached_property
-    def _views(self) -> list[tuple[torch.Size, list[int], int]]:
-        """Each member's shape, strides and start, so that its view takes one call of torch."""
-        starts = itertools.accumulate(self.sizes, initial=0)
-        return [
-            (shape, [shape[dim + 1 :].numel() for dim in range(len(shape))], start)
-            for shape, start in zip(self.shapes, starts, strict=False)
-        ]
+    def strides(self) -> list[tuple[int, ...]]:
+        """Those of the tensors that `split` gives."""
+        return [tuple(x[dim + 1 :].numel() for dim in range(len(x))) for x in self.shapes]
+
+    @functools.cached_property
+    def starts(self) -> list[int]:
+        """Where each member begins in the vector, and then where that ends."""
+        return list(itertools.accumulate(self.sizes, initial=0))
 
     @functools.cached_property
     def has_gaps(self) -> bool:
@@ -104,6 +112,44 @@ class Span:
         # With a factor for each place, two tensors that swap their values change the sum.
         factors = torch.arange(1, 2 * len(blocks) + 1, 2, dtype=torch.int32, device=device)
         return [blocks.sum(1, dtype=torch.int32).mul_(factors).sum(dtype=torch.int32)]
+
+
+_packed: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+"""By their `storage_id`, the vectors of `note_packed`."""
+
+
+def note_packed(vector: torch.Tensor) -> None:
+    """Let `Span.flatten` copy whole stretches of a vector, in place of each weight that lies in it.
+
+    The vector must fill its storage, have the layout of some span, and keep zeros as its padding.
+    """
+    _packed[storage_id(vector)] = vector
+
+
+def _packed_stretches(span: Span, tensors: Sequence[Any]) -> list[torch.Tensor]:
+    """The span's vector as parts of packed ones. Empty unless all of its tensors lie in those."""
+    if not (_packed and are_usual(tensors) and all(map(torch.Tensor.is_contiguous, tensors))):
+        return []
+    if storage_id(tensors[0]) not in _packed or set(map(dtype_of, tensors)) != {span.dtype}:
+        return []
+    if not all_equal(tensors, shape_of, span.shapes):
+        return []
+    starts = span.starts
+    itemsize = span.dtype.itemsize
+    # Neighbours that lie as they do in the span agree on the address at which it would begin.
+    origins = [x.data_ptr() - start * itemsize for x, start in zip(tensors, starts, strict=False)]
+    stretches = []
+    first = 0
+    for _, neighbours in itertools.groupby(origins):
+        end = first + len(list(neighbours))
+        storage = storage_id(tensors[first])
+        vector = _packed.get(storage)
+        if vector is None or storage_id(tensors[end - 1]) != storage:
+            return []
+        offset = tensors[first].storage_offset()
+        stretches.append(vector.narrow(0, offset, starts[end] - starts[first]))
+        first = end
+    return stretches
 
 
 def flat_data(tensor: torch.Tensor, most: int | None = None) -> torch.Tensor:

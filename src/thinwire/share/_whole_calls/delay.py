@@ -11,6 +11,7 @@ import torch
 
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.bulk import are_same
 from thinwire.share._script.state import State
 from thinwire.share._whole_calls.discards import Fate
 from thinwire.share._whole_calls.divergence import WARNING, Divergence
@@ -99,7 +100,7 @@ class DelayedGradients:
         prediction = self._prediction
         if prediction is None:
             return None
-        has_other_params = list(map(id, prediction.params)) != list(map(id, state.params))
+        has_other_params = not are_same(prediction.params, state.params)
         if has_other_params or self.is_undecided or self._num_alone >= ALONE:
             return self.end()
         # One PC wouldn't predict, so this is no part of the steps that time the first host alone.

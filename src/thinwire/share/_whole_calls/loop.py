@@ -14,6 +14,7 @@ import torch
 from thinwire._base.torch_internals import version
 from thinwire.share._calls.graph import DOUBLE, INNER
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.bulk import are_same
 
 _LONGEST_FIRST_WINDOW = 64
 """Passes without a read after which the script is taken never to read a `.grad`."""
@@ -100,6 +101,8 @@ class Loop:
 
     def follow(self, params: Sequence[torch.Tensor]) -> None:
         """Take these for the trained parameters."""
+        if are_same(params, self.params):
+            return
         self.params = list(params)
         self.ids = set(map(id, params))
 

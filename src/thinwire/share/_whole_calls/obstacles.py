@@ -43,9 +43,9 @@ def obstacle_in_pass(backward: BackwardPass) -> UndividableError | None:
 
 def obstacle_in_weights(params: Sequence[torch.Tensor]) -> UndividableError | None:
     """How the script would see these gradients before they are complete, if it would."""
-    if any(gradient_hooks(param) or accumulation_hooks(param) for param in params):
+    if any(map(gradient_hooks, params)) or any(map(accumulation_hooks, params)):
         return UndividableError("a hook reads each call's gradient")
-    if not all(issubclass(type(param), nn.Parameter) for param in params):
+    if not all(issubclass(cls, nn.Parameter) for cls in set(map(type, params))):
         return UndividableError("its trained weights are tensors of a library's own class")
     if has_kept_gradients(params):
         return UndividableError(

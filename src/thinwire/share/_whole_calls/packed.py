@@ -11,7 +11,7 @@ import torch
 
 from thinwire._base.torch_internals import storage_users
 from thinwire.share._script.trees import plain_data
-from thinwire.share._transport.buckets import GROUP, Span, spans_of
+from thinwire.share._transport.buckets import GROUP, Span, note_packed, spans_of
 
 
 class Packing:
@@ -94,6 +94,8 @@ class Buffer:
 
     def __init__(self, packing: Packing, vectors: list[torch.Tensor]):
         self.vectors = vectors
+        for vector in vectors:
+            note_packed(vector)
         self._views = packing.split(vectors)
         self._num_users = list(map(storage_users, vectors))
         self._lent: Callable[[], Weights | None] = lambda: None

@@ -87,10 +87,12 @@ def _groups_of(
     params: Sequence[torch.Tensor], optimizers: Iterable[torch.optim.Optimizer]
 ) -> list[Any]:
     """Each parameter's optimizer and its group there, or None."""
+    wanted = set(map(id, params))
     groups: dict[int, Any] = {}
     for optimizer in optimizers:
         for group in optimizer.param_groups:
-            groups.update(dict.fromkeys(map(id, group["params"]), (optimizer, group)))
+            held = wanted.intersection(map(id, group["params"]))
+            groups.update(dict.fromkeys(held, (optimizer, group)))
     return [groups.get(id(param)) for param in params]
 
 

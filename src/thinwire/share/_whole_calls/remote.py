@@ -16,10 +16,13 @@ from thinwire.share._errors import MalformedError, NotFiniteError, RepeatError
 from thinwire.share._pool.pending import Pending, Reply
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.bulk import all_equal, are_none, are_usual, gradients_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dump, load
+from thinwire.share._transport.buckets import Span
 from thinwire.share._transport.messages import Done, Failed
 from thinwire.share._transport.stream import (
+    Packet,
     WeightStream,
     accumulate,
     gradients_in,
@@ -28,7 +31,7 @@ from thinwire.share._transport.stream import (
 )
 from thinwire.share._whole_calls.effects import norms_of
 from thinwire.share._whole_calls.handed import HandedCall, WeightValues
-from thinwire.share._whole_calls.own import Until
+from thinwire.share._whole_calls.own import Until, add_gradients
 from thinwire.share._whole_calls.task import (
     Dumped,
     OutputLayout,
@@ -169,7 +172,7 @@ class RemoteSum:
         spans = self._stream.reference.spans
         request = self._last.request
         if self._collect(self._last, lambda _: verify_gradient(spans, request.packets)):
-            accumulate(self.params, gradients_in(spans, request.packets, self.params, self._scale))
+            add_received(spans, request.packets, self.params, self._scale)
             return
         self._meanwhile(None)
         for term in self._terms:
@@ -217,6 +220,21 @@ class RemoteSum:
             elapsed = term.call.seconds + term.call.lag + request.ended - request.began
             term.pending.note_time(seconds, elapsed)
         return True
+
+
+def add_received(
+    spans: Sequence[Span], packets: dict[int, Packet], params: Sequence[torch.Tensor], scale: float
+) -> None:
+    """Add a verified gradient to `.grad`. Where that is empty, it gets views of a few vectors."""
+    strides = [own for span in spans for own in span.strides]
+    is_empty = are_usual(params) and are_none(gradients_of(params))
+    if not (is_empty and all_equal(params, torch.Tensor.stride, strides)):
+        return accumulate(params, gradients_in(spans, packets, params, scale))
+    for index, (head, buffers) in packets.items():
+        if head.bits == 32 and params[spans[index].members[0]].is_cpu:
+            packets[index] = head, [buffers[0].clone()]  # which may lie in the joiner's memory
+    gradients = dict(gradients_in(spans, packets, params, scale))
+    add_gradients(params, list(map(gradients.get, range(len(params)))))
 
 
 def _wait(
