@@ -34,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._spread import spread
 from common._tables import markdown
+from thinwire._base.allocator import variables_to_keep_memory
 
 HERE = Path(__file__).resolve().parent
 SHARE = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0"]
@@ -48,6 +49,7 @@ Figures = dict[str, dict[str, float]]
 def run(python: str, words: Sequence[str], script: str, *arguments: object) -> Any:
     """What a script prints last."""
     variables = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "-1"}
+    variables |= variables_to_keep_memory()  # which `share` would otherwise have alone
     with tempfile.TemporaryDirectory() as folder:
         shutil.copy(HERE / script, folder)
         command = [python, *words, script, *map(str, arguments)]
