@@ -1,6 +1,7 @@
 """Patches come off again in any order, are all in the registry, and never fail in silence."""
 
 import importlib.util
+import os
 import pkgutil
 import re
 import sys
@@ -13,7 +14,7 @@ import torch
 
 import thinwire
 from thinwire._base import patches
-from thinwire._base.patching import patch, patch_everywhere, substitute
+from thinwire._base.patching import patch, patch_everywhere, substitute, this_thread
 from thinwire.errors import InputError
 
 SOURCES = {path: path.read_text() for path in Path(thinwire.__file__).parent.rglob("*.py")}
@@ -183,3 +184,11 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
                 missing += [target] * (not hasattr(owner, target.rpartition(".")[2]))
     of_older_releases = ".upload_large_folder"
     assert [name for name in missing if not name.endswith(of_older_releases)] == []
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_is_another_caller():
+    if not (child := os.fork()):
+        os._exit(this_thread()[0] != os.getpid())
+    assert os.waitpid(child, 0)[1] == 0

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import mmap
 import subprocess
 import sys
 import time
@@ -10,8 +11,8 @@ import psutil
 import pytest
 
 from thinwire._base.system import memory, names
-from thinwire._base.system.kind import WINDOWS
-from thinwire._base.system.processes import ProcessTree, end_trees, is_running
+from thinwire._base.system.kind import LINUX, WINDOWS
+from thinwire._base.system.processes import ProcessTree, end_trees, files_in_use, is_running
 from thinwire._base.system.shell import command_line, quote
 
 FAMILY = """
@@ -142,3 +143,12 @@ def test_memory_is_known():
     total, available = memory.memory_facts()
     assert 0 < available <= total <= memory.installed_memory()
     assert 1e6 < memory.process_memory() <= memory.process_memory(peak=True)
+
+
+@pytest.mark.skipif(not LINUX, reason="Linux has a reader of its own")
+def test_a_mapped_file_is_in_use(tmp_path):
+    path = tmp_path.resolve() / "two  words.bin"
+    path.write_bytes(b"1")
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0):
+        assert str(path) in files_in_use()
+    assert str(path) not in files_in_use()

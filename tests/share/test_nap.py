@@ -70,7 +70,7 @@ def test_without_joiners_only_the_losses_are_noted(share):
 
 def test_the_points_of_a_long_nap_are_those_of_watched_passes():
     journals = Journal("alice"), Journal("alice")
-    for loss in [None, *range(2000)]:
+    for loss in [None, *map(float, range(1000))] * 2:
         journals[0].add({"alice": 1.0}, loss)
         journals[1].add_alone(loss)
     watched, napped = ([replace(point, time=0) for point in x.points] for x in journals)

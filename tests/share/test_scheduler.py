@@ -122,3 +122,11 @@ def test_a_costly_attempt_is_followed_by_a_rest_that_makes_up_for_it(scheduler):
     agenda = Agenda()
     scheduler.note_plan(agenda, 1.0, saves_time=False, steps_lost=20)
     assert scheduler.rest_of(agenda).until == 2000
+
+
+@pytest.mark.parametrize(("seconds", "length"), [(0.002, 2000), (1.0, 100)])
+def test_the_rest_of_short_steps_also_makes_up_for_the_watching(scheduler, seconds, length):
+    agenda = Agenda()
+    scheduler.note_alone("kind", 1.0, seconds, is_steady=True)
+    scheduler.note_plan(agenda, 1.0, saves_time=False, steps_lost=1)
+    assert scheduler.rest_of(agenda).until == length

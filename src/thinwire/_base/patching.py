@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any, TypeAlias
 
 from thinwire._base.patches import row_of
+from thinwire._base.system.kind import in_forked_children
 from thinwire.errors import InputError
 
 _ABSENT: Any = object()
@@ -226,7 +227,17 @@ def patch_everywhere(
 
 def this_thread() -> tuple[int, int]:
     """Tells the caller from other threads and from forked children."""
-    return os.getpid(), threading.get_ident()
+    return _pid, threading.get_ident()
+
+
+def _note_fork() -> None:
+    global _pid
+    _pid = os.getpid()
+
+
+# Each step asks several times, and `os.getpid` is a system call.
+_pid = os.getpid()
+in_forked_children(_note_fork)
 
 
 def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -177,7 +177,7 @@ def accumulation_hooks(tensor: torch.Tensor) -> dict[int, Any]:
 # Compilers and transforms.
 
 _frame_callback = find("_C._dynamo.eval_frame.get_eval_frame_callback") or bool
-_is_tracing = find("jit.is_tracing") or bool
+_is_tracing = find("_C._is_tracing") or bool
 _in_functorch = find("_C._are_functorch_transforms_active") or bool
 _saving_hooks = find("_C._autograd._top_saved_tensors_default_hooks") or bool
 

@@ -22,8 +22,8 @@ from thinwire.share._pool.pool import Pool
 _SHORT_PASS = 0.05
 """Seconds. Beside a longer pass, a sleeping router costs less than a hundredth."""
 
-_LONGEST = 1.0
-"""The seconds of a nap while joiners are connected. The look after it costs about a hundredth."""
+_LONGEST = 4.0
+"""The seconds of a nap while joiners are connected. The look after it costs 10 to 20 ms."""
 
 _FIRST = 100
 """The passes before the first such nap. No nap takes more than half as many as have come before."""
@@ -46,9 +46,9 @@ _STEPS_BETWEEN = 4
 class Nap:
     """Decides when the router naps, and takes the script's calls and passes while it does.
 
-    Without joiners, a nap lasts until one comes. Beside joiners that rest, it lasts a second at
-    most, and ends before their next try. Such a nap begins and ends at an optimizer's step, so that
-    the ways count only whole windows.
+    Without joiners, a nap lasts until one comes. Beside joiners that rest, it lasts a few seconds
+    at most, and ends before their next try. Such a nap begins and ends at an optimizer's step, so
+    that the ways count only whole windows.
 
     Args:
         arrivals: The connections that the pool has yet to take in.

@@ -17,6 +17,7 @@ from thinwire.share._record import SharedRun, Unshared
 
 _MAX_POINTS = 400
 _MAX_NOTES = 200
+_MAX_QUEUED = 64
 
 _STRETCHES = 50
 
@@ -63,37 +64,54 @@ class Journal:
         self.evaluation_seconds = 0.0
         self.evaluation_saving = 0.0
         self.notes: list[tuple[float, str]] = []
-        self.points: list[_Point] = []
+        self._points: list[_Point] = []
+        self._queued: list[tuple[float, float]] = []
         self._stride = 1
         self._first_at = 0.0
 
+    @property
+    def points(self) -> list[_Point]:
+        """All passes so far."""
+        self._enter_queued()
+        return self._points
+
     def add(self, works: Mapping[str, float], loss: Any) -> None:
         """Note a pass, with its loss as a tensor of one value, or None."""
+        self._enter_queued()
         total = sum(works.values())
         self.last = {name: work / total for name, work in works.items()}
-        has_loss = loss is not None
-        now = _time.now() - self.began
-        self._first_at = self._first_at or now
-        point = _Point(now, dict(self.last), 1, loss if has_loss else 0.0, has_loss)
-        if self.points and self.points[-1].passes < self._stride:
-            self.points[-1].add(point)
-            return
-        if len(self.points) == _MAX_POINTS:
-            self.points = list(map(_Point.add, self.points[::2], self.points[1::2]))
-            self._stride *= 2
-        self.points.append(point)
+        self._enter(_time.now(), dict(self.last), loss)
 
     def add_alone(self, loss: Any) -> None:
-        """As `add`, for a pass that the first host has computed alone. It takes less time."""
-        point = self.points[-1] if self.points else None
-        if point is None or point.passes >= self._stride or loss is None:
-            self.add({self.first: 1.0}, loss)
+        """As `add`, for a pass that the first host has computed alone. It takes less time.
+
+        A pass on the CPU empties the processor's caches, so its loss is entered with many others.
+        """
+        if type(loss) is not float:
+            self._enter_queued()
+            self._enter(_time.now(), {self.first: 1.0}, loss)
             return
-        point.time = _time.now() - self.began
-        point.passes += 1
-        point.num_losses += 1
-        point.loss = point.loss + loss
-        point.parts[self.first] = point.parts.get(self.first, 0.0) + 1
+        self._queued.append((_time.now(), loss))
+        if len(self._queued) == _MAX_QUEUED:
+            self._enter_queued()
+
+    def _enter_queued(self) -> None:
+        for moment, loss in self._queued:
+            self._enter(moment, {self.first: 1.0}, loss)
+        self._queued.clear()
+
+    def _enter(self, moment: float, parts: dict[str, float], loss: Any) -> None:
+        has_loss = loss is not None
+        seconds = moment - self.began
+        self._first_at = self._first_at or seconds
+        point = _Point(seconds, parts, 1, loss if has_loss else 0.0, has_loss)
+        if self._points and self._points[-1].passes < self._stride:
+            self._points[-1].add(point)
+            return
+        if len(self._points) == _MAX_POINTS:
+            self._points = list(map(_Point.add, self._points[::2], self._points[1::2]))
+            self._stride *= 2
+        self._points.append(point)
 
     def take_over(self, name: str) -> None:
         """The first host has repeated one of a joiner's whole calls, which was counted before."""

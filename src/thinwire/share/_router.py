@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.compiler import is_dynamo_compiling
 
 from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share._calls.graph import Edge, MarkedCall, walk
@@ -308,7 +309,9 @@ class Router:
 
     def before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A hook before each optimizer's step."""
-        if not torch.compiler.is_compiling() and self._pool.has_begun and not self._nap.is_on:
+        if is_dynamo_compiling() or self._nap.is_on:
+            return
+        if not torch.compiler.is_compiling() and self._pool.has_begun:
             self._tell_all(Event.STEPPING, optimizer)
 
     def on_scaled_step(
@@ -320,6 +323,8 @@ class Router:
 
     def on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A hook after each optimizer's step."""
+        if is_dynamo_compiling() or (self._nap.is_on and not self._pool.peers):
+            return
         if not torch.compiler.is_compiling() and self._pool.has_begun:
             if not self._nap.is_on:
                 self._tell_all(Event.STEPPED, optimizer)

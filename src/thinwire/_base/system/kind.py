@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import platform
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from thinwire.errors import InputError
@@ -57,3 +59,9 @@ def refuse_windows(what: str = "this part of thinwire", instead: str = "") -> No
         raise InputError(
             f"{what} doesn't run on Windows: {advice}install and run it in WSL (wsl --install)"
         ) from None
+
+
+def in_forked_children(action: Callable[[], None]) -> None:
+    """Call `action` at the start of each process that is forked from this one."""
+    if not WINDOWS:
+        os.register_at_fork(after_in_child=action)

@@ -9,13 +9,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 import psutil
 
 from thinwire._base.system import kind
+from thinwire._base.system.kind import in_forked_children as in_forked_children
 from thinwire._base.system.signals import ENDINGS
 
 GRACE = 5.0
@@ -145,7 +146,7 @@ def files_in_use() -> list[str]:
     paths: list[str] = []
     with contextlib.suppress(OSError, psutil.Error):
         if not kind.MACOS:
-            paths += [mapping.path for mapping in process.memory_maps()]
+            paths += _mapped_files(process)
         if kind.LINUX:  # the others don't tell reading from writing
             paths += [file.path for file in process.open_files() if file.mode == "r"]
     return paths
@@ -155,7 +156,16 @@ def has_loaded_torch(process: psutil.Process) -> bool:
     """Whether another process uses torch. macOS doesn't tell, so there it is any large Python."""
     if kind.MACOS:
         return "python" in process.name().lower() and process.memory_info().rss > 150e6
-    return any("torch_python." in mapping.path for mapping in process.memory_maps())
+    return any("torch_python." in path for path in _mapped_files(process))
+
+
+def _mapped_files(process: psutil.Process) -> list[str]:
+    if not kind.LINUX:
+        return [mapping.path for mapping in process.memory_maps()]
+    # psutil reads `smaps`, for which the kernel walks through all pages of the process.
+    lines = Path(f"/proc/{process.pid}/maps").read_bytes().split(b"\n")
+    paths = dict.fromkeys(path for line in lines for path in line.split(maxsplit=5)[5:])
+    return [os.fsdecode(path).removesuffix(" (deleted)") for path in paths]
 
 
 def use_idle_terminal() -> None:
@@ -180,12 +190,6 @@ def parent_arguments() -> list[str]:
         return psutil.Process(os.getppid()).cmdline()
     except (OSError, psutil.Error):
         return []
-
-
-def in_forked_children(action: Callable[[], None]) -> None:
-    """Call `action` at the start of each process that is forked from this one."""
-    if not kind.WINDOWS:
-        os.register_at_fork(after_in_child=action)
 
 
 def die_with_starter(how: signal.Signals) -> None:

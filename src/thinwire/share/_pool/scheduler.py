@@ -51,6 +51,9 @@ _LONGEST_PAUSE = 1024
 _PATIENCE = 100
 """The time before sharing is tried again, as a multiple of what it has lost. So tries cost 1 %."""
 
+_CHEAPEST_ATTEMPT = 0.04
+"""The seconds that any attempt loses, since some twenty steps around it are watched."""
+
 _WARM_UP = 4
 """Steps that are watched before a rest ends, so that the ways know the script's present habits."""
 
@@ -76,6 +79,9 @@ class StepState(Enum):
     REFUSED = "computed alone, since the work can't be divided"
     NO_FREE_JOINER = "computed alone, since no joiner was free and checked"
     OBSERVED = "computed alone, to see what the script does"
+
+    # Each step is counted by its state, and Enum's own hash is written in Python.
+    __hash__ = object.__hash__
 
 
 _PRECEDENCE = {state: position for position, state in enumerate(StepState)}
@@ -176,6 +182,7 @@ class Scheduler:
         self._shared_in_a_row = 0
         self._timed_pace: float | None = None
         self._pause = _SHORTEST_PAUSE
+        self._own_step = math.inf
 
     # Before a pass.
 
@@ -272,6 +279,8 @@ class Scheduler:
 
         `steps_lost` is what the last attempt to share it has cost.
         """
+        if steps_lost:
+            steps_lost = max(steps_lost, _CHEAPEST_ATTEMPT / self._own_step)
         length = _RESTS[min(agenda.num_rests, len(_RESTS) - 1)]
         length = max(length, min(round(_PATIENCE * steps_lost), _LONGEST_REST))
         agenda.num_rests += 1
@@ -291,8 +300,10 @@ class Scheduler:
 
     def end_step(self) -> None:
         """Count the step whose backward pass has ended."""
-        unwatched = StepState.OBSERVED if self._joiners else StepState.NO_FREE_JOINER
-        self.counts[self._state or self._sleeps_in or unwatched] += 1
+        state = self._state or self._sleeps_in
+        if state is None:
+            state = StepState.OBSERVED if self._joiners else StepState.NO_FREE_JOINER
+        self.counts[state] += 1
         self._state = None
         self._clock.passes += 1
 
@@ -301,6 +312,7 @@ class Scheduler:
     def note_alone(self, kind: Hashable, work: float, seconds: float, is_steady: bool) -> None:
         """Note the time of a step on the first host. It is steady if the one before was too."""
         self._clock.undivided(kind, work, seconds)
+        self._own_step = seconds or math.inf
         if is_steady:
             self._shared_in_a_row = 0
             self._timed_pace = None
