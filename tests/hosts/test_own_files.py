@@ -107,3 +107,11 @@ def test_native_codes_files_are_the_scripts_own_and_another_programs_are_not(lis
 def test_an_earlier_runs_output_is_not_listed_as_missing(project, code, is_named):
     project({"t.py": code, "model.pt": "weights"})
     assert ("model.pt" in " ".join(make_bundle(["t.py"]).remarks)) == is_named
+
+
+def test_nothing_is_listed_after_the_scripts_end(project):
+    project({"t.py": ""})
+    files = FileList(["t.py"], (), None)
+    files.close()
+    files.fill()
+    assert not files.listed.is_set()

@@ -1,7 +1,6 @@
 """The verbs `share`, `demo` and `pairs`."""
 
-from __future__ import annotations
-
+# No postponed annotations: typer would compile and evaluate them four times at each start.
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -9,12 +8,14 @@ from typing import Annotated
 import click
 import typer
 
+from thinwire._base.collecting import long_lived
 from thinwire._base.printing import say
 from thinwire.cli._programs import AddressOption, PairOption
 from thinwire.errors import InputError
 from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_host
 
 
+@long_lived()
 def share(
     command: Annotated[
         list[str] | None,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,12 +19,14 @@ def code_version(package: Path = _PACKAGE) -> str:
     A wheel and a clone of one commit agree, also where git has given the clone Windows' line ends.
     The digest is a part of the version so that older hosts, which compare only that, refuse too.
     """
-    digest = hashlib.sha256()
+    digest = 0
     for name, path in sorted(_modules_in(str(package), "")):
         with open(path, "rb", buffering=0) as file:
-            code = file.read().replace(b"\r\n", b"\n")
-        digest.update(b"%s\0%s\0" % (name.encode(), code))
-    return f"{__version__}+{digest.hexdigest()[:8]}"
+            code = file.read()
+        if b"\r" in code:  # one byte is found many times faster than two
+            code = code.replace(b"\r\n", b"\n")
+        digest = zlib.crc32(b"%s\0%s\0" % (name.encode(), code), digest)
+    return f"{__version__}+{digest:08x}"
 
 
 def _modules_in(folder: str, prefix: str) -> Iterator[tuple[str, str]]:

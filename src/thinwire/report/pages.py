@@ -21,8 +21,11 @@ def fill(template: str, /, **values: Any) -> str:
 def _environment() -> Environment:
     from jinja2 import Environment, PackageLoader
 
+    from thinwire.report._compiled import CompiledTemplates
+
     loader = PackageLoader("thinwire.report")
     pages = Environment(loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True)
+    pages.bytecode_cache = CompiledTemplates()
     pages.add_extension("jinja2.ext.do")
     pages.policies["json.dumps_kwargs"] = {"separators": (",", ":"), "ensure_ascii": False}
     pages.filters |= {

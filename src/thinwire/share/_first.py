@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from thinwire._base.collecting import long_lived
 from thinwire._base.folders import claim_folder
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
@@ -135,7 +136,7 @@ class FirstHost:
 
     def _on_torch(self, _: object) -> None:
         if not self._is_over:
-            with self._own_time():
+            with self._own_time(), long_lived():
                 self._watch()
 
     def _begin_training(self) -> None:
@@ -181,7 +182,7 @@ class FirstHost:
 
         def on_trainer(module: Any) -> None:
             if not self._is_over:
-                with self._own_time():
+                with self._own_time(), long_lived():
                     self._watch_trainers(module.Trainer, pool, gaps, outlook, watcher)
 
         when_imported("transformers.trainer", on_trainer)
@@ -213,7 +214,7 @@ class FirstHost:
 
     def _conclude(self, pool: Pool, unshared: Unshared, error: object) -> None:
         # The first page loads libraries and templates, so a draft lets the summary count them.
-        with self._own_time(), contextlib.suppress(Exception):
+        with self._own_time(), long_lived(), contextlib.suppress(Exception):
             self._outcome(pool, unshared, error).record.page()
         pool.poll()  # so that no line on a joiner follows the closing line
         outcome = self._outcome(pool, unshared, error)

@@ -115,7 +115,8 @@ class FileList:
             self._tell(
                 f"{self._failure}\nThe training goes on. A PC with its own copy can still join"
             )
-            self.listed.set()
+            if not self._closed:  # or a waiting joiner would take the run's end for a failure
+                self.listed.set()
         if self._process is not None:
             with contextlib.suppress(OSError), self._process:
                 self._process.kill()  # a fork of the script may hold its input open
@@ -175,6 +176,8 @@ class FileList:
     def _list(
         self, opened: list[Path], read: list[Path], written: list[Path], is_early: bool = False
     ) -> Bundle:
+        if self._closed:
+            raise InputError("the run is over")
         if self._process is not None and self._process.poll() is not None:
             self._process = None
         process = self._process = self._process or subprocess.Popen(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import ssl
 import sys
@@ -14,6 +15,7 @@ from typing import Literal, NoReturn
 
 import msgspec
 
+from thinwire._base.collecting import long_lived
 from thinwire._base.files import write_whole
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
@@ -117,6 +119,12 @@ def _load_optimizers() -> None:
         torch.optim.SGD([torch.zeros(1, device="cpu")])
 
 
+def _load_engine() -> None:
+    """It would otherwise load at the script's first call, when the first host already trains."""
+    if "torch" in sys.modules:
+        importlib.import_module("thinwire.share._joiner.requests")
+
+
 class _Helper:
     def __init__(self, notes: Path):
         self._notes = notes
@@ -149,8 +157,10 @@ class _Helper:
             program.check()
             with Joiner(self._connect, say, self._leave, handles=task.handles) as joiner:
                 if task.imports_only:
-                    _import_ahead(program)
-                    _load_optimizers()
+                    with long_lived():
+                        _import_ahead(program)
+                        _load_optimizers()
+                        _load_engine()
                     self._await_release()
                 joiner.stop_at(self._places, is_early=not (self._notes / RELEASED).exists())
                 program.take_over()

@@ -181,6 +181,7 @@ class Training:
     def stop(self, error: BaseException | None, is_only: bool) -> None:
         """Have the engine conclude. With `is_only`, it also says if nothing has trained."""
         self._is_quiet = self._is_refused or not (self.trains or is_only)
+        self._files.close()
         if not self._is_refused:
             self._first.__exit__(error and type(error), error, None)
 
@@ -195,7 +196,6 @@ class Training:
         )
         self.num_guests = len(self._guests)
         self._over.set()
-        self._files.close()
         self.local.close()
         began = time.monotonic()
         with contextlib.suppress(KeyboardInterrupt):
