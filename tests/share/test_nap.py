@@ -130,3 +130,15 @@ def test_windows_that_grow_during_a_nap_end_the_rest(share):
     assert result.error < 1e-4
     assert len([number for number in routed(result) if 100 < number < 200]) < 50
     assert has_shared(result)
+
+
+def test_a_joiner_too_slow_for_offloading_does_not_keep_the_router_awake(share):
+    script = """
+        from thinwire.share._pool.workload import Workload
+        plain = Workload.is_worth
+        Workload.is_worth = lambda self, seconds, *more: plain(self, 10 * seconds, *more)
+        train(track(Net(8, 4)), 300)
+    """
+    result = share(script)
+    assert result.error < 1e-4
+    assert len([number for number in routed(result) if number > 100]) < 100

@@ -84,6 +84,7 @@ class ModelWays:
         self.all: list[Way] = [self._whole, self._rows]
         self._contest = Contest(workload)
         self._offloading = Offloading(workload)
+        self._has_offloading_lost = False
         self._mode = Mode.WATCHING
         self._longest_window = 0
         self._rows_obstacle: _Obstacle | None = None
@@ -115,6 +116,8 @@ class ModelWays:
         """The workloads that the next call may belong to."""
         if self._choose() is not Mode.WATCHING:
             return self._whole.workloads
+        if self._has_offloading_lost:  # it gets no call, and so no rest that lets the router sleep
+            return self._rows.workloads
         if self._may_offload() and (self._rows_obstacle or self._whole.workload.num_divided):
             return [*self._rows.workloads, self._whole.workload]
         return self._rows.workloads
@@ -176,12 +179,16 @@ class ModelWays:
         return self._whole.loop.length == 1
 
     def _is_offloaded(self, call: Call, takes_rows: bool) -> bool:
+        self._has_offloading_lost = False
         if not (call.has_plain_inputs and self._may_offload()):
             return False
         splitter = self._rows.latest if takes_rows else None
         if splitter is None or splitter.is_usually_small(call.inputs):
             return self._offloading.is_preferred(None)
-        return self._offloading.is_preferred(splitter.workload)
+        is_preferred = self._offloading.is_preferred(splitter.workload)
+        if splitter.workload.planned_pace is not None:  # or nothing has been compared yet
+            self._has_offloading_lost = not (is_preferred or self._whole.workload.is_set_aside)
+        return is_preferred
 
     def _have_rows_failed(self) -> bool:
         is_slower = self._pool.scheduler.is_slower
