@@ -351,3 +351,28 @@ def test_llama_factorys_command_with_a_joiner_that_has_no_files(same_training, t
     print(f"error {error:.1e}")
     assert error < 1e-4
     assert not list(b.received.glob("out/adapter*"))
+
+
+MOVES_A_FROZEN_WEIGHT = """
+import gc
+from torch.multiprocessing.reductions import StorageWeakRef
+model = hf.LlamaForCausalLM(hf.LlamaConfig(**SIZES))
+frozen = model.lm_head.weight.requires_grad_(False)
+
+class Mover(hf.TrainerCallback):
+    def on_step_end(self, args, state, *_, **__):
+        if state.global_step == 6:
+            memory = StorageWeakRef(frozen.untyped_storage())
+            model.lm_head.double().float()
+            gc.collect()
+            assert memory.expired()
+
+data = [dict(input_ids=x, labels=x) for x in torch.randint(4, 32, (96, 5))]
+args = hf.TrainingArguments(**SETTINGS)
+hf.Trainer(model, args, train_dataset=data, callbacks=[Witness, Mover]).train()
+"""
+
+
+@pytest.mark.parametrize("hosts", [TWO])
+def test_a_callback_that_moves_a_frozen_weight_frees_its_memory(same_training):
+    same_training(MOVES_A_FROZEN_WEIGHT)

@@ -27,6 +27,7 @@ from thinwire.share._script.obstacles import refuse_unfit_step
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trainers import trainer_state
+from thinwire.share._script.writes import FrozenWrites
 from thinwire.share._trainer.effects import apply_record
 from thinwire.share._trainer.strategy import MicroBatches, Training
 from thinwire.share._trainer.task import Step, StepTask
@@ -54,6 +55,9 @@ class SharedTrainer:
         self._start: Moment | None = None
         self._is_dividing = False
         self._recorded: tuple[int, Callable[[Callable[[], Any]], Any]] | None = None
+        # While the last reading is held, the next one needs no walk through the model.
+        self._state: State | None = None
+        self._writes = FrozenWrites(self._drop_state, is_paused=lambda: False)
 
     def train(self, plain: Callable[[], Any]) -> Any:
         """Run the plain `train`."""
@@ -64,6 +68,7 @@ class SharedTrainer:
             try:
                 return plain()
             finally:
+                self._drop_state()
                 if self._training is not None:  # later evaluations keep the joiners' copies alive
                     self._training.workload.replicas.drop_stream()
 
@@ -84,7 +89,10 @@ class SharedTrainer:
             pool.keep_alone(model_name(model), UndividableError(reason))
             return run()
         if self._position == 0:
+            self._writes.close()
             self._begin_step()
+            if not self._is_dividing:
+                self._drop_state()
         if self._training and self._is_dividing and not self._losses:
             self._divide(self._training, functools.partial(plain, model), inputs, args, kwargs)
         if self._losses:
@@ -134,7 +142,7 @@ class SharedTrainer:
         try:
             is_loaded = inputs is self._batches[self._position]
             refuse_unfit_step(self._trainer, inputs if is_loaded else None)
-            state = trainer_state(self._trainer)
+            state = self._state = trainer_state(self._trainer)
             if state.structure != workload.replicas.structure:
                 raise UndividableError("its layers have changed during the training")
             pool.scaler = self._trainer.accelerator.scaler
@@ -183,6 +191,13 @@ class SharedTrainer:
         self._pool.end_pass(self._works, self._loss, ended)
         self._batches = []
         self._recorded = None
+        if self._state is not None:
+            self._writes.watch(self._state)
+
+    def _drop_state(self) -> None:
+        """It holds the frozen weights' memory, which a callback may free by `model.cpu()`."""
+        self._writes.close()
+        self._state = None
 
     def _now(self) -> Moment:
         return self._pool.timeline.moment(self._trainer.args.device)
