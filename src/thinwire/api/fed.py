@@ -156,7 +156,7 @@ def serve(
         )
         say(f"Waiting for {clients} of: thinwire fed client {example}")
         if terms.secure and clients == 2:
-            say("Warning: in a secure sum of two sites, each can work out the other's values")
+            say("Warning: in a sum of two sites, each can work out the other's values")
         connected = Sites(link, app, say, wait, grace, terms)
         connected.wait_for(clients)
         scores = run(connected)

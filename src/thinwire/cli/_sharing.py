@@ -65,8 +65,8 @@ def share(
             "--delay",
             help="In a loop that doesn't accumulate, let the PCs take alternating batches, and "
             "apply each gradient one step late. In a Trainer, let joiners compute with stale "
-            "weights. Default: only for LoRA, where nothing exact is faster and --bits is not "
-            "given.",
+            "weights. Default: only for LoRA without --bits, in a loop where splitting the batch "
+            "doesn't help, or in a Trainer on a very slow link.",
         ),
     ] = False,
     local_norm: Annotated[
