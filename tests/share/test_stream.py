@@ -169,7 +169,7 @@ def test_a_gradient_that_grows_after_the_side_thread_has_sent_it_leaves_again():
     with leaving(params, WeightStream(params).reference.spans, send, beside=True):
         (params[0] * params[1]).sum().backward()
         side_thread.start(lambda: None, beside=True).result()
-        params[1].square().sum().backward()
+        (params[0] + params[1]).square().sum().backward()
     assert all(torch.equal(sent[index], params[index].grad) for index in range(2))
 
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
 import torch
@@ -37,19 +38,32 @@ def start(job: Callable[[], Result], beside: bool) -> Future[Result]:
     return done
 
 
-def in_pairs(
+def map_together(
     function: Callable[[Item], Result], items: Sequence[Item], beside: bool
 ) -> Iterator[Result]:
-    """As `map`. With `beside`, the side thread takes every second item.
+    """As `map`. With `beside`, all items are done at once, each by the thread that is free first.
 
     This is for work that the other hosts of the PC wait for, so that their cores are idle.
     """
-    others = [start(functools.partial(function, item), True) for item in items[1::2] if beside]
+    if not beside:
+        return map(function, items)
+    waiting = deque(enumerate(items))
+    results: dict[int, Result] = {}
+
+    def work() -> None:
+        while True:
+            try:
+                index, item = waiting.popleft()
+            except IndexError:
+                return
+            results[index] = function(item)
+
+    other = start(work, beside)
     try:
-        for index, item in enumerate(items):
-            yield others[index // 2].result() if beside and index % 2 else function(item)
+        work()
     finally:
-        wait(others)
+        other.result()
+    return map(results.pop, range(len(items)))
 
 
 @functools.cache

@@ -137,7 +137,8 @@ def leaving(
 
     def reached(index: int, member: int) -> None:
         missing[index].discard(member)
-        if not missing[index] and index not in sent:
+        # The last span has no pass left to hide behind, and at the end it needs no fingerprints.
+        if not missing[index] and index not in sent and (any(missing) or not beside):
             sent[index] = side_thread.start(functools.partial(send_early, index), beside)
         poll(False)
 
@@ -151,7 +152,9 @@ def leaving(
         for index in range(len(spans)):
             if index not in sent:
                 send(index)
-        now = {index: fingerprint(index) for index in sent}
+        now = dict(
+            zip(sent, side_thread.map_together(fingerprint, list(sent), beside), strict=True)
+        )
     early = {index: job.result() for index, job in sent.items()}
     poll(True)
     numbers = iter(read_checksums([x for index in sent for x in (*early[index], *now[index])]))

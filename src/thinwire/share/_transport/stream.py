@@ -54,6 +54,9 @@ JOINER_PARTS = 16
 _SAMPLED = 32
 """So many parameters, or up to twice as many, show how far the weights have moved."""
 
+_BATCHES = 8
+"""The portions in which two threads add a gradient, so that they end at about the same time."""
+
 _QUEUED = 8
 """The first host waits for its card once for so many groups."""
 
@@ -346,7 +349,7 @@ class WeightStream:
             return group.flatten(params, out)
 
         beside = bits == 32 and hold is not None and side_thread.suits(params)
-        vectors = side_thread.in_pairs(read, reference.groups, beside)
+        vectors = side_thread.map_together(read, reference.groups, beside)
         for number, group in enumerate(reference.groups):
             weights = next(vectors)
             if lacks_sums and beside:  # of the copy, which the pass can't change meanwhile
@@ -551,8 +554,10 @@ def accumulate(
             batch = []
             count = 0
     _accumulate(batch)
-    in_place.sort(key=lambda pair: pair[0].numel())  # for halves of about equal size
-    list(side_thread.in_pairs(_add, [in_place[::2], in_place[1::2]], bool(in_place)))
+    if in_place:
+        side_thread.map_together(
+            _add, [in_place[start::_BATCHES] for start in range(_BATCHES)], True
+        )
 
 
 def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
