@@ -2,8 +2,12 @@
 
 Under `share`, the engine loads inside that `import`. A finder of modules sees when that begins, so
 that it counts as thinwire's time. The watch on the files that torch opens doesn't count.
+
+The arguments name the standard modules that torch loads. They are loaded before it, or those that
+`share` has loaded earlier would seem to be its own cost.
 """
 
+import importlib
 import json
 import sys
 import time
@@ -22,6 +26,8 @@ class Notice:
 
 
 if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        importlib.import_module(name)
     sys.meta_path.insert(0, notice := Notice())
     began = now()
     import torch

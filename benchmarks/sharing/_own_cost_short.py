@@ -15,6 +15,8 @@ from torch import nn
 
 WIDTH = 128
 STRETCH = 50
+UNTIMED = 200
+"""The steps in which a joiner starts, is checked and has its first tries."""
 
 
 def unit(x, layers):
@@ -38,7 +40,8 @@ if __name__ == "__main__":
         criterion(model(x), labels).backward()
         optimizer.step()
 
-    step()  # in which `--hosts` waits
+    for _ in range(UNTIMED):
+        step()
     in_steps = 0.0
     in_units = 0.0
     stretches = int(sys.argv[1]) // STRETCH

@@ -6,7 +6,7 @@
 adapters   The first host's processor time in a step, in all threads, beyond the script's own. The
            model has the modules and tensors of kohya's SDXL with LoRA, and gradients are delayed.
 short      Steps of about 2 ms beside those of `python`: with nobody joined, and with a joiner that
-           can't help.
+           can't help. The first 200 steps hold that joiner's start, and aren't timed.
 start      The time that `share` adds to a training of one step, apart from torch's own start.
 
 The runs of the two checkouts alternate. Both packages are compiled first, as pip does. It needs two
@@ -18,6 +18,7 @@ idle cores, and takes under four minutes with the defaults.
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import os
 import shutil
@@ -94,9 +95,10 @@ def start(pythons: Mapping[str, str]) -> Figures:
 
     def outside_torch(python: str, words: Sequence[str]) -> list[float]:
         began = now()
-        in_torch = run(python, words, "_own_cost_empty.py")
+        in_torch = run(python, words, "_own_cost_empty.py", *standard)
         return [end - begin - x for begin, end, x in zip(began, now(), in_torch, strict=True)]
 
+    standard = standard_modules_of_torch()
     plain = outside_torch(sys.executable, [])
     shared = {name: outside_torch(python, SHARE) for name, python in pythons.items()}
     return {
@@ -105,6 +107,13 @@ def start(pythons: Mapping[str, str]) -> Figures:
         }
         for index, clock in enumerate(["time", "processor time"])
     }
+
+
+@functools.cache
+def standard_modules_of_torch() -> list[str]:
+    code = "import sys, torch; print(*sys.modules)"
+    names = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    return [name for name in names if name.partition(".")[0] in sys.stdlib_module_names]
 
 
 def now() -> tuple[float, float]:
