@@ -5,7 +5,7 @@ import sys
 import jinja2
 import pytest
 
-from thinwire.report._compiled import CompiledTemplates
+from thinwire.report.pages import _compiled_templates
 
 
 @pytest.fixture(autouse=True)
@@ -14,7 +14,7 @@ def _writes_bytecode(monkeypatch):
 
 
 def render(folder, text):
-    cache = CompiledTemplates()
+    cache = _compiled_templates()
     cache.directory = str(folder)
     pages = jinja2.Environment(loader=jinja2.DictLoader({"page": text}), bytecode_cache=cache)
     return pages.get_template("page").render(x=1)
