@@ -35,9 +35,9 @@ class Kind(StrEnum):
     TRAINING = "raised an error in training; its own log has the text"
     BEHIND = "needs the whole model"
     RESTARTED = "has restarted, and needs new keys"
-    RANGE = "has values outside the range of secure aggregation; lower lr or set clip"
+    RANGE = "has values outside the range of a secure sum; lower lr or set clip"
     INSECURE = "insists on --secure"
-    FEW = "was asked for secure aggregation with too few sites"
+    FEW = "was asked for a secure sum with too few sites"
     OTHERS = f"has summed the same values with other sites before, or sent them alone. {WAYS_ON}"
     CLEAR = (
         "has sent the same values in the clear before, and sums them only with sites that have "
