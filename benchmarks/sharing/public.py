@@ -17,6 +17,8 @@ whose group is a loss that the script prints. The mean of the last third of the 
 "share" may have further options for each mode. "length" is a number of steps or epochs, which
 replaces {length} in the command and in the project's file that "length_in" names.
 
+`same --stop N` ends each script after N steps, before a long training has amplified the rounding.
+
 Everything runs in a network namespace without a route out. A finished run is kept in --out, and
 --again repeats it.
 
@@ -83,6 +85,7 @@ class Script:
 
     Args:
         length: The steps or epochs of a timed run, in place of those in case.json.
+        stop: The step after which an untimed run is ended, or 0.
     """
 
     def __init__(
@@ -93,12 +96,14 @@ class Script:
         timeout: float,
         seed: int = 0,
         length: int | None = None,
+        stop: int = 0,
     ):
         case = json.loads((source / "case.json").read_text("utf-8"))
         self.out = out
         self._source = source
         self._mode = mode
         self._seed = seed
+        self._stop = stop
         self._timeout = timeout
         self._variables = case.get("env", {})
         self._python = Path(case.get("python", sys.executable))
@@ -184,6 +189,8 @@ class Script:
             env |= {"PROBE_STILL": "1"} if self._mode == "same" else {}
             env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{self.out / run}.pt"}
             env |= {"PROBE_NUDGE": str(NUDGED.index(run))} if run in NUDGED else {}
+            if self._stop and not is_joiner:
+                env |= {"PROBE_STEPS": f"{self.out / run}.steps", "PROBE_STOP": str(self._stop)}
         return env
 
     @contextlib.contextmanager
@@ -246,6 +253,13 @@ def late_step(ends: Sequence[float]) -> float:
     return (ends[-1] - ends[-1 - count]) / count
 
 
+def files_cell(script: Script) -> str:
+    """Whether both commands have written files of the same names."""
+    written = (script.result(run)["files"] for run in ("share", "python"))
+    ours, theirs = (sorted(STAMP.sub("*", name) for name in names) for names in written)
+    return f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
+
+
 def time_cells(script: Script) -> list[str]:
     """The gain from start to exit, and the gain in pace once the start is over."""
     plain, shared = (script.result(run)["seconds"] for run in ("python", "share"))
@@ -256,7 +270,7 @@ def time_cells(script: Script) -> list[str]:
         return [*cells, f"no pace from {len(plain_ends)} and {len(shared_ends)} steps"]
     step = late_step(plain_ends)
     steps = f"{len(plain_ends):,} of {1000 * step:.0f} ms"
-    return [*cells, steps, f"{step / late_step(shared_ends):.2f}×"]
+    return [*cells, steps, f"{step / late_step(shared_ends):.2f}×", files_cell(script)]
 
 
 def loss_cells(seeded: Sequence[Script]) -> list[str]:
@@ -281,9 +295,7 @@ def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
     plain = script.result("python")
     if mode == "python":
         return [f"{plain['seconds']:.0f} s", f"{len(plain['files'])} files"]
-    shared = script.result("share")
-    ours, theirs = (sorted(STAMP.sub("*", name) for name in x["files"]) for x in (shared, plain))
-    files = f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
+    files = files_cell(script)
     distance = script.distance("share")
     nudged: list[float] = []
     for run in NUDGED if distance > TOLERANCE else ():
@@ -305,7 +317,15 @@ def main() -> None:
     columns = {
         "python": ["time", "files"],
         "same": ["files", "joiner's part", "weights", "`python`, nudged"],
-        "time": ["`python`", "`share`", "speed-up", "joiner's part", "steps", "in the last third"],
+        "time": [
+            "`python`",
+            "`share`",
+            "speed-up",
+            "joiner's part",
+            "steps",
+            "in the last third",
+            "files",
+        ],
         "loss": ["`python`", "`share`", "difference", "joiner's part"],
     }
     parser = argparse.ArgumentParser(
@@ -315,19 +335,23 @@ def main() -> None:
     parser.add_argument("scripts", type=Path)
     parser.add_argument("names", nargs="*")
     parser.add_argument("--out", type=Path, help="by default SCRIPTS-runs")
+    parser.add_argument("--stop", type=int, default=0, help="steps after which `same` ends a run")
     parser.add_argument("--again", action="store_true")
     parser.add_argument("--timeout", type=float, default=300, help="seconds for one run")
     args = parser.parse_args()
+    if args.stop and args.mode in TIMED:
+        parser.error(f"--stop has no effect on `{args.mode}`")
     leave_the_network()
     scripts = args.scripts.resolve()
     mode = "same" if args.mode == "python" else args.mode
-    out = (args.out or Path(f"{scripts}-runs")).resolve() / mode
+    out = (args.out or Path(f"{scripts}-runs")).resolve()
+    out /= f"{mode}-{args.stop}" if args.stop else mode
     print("| script |", " | ".join(columns[args.mode]), "|")
     print("|---" * (len(columns[args.mode]) + 1) + "|")
     for name in args.names or sorted(case.parent.name for case in scripts.glob("*/case.json")):
         folders = {seed: f"{name}/{seed}" for seed in SEEDS} if mode == "loss" else {0: name}
         seeded = [
-            Script(scripts / name, out / folder, mode, args.timeout, seed)
+            Script(scripts / name, out / folder, mode, args.timeout, seed, stop=args.stop)
             for seed, folder in folders.items()
         ]
         for script in seeded if args.again else ():

@@ -6,6 +6,7 @@ turns on one thing:
     PROBE_SEED      the seed
     PROBE_STILL     if set, the models have no noise
     PROBE_STEPS     the file that gets the time of each step
+    PROBE_STOP      the number of steps after which the script ends
     PROBE_WEIGHTS   the file that gets each trained tensor's first and last values
     PROBE_NUDGE     the seed by which each weight begins one rounding error away
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 import atexit
 import os
 import random
+import sys
 import time
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -74,8 +76,10 @@ def note_weights(torch: Any, file: str) -> None:
     atexit.register(write)
 
 
-def note_steps(torch: Any, file: str) -> None:
+def note_steps(torch: Any, file: str, last: int) -> None:
     """Keep the times of the first optimizer's steps, and write them at the exit.
+
+    The script ends after the step of the number `last`, unless that is 0.
 
     Calls of `loss.backward()` count only in a script without torch's optimizers, since a shared
     Trainer leaves some of them to the joiner and repeats others in its checks.
@@ -88,8 +92,12 @@ def note_steps(torch: Any, file: str) -> None:
 
     def after_step(optimizer: Any, *_: Any) -> None:
         steps.setdefault(id(optimizer), []).append(time.monotonic())
+        if len(steps[id(optimizer)]) == last:
+            sys.exit()
 
     def noted_backward(*args: Any, **options: Any) -> None:
+        if not steps and len(passes) == last > 0:
+            sys.exit()
         backward(*args, **options)
         passes.append(time.monotonic())
 
@@ -117,7 +125,7 @@ def load_and_change(loader: Any, module: Any, load: Any = SourceFileLoader.exec_
         if file := os.environ.get("PROBE_WEIGHTS"):
             note_weights(module, file)
         if file := os.environ.get("PROBE_STEPS"):
-            note_steps(module, file)
+            note_steps(module, file, int(os.environ.get("PROBE_STOP", 0)))
     elif module.__name__ == "keras" and seed:  # it imports rich, which draws a number when loaded
         random.seed(int(seed))
 
