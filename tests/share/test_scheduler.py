@@ -80,6 +80,15 @@ def test_only_a_firmer_reason_gets_a_second_line_and_a_success_takes_it_back():
     assert (len(lines), reasons.lines, reasons.reason_of("Net")) == (3, [], "")
 
 
+def test_a_mere_attempt_takes_back_an_obstacle_but_not_a_measured_loss():
+    lines = []
+    reasons = Reasons("first", lines.append)
+    for certainty in (Certainty.FOR_NOW, Certainty.UNTIL_LOOP_CHANGES):
+        reasons.tell("model", "Net", "why", certainty)
+        reasons.note_shared("model", is_attempt=True)
+    assert ["is shared now" in line for line in lines] == [False, False, True]
+
+
 def test_a_model_that_is_shared_by_turns_gets_few_lines_but_hears_each_new_firm_reason():
     lines = []
     reasons = Reasons("first", lines.append)
@@ -130,3 +139,17 @@ def test_the_rest_of_short_steps_also_makes_up_for_the_watching(scheduler, secon
     scheduler.note_alone("kind", 1.0, seconds, is_steady=True)
     scheduler.note_plan(agenda, 1.0, saves_time=False, steps_lost=1)
     assert scheduler.rest_of(agenda).until == length
+
+
+def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(scheduler):
+    def length_of_a_rest():
+        agenda = Agenda()
+        scheduler.note_plan(agenda, 1.0, saves_time=False, steps_lost=1)
+        return scheduler.rest_of(agenda).until
+
+    for _ in range(2):
+        scheduler.note_alone("kind", 1.0, 0.002, is_steady=True)
+    assert [length_of_a_rest() for _ in range(6)] == [2000, 4000, 8000, 16_000, 32_000, 32_000]
+    for _ in range(30):
+        scheduler.note_shared("kind", 1.0, 0.001)
+    assert length_of_a_rest() == 2000

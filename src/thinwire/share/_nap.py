@@ -36,8 +36,8 @@ _LOOK = 4
 """After a nap, so many passes are only counted, and then so many are watched. Until the loop has
 two in a row again, it would take the missed ones for another model's."""
 
-_STATUS_EVERY = 16
-"""In one of so many passes, the pool may tell the joiners how far the training is."""
+_STATUS_EVERY = 0.5
+"""Once in so many seconds, the pool may tell the joiners how far the training is."""
 
 _STEPS_BETWEEN = 4
 """The optimizer's steps between two naps, which show whether the loop's windows have grown."""
@@ -55,12 +55,14 @@ class Nap:
 
     Attributes:
         is_on: Whether the router naps.
+        needs_steps: Whether the router must hear of optimizers' steps. Most of a nap doesn't.
         models: The ids of the models that the router knows. A new one's call ends a nap.
         scaled: The GradScaler and the loss that it has last scaled, until the backward pass.
     """
 
     def __init__(self, pool: Pool, gaps: Gaps, arrivals: Sized):
         self.is_on = False
+        self.needs_steps = True
         self.models: Container[int] = ()
         self.scaled: tuple[Any, torch.Tensor] | None = None
         self._pool = pool
@@ -70,11 +72,13 @@ class Nap:
         self._num_joiners = 0
         self._last_pass = math.inf
         self._until = math.inf
+        self._status_at = math.inf
         self._rest_ends = 0.0
         self._woke_at = -math.inf
         self._stepped_at = 0
         self._step_time = 0.0
         self._steps_awake = 0
+        self._window = 1
 
     # While the router is awake or sleeps.
 
@@ -109,14 +113,14 @@ class Nap:
         self._stepped_at = passes
         self._step_time = now
         if self.is_on:
-            if now >= self._until or passes + window > self._last_pass:
-                self.end()
-                self._woke_at = passes
+            self.end()
+            self._woke_at = passes
             return
         self._steps_awake += 1
         last_pass = min(self._rest_ends - _BEFORE_RETRY, 1.5 * passes)
         is_worth_it = is_short and last_pass > passes + window + _BEFORE_RETRY
         if is_worth_it and passes >= _FIRST and self._steps_awake >= _STEPS_BETWEEN:
+            self._window = window
             self._begin(last_pass, now + _LONGEST)
 
     def end(self) -> None:
@@ -124,6 +128,7 @@ class Nap:
         if self.is_on:
             self._steps_awake = 0
         self.is_on = False
+        self.needs_steps = True
         self._rest_ends = 0.0
 
     # In a nap.
@@ -142,7 +147,7 @@ class Nap:
     def takes_pass(self) -> bool:
         """Whether the nap goes on, so that `run_pass` is to make the next backward pass."""
         has_news = self._arrivals or len(self._pool.peers) != self._num_joiners
-        if has_news or (self._num_joiners and self._is_overdue()):
+        if has_news or (self.needs_steps and self._is_overdue()):
             self.end()
         return self.is_on
 
@@ -155,11 +160,14 @@ class Nap:
         is_number = loss.is_cpu and not loss.ndim and loss.is_floating_point()
         value = loss.item() if is_number else copy_of(loss)
         result = run()
-        if self._num_joiners and not self._clock.passes % _STATUS_EVERY:
+        now = _time.now()
+        if now >= self._status_at:
+            self._status_at = now + _STATUS_EVERY
             self._pool.end_pass({}, value, None)
         else:
             self._pool.scheduler.end_step()
             self._pool.journal.add_alone(value)
+        self.needs_steps = now >= self._until or self._clock.passes + self._window > self._last_pass
         self._gaps.open(None)
         return result
 
@@ -169,6 +177,8 @@ class Nap:
 
     def _begin(self, last_pass: float, until: float) -> None:
         self.is_on = True
+        self.needs_steps = False
+        self._status_at = 0.0 if self._pool.peers else math.inf
         self._last_pass = last_pass
         self._until = until
         self._num_joiners = len(self._pool.peers)

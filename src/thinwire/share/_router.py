@@ -323,7 +323,7 @@ class Router:
 
     def on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A hook after each optimizer's step."""
-        if is_dynamo_compiling() or (self._nap.is_on and not self._pool.peers):
+        if is_dynamo_compiling() or not self._nap.needs_steps:
             return
         if not torch.compiler.is_compiling() and self._pool.has_begun:
             if not self._nap.is_on:

@@ -86,9 +86,10 @@ class Reasons:
         if not is_standing:
             self._say(line)
 
-    def note_shared(self, model: str) -> None:
-        """A joiner has computed some of this model's work."""
-        told = self._told.pop(model, None)
-        if told is not None:
+    def note_shared(self, model: str, is_attempt: bool = False) -> None:
+        """A joiner has computed some of this model's work. An attempt has yet to prove faster."""
+        told = self._told.get(model)
+        if told is not None and not (is_attempt and told.certainty is Certainty.FOR_NOW):
+            del self._told[model]
             self._num_taken_back[model] += 1
             self._say(f"{told.name} is shared now, so the line that said otherwise no longer holds")

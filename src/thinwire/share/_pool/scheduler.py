@@ -54,6 +54,9 @@ _PATIENCE = 100
 _CHEAPEST_ATTEMPT = 0.04
 """The seconds that any attempt loses, since some twenty steps around it are watched."""
 
+_MOST_DOUBLINGS = 4
+"""Each failed attempt in a row doubles the shortest rest, which so grows from 4 s to a minute."""
+
 _WARM_UP = 4
 """Steps that are watched before a rest ends, so that the ways know the script's present habits."""
 
@@ -183,6 +186,7 @@ class Scheduler:
         self._timed_pace: float | None = None
         self._pause = _SHORTEST_PAUSE
         self._own_step = math.inf
+        self._num_failed = 0
 
     # Before a pass.
 
@@ -279,10 +283,9 @@ class Scheduler:
 
         `steps_lost` is what the last attempt to share it has cost.
         """
-        if steps_lost:
-            steps_lost = max(steps_lost, _CHEAPEST_ATTEMPT / self._own_step)
         length = _RESTS[min(agenda.num_rests, len(_RESTS) - 1)]
-        length = max(length, min(round(_PATIENCE * steps_lost), _LONGEST_REST))
+        if steps_lost:
+            length = max(length, self._rest_after_failure(steps_lost))
         agenda.num_rests += 1
         agenda.rest = Rest(state, self._clock.passes + length, list(self._joiners.values()))
         self.note(state)
@@ -338,6 +341,7 @@ class Scheduler:
             self.stay_alone(StepState.TIMED, clock.num_kinds + 1)
         elif self._shared_in_a_row > 4 * _JUDGED:
             self._pause = _SHORTEST_PAUSE
+            self._num_failed = 0
         if len(self._judged) == _JUDGED:
             self._judge()
 
@@ -351,6 +355,7 @@ class Scheduler:
         """End the run's rest, since sharing may now be faster than it was."""
         self._rest = _NO_REST
         self._pause = _SHORTEST_PAUSE
+        self._num_failed = 0
         self._is_in_doubt = False
         self._judged.clear()
 
@@ -358,6 +363,12 @@ class Scheduler:
         if rest.until <= self._clock.passes:
             return False
         return rest.joiners is None or rest.joiners == list(self._joiners.values())
+
+    def _rest_after_failure(self, steps_lost: float) -> int:
+        """Count an attempt that has saved no time. Returns the steps that make up for it."""
+        least = _CHEAPEST_ATTEMPT * 2 ** min(self._num_failed, _MOST_DOUBLINGS) / self._own_step
+        self._num_failed += 1
+        return min(round(_PATIENCE * max(steps_lost, least)), _LONGEST_REST)
 
     def _is_timing_due(self) -> bool:
         """Whether the first host's speed may have changed. Shared steps would show that."""
@@ -396,5 +407,6 @@ class Scheduler:
         elif is_losing:
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
             steps_lost = -statistics.median(savings) * _JUDGED / alone[-1]
-            self.stay_alone(StepState.SLOWER, max(self._pause, round(_PATIENCE * steps_lost)))
+            length = max(self._pause, self._rest_after_failure(steps_lost))
+            self.stay_alone(StepState.SLOWER, length)
             self._judged.clear()

@@ -170,7 +170,7 @@ class Workload:
         try:
             output = strategy.compute(state, deal)
             self._scheduler.note(StepState.SHARED)
-            self.pool.reasons.note_shared(self.replicas.structure)
+            self.pool.reasons.note_shared(self.replicas.structure, self._is_attempt)
             return output
         except Exception as error:  # if it is the script's own, the whole pass raises it again
             self._scheduler.note(StepState.REPEATED)
@@ -240,11 +240,15 @@ class Workload:
             self._begin_rest(speeds, whole)
         return saves_time
 
+    @property
+    def _is_attempt(self) -> bool:
+        return self.num_divided - self._num_divided_at_rest <= _LONGEST_ATTEMPT
+
     def _seconds_lost(self, in_each_pass: float) -> float:
         """What the checks and the divided passes since the last rest have cost."""
-        num_divided = self.num_divided - self._num_divided_at_rest
-        if num_divided > _LONGEST_ATTEMPT:
+        if not self._is_attempt:
             return 0.0
+        num_divided = self.num_divided - self._num_divided_at_rest
         in_checks = self.pool.clock.overhead - self._overhead_at_rest
         return in_checks + num_divided * max(0.0, in_each_pass)
 
