@@ -262,7 +262,8 @@ class WeightStream:
         self.reference = Reference(spans, params, parts=1)
         self.version = 0
         self._sums: list[torch.Tensor] = []
-        self._summing: deque[Future[list[torch.Tensor]]] = deque()
+        self._summing: Future[list[torch.Tensor]] | None = None
+        self._uses_side_thread = False
         self._versions: list[int] = []
         self.has_trend = False
         self._gap = 0
@@ -281,7 +282,10 @@ class WeightStream:
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""
-        return do_differ(self._last_sums(), checksums(self.reference.groups, params))
+        sums = side_thread.map_together(
+            lambda group: group.checksums(params), self.reference.groups, self._uses_side_thread
+        )
+        return do_differ(self._last_sums(), list(itertools.chain.from_iterable(sums)))
 
     def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
         """The root mean square of each parameter's distance from the reference. Blocks."""
@@ -349,13 +353,11 @@ class WeightStream:
             return group.flatten(params, out)
 
         beside = bits == 32 and hold is not None and side_thread.suits(params)
+        self._uses_side_thread = beside
         vectors = side_thread.map_together(read, reference.groups, beside)
         for number, group in enumerate(reference.groups):
             weights = next(vectors)
-            if lacks_sums and beside:  # of the copy, which the pass can't change meanwhile
-                job = functools.partial(_checksums_of, group.span, weights)
-                self._summing.append(side_thread.start(job, beside))
-            elif lacks_sums:
+            if lacks_sums and not beside:
                 self._sums += group.checksums(params, weights)
             parcel = self._encode(number, weights, group.span.bits(bits), predicted)
             del weights
@@ -376,6 +378,9 @@ class WeightStream:
                 yield from self._packets(place, params, queued.pop(place))
         for place, parcel in queued.items():  # left by another device than the last group's
             yield from self._packets(place, params, parcel)
+        if lacks_sums and beside:  # of the copy, which the pass can't change meanwhile
+            job = functools.partial(_checksums_of, reference.groups, reference.lend())
+            self._summing = side_thread.start(job, beside)
 
     def whole(self) -> list[Packet]:
         """The packets that give a joiner the reference."""
@@ -385,8 +390,9 @@ class WeightStream:
         return [packet for parcel in parcels for packet in parcel.packets()]
 
     def _last_sums(self) -> list[torch.Tensor]:
-        while self._summing:
-            self._sums += self._summing.popleft().result()
+        if self._summing:
+            self._sums = self._summing.result()
+            self._summing = None
         return self._sums
 
     def _encode(self, number: int, weights: torch.Tensor, bits: int, predicted: bool) -> Parcel:
@@ -462,8 +468,12 @@ class GradientStream:
         self._residuals.review()
 
 
-def _checksums_of(span: Span, vector: torch.Tensor) -> list[torch.Tensor]:
-    return span.checksums(span.split(vector), vector.device, vector)
+def _checksums_of(groups: Sequence[Group], vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    return [
+        checksum
+        for group, vector in zip(groups, vectors, strict=True)
+        for checksum in group.span.checksums(group.span.split(vector), vector.device, vector)
+    ]
 
 
 def _heads(group: Group, bits: int, predicted: bool = False) -> list[Bucket]:
