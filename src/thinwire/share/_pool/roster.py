@@ -119,7 +119,8 @@ class Roster:
         seconds: Seconds,
     ) -> None:
         chosen, best = fewest(sorted(passed, key=rank), seconds)
-        if work > _CHANGE * self._work or best / work > _CHANGE * self._pace:
+        has_lost_one = not all(map(_is_there, self.working))
+        if has_lost_one or work > _CHANGE * self._work or best / work > _CHANGE * self._pace:
             self.forget()
         if not self._spare:
             self._work = work
