@@ -313,8 +313,14 @@ def _compare_effects(state: State, whole: CallProbe, parts: Sequence[CallProbe])
     for part in parts:
         for path in whole.effects | part.effects:
             marks = [call.effects.get(path, state.marks.get(path)) for call in (whole, part)]
-            if not alike(*marks):
+            if alike(*marks):
+                continue
+            if name_of(path).endswith("_has_rebuilt_buckets"):
                 raise UndividableError(
-                    f"its call also sets {name_of(path)}, which depends on the samples",
-                    "Returning that value instead would help",
+                    "it is wrapped in DistributedDataParallel, which keeps state between passes",
+                    "With one process, leaving that wrapper out would help",
                 )
+            raise UndividableError(
+                f"its call also sets {name_of(path)}, which depends on the samples",
+                "Returning that value instead would help",
+            )
