@@ -486,6 +486,35 @@ def test_the_rounding_error_of_a_discarded_pass_enters_no_step(share, attack):
     assert result.error < 0.05
 
 
+@pytest.mark.parametrize(
+    "reaction",
+    ["continue", "optimizer.zero_grad(False)", "nn.utils.clip_grad_norm_(net.parameters(), 1)"],
+    ids=["skipped", "zeroed", "clipped"],
+)
+def test_the_rounding_error_of_a_spike_enters_no_later_step(share, reaction):
+    script = f"""
+        optimizer = torch.optim.SGD(track(net := Net()).parameters(), 0.05, momentum=0.5)
+        for step in range(30):
+            optimizer.zero_grad()
+            ((1e4 if step == 22 else 1) * net(**batch(0))["loss"]).backward()
+            if step == 22:
+                {reaction}
+            optimizer.step()
+    """
+    result = share(script, bits=4)
+    assert result.part() > 0.3
+    assert result.error < 0.05
+
+
+def test_a_model_in_ddp_is_told_to_leave_the_wrapper_out(share):
+    script = """
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0,
+            world_size=1)
+        loop(nn.parallel.DistributedDataParallel(Net()))
+    """
+    share(script).is_pythons(part=0, says="leaving that wrapper out would help")
+
+
 def test_passes_from_one_line_are_told_apart_by_what_becomes_of_their_gradient(share):
     script = """
         optimizer = torch.optim.SGD(track(net := Net()).parameters(), 0.1)

@@ -295,6 +295,31 @@ def test_a_joiner_in_bfloat16_takes_part(share):
     assert result.error < 0.05
 
 
+@pytest.mark.parametrize("max_norm", [0, 1], ids=["skipped", "clipped"])
+def test_the_rounding_error_of_a_spike_enters_no_later_step(share, max_norm):
+    script = f"""
+        class Spiky(Net):
+            def forward(self, x, labels, factor):
+                return dict(loss=(factor * F.cross_entropy(F.linear(x, self.weight, self.bias),
+                    labels, reduction="none")).mean())
+        class Points(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                for index in range(8 * 20):
+                    factor = 1e4 if index // 8 == 14 else 1.0
+                    yield dict(POINTS["train_dataset"][index % 66], factor=factor)
+        class Skip(hf.TrainerCallback):
+            def on_pre_optimizer_step(self, args, state, control, model, **_):
+                if model.weight.grad.norm() > 100:
+                    model.zero_grad()
+        args = arguments(batches=2, max_steps=20, optim="sgd", lr_scheduler_type="constant",
+            max_grad_norm={max_norm})
+        train(hf.Trainer(Spiky(8, 4), args, callbacks=[Skip], train_dataset=Points()))
+    """
+    result = share(script, bits=4)
+    assert result.part() > 0.3
+    assert result.error < 0.05
+
+
 def test_delayed_joiners_get_extrapolated_weights_but_never_those_from_before_a_reset(share):
     script = """
         class Slope(nn.Linear):

@@ -113,6 +113,45 @@ def test_rounded_gradients_add_up_across_changes_of_scale_and_an_overflow(params
     assert (total / 20 - gradient).norm() < 0.01 * gradient.norm()
 
 
+def sent_and_received(factors, bits, density=1.0):
+    """Random gradients of these sizes, in such a part of the rows, and what arrives of them."""
+    torch.manual_seed(0)
+    params = [nn.Parameter(torch.zeros(64, 64))]
+    reference = WeightStream(params).reference
+    stream = GradientStream(reference)
+    sent = [x * torch.randn(64, 64) * (torch.rand(64, 1) < density) for x in factors]
+    received = []
+    for gradient in sent:
+        params[0].grad = gradient
+        packets = {0: stream.encode(0, params, 1, bits).packets()[0]}
+        stream.commit()
+        received.append(dict(gradients_in(reference.spans, packets, params, 1))[0])
+    return torch.stack(sent), torch.stack(received)
+
+
+@pytest.mark.parametrize(("bits", "rounding"), [(8, 0.01), (4, 0.12), (2, 0.38)])
+@pytest.mark.parametrize("num_before", [0, 1, 40])
+@pytest.mark.parametrize(
+    "spikes", [[20], [1e4], [1e4, 0], [1e4] * 3, [1e4] * 16, [1e4] * 17, [1, 1e4] * 20]
+)
+def test_a_spikes_residual_enters_no_ordinary_gradient(bits, rounding, num_before, spikes):
+    sent, received = sent_and_received([1] * num_before + spikes + [1], bits)
+    assert (received[-1] - sent[-1]).norm() < rounding * sent[-1].norm()
+
+
+@pytest.mark.parametrize("bits", [4, 2])
+@pytest.mark.parametrize(
+    ("factors", "density"),
+    [([1, 1e-3, 4, 0.02, 2], 1), ([1, 0, 0, 0, 0], 1), ([1] * 5, 0.1)],
+    ids=["noisy", "a rarely used layer", "rarely used rows"],
+)
+def test_uneven_gradients_keep_their_error_feedback(bits, factors, density):
+    sent, received = sent_and_received(factors * 120, bits, density)
+    errors = (received - sent)[100:]
+    # Without feedback, the errors would be independent and both sides equal.
+    assert errors.sum(0).norm() < 0.15 * errors.norm()
+
+
 def test_a_single_value_is_never_sent_in_two_bits(params):
     assert [span.bits(2) for span in WeightStream(params).reference.spans] == [2, 4]
 

@@ -38,6 +38,7 @@ from thinwire.share._transport.buckets import (
     spans_of,
 )
 from thinwire.share._transport.messages import Bucket
+from thinwire.share._transport.spikes import NormHistory
 from thinwire.share._transport.store import Store
 from thinwire.wire.staging import HostCopy, joined_for, to_device
 
@@ -419,12 +420,14 @@ class WeightStream:
 
 
 class GradientStream:
-    """A joiner's end. What rounding leaves out is added to the next gradient."""
+    """A joiner's end. What rounding leaves out is added to the next gradient, except a spike's."""
 
     def __init__(self, reference: Reference):
         self._reference = reference
         self._residuals = Store(2 * 4 * reference.count)
         self._side = 0  # a pass reads the residuals of this side, and writes those of the other
+        self._histories = [NormHistory() for _ in reference.groups]
+        self._norms: dict[int, HostCopy] = {}  # of this pass, by group
 
     def encode(
         self, number: int, params: Sequence[torch.Tensor], scale: float, bits: int
@@ -445,10 +448,16 @@ class GradientStream:
         vector = span.flatten([params[member].grad for member in span.members], first.device, spare)
         if scale != 1:
             vector = widened(vector).div_(scale)
-        if last_key in self._residuals:
-            vector = widened(vector).add_(self._residuals.read(last_key, first.device))
-        total = vector.sum(dtype=torch.float32 if vector.dtype == torch.float16 else None)
         bits = span.bits(bits)
+        self._norms.pop(number, None)
+        if bits < 32 or last_key in self._residuals:
+            vector = vector.float()
+            norm = torch.linalg.vector_norm(vector)
+            self._norms[number] = HostCopy(norm)  # arrives before the parcel does
+            if last_key in self._residuals:
+                is_kept = norm >= self._histories[number].threshold()
+                vector.addcmul_(self._residuals.read(last_key, first.device), is_kept.float())
+        total = vector.sum(dtype=torch.float32 if vector.dtype == torch.float16 else None)
         heads = _heads(group, bits)
         for head in heads:
             members = reference.spans[head.index].members
@@ -456,7 +465,6 @@ class GradientStream:
         if bits == 32:
             self._residuals.pop(next_key)
             return Parcel(heads, group, [vector], total)
-        vector = vector.float()
         buffers = codec.encode(vector, bits, reference.is_large, group.sizes)
         parcel = Parcel(heads, group, buffers, total)
         self._residuals.put(next_key, vector)
@@ -465,6 +473,9 @@ class GradientStream:
     def commit(self) -> None:
         """Keep the residuals, once all buckets are sent. An overflow thus leaves them alone."""
         self._side = 1 - self._side
+        while self._norms:
+            number, norm = self._norms.popitem()
+            self._histories[number].add(norm.wait()[0].item())
         self._residuals.review()
 
 
