@@ -102,7 +102,8 @@ def share(
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help=f"The one port to listen at. Default: 0.0.0.0:{DEFAULT_PORT}.",
+            help=f"The one port to listen at. Default: 0.0.0.0:{DEFAULT_PORT}, or the next free "
+            "port in steps of 20.",
         ),
     ] = None,
     address: AddressOption = [],  # noqa: B006 - typer reads the default

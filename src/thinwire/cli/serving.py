@@ -361,7 +361,13 @@ def join(
     own_data: Annotated[
         bool, typer.Option("--own-data", help="Allow training data other than the server's.")
     ] = False,
-    device: Annotated[str | None, typer.Option(help=f"The device: {_DEVICES}")] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(
+            help="For `share`: cpu or one GPU, by default the first that no other share or join "
+            f"uses. For `serve`: {_DEVICES}"
+        ),
+    ] = None,
     patience: Annotated[
         float,
         typer.Option(
