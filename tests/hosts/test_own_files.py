@@ -115,3 +115,17 @@ def test_nothing_is_listed_after_the_scripts_end(project):
     files.close()
     files.fill()
     assert not files.listed.is_set()
+
+
+def test_a_listing_that_starts_just_as_the_script_ends_is_ended_too(project, monkeypatch):
+    project({"t.py": ""})
+    files = FileList(["t.py"], (), None)
+    start = subprocess.Popen
+
+    def close_and_start(*args, **kwargs):
+        files.close()
+        return start(*args, **kwargs)
+
+    monkeypatch.setattr(subprocess, "Popen", close_and_start)
+    files.fill()
+    assert not files.listed.is_set()

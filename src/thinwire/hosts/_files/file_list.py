@@ -188,6 +188,8 @@ class FileList:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         )
+        if self._closed:  # meanwhile, when `close` had no process to end yet
+            process.kill()
         assert process.stdin is not None
         assert process.stdout is not None
         with contextlib.suppress(OSError):
