@@ -359,6 +359,8 @@ def test_share_starts_without_the_other_verbs_and_their_libraries(tmp_path):
     assert not loaded & {
         "thinwire.cli.running",
         "thinwire.cluster",
+        "thinwire.hosts._share.helper",
+        "cryptography.x509",
         "rich.console",
         "yaml",
         "torch",
