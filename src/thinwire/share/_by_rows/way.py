@@ -6,12 +6,13 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 
+from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import next_node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from thinwire._base.lazy_classes import dataclass
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
 from thinwire.share._transport.codec import size_of

@@ -5,9 +5,10 @@ from __future__ import annotations
 import statistics
 import weakref
 from collections import defaultdict, deque
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
 
+from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.dealer import Speed
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 
 import torch
 
+from thinwire._base.lazy_classes import dataclass
 from thinwire.share._transport.stream import WeightStream
 
 Buffers = list[bytes | memoryview]

@@ -11,11 +11,11 @@ import functools
 import itertools
 import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 
+from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import storage_id
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
 from thinwire.share._script.trees import as_bytes, plain_data
