@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import deque
-from collections.abc import Container, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterator
 from concurrent.futures import Future
 from typing import Any, Protocol
 
@@ -101,6 +101,7 @@ class Worker:
         self._num_tasks = 0
         self._is_exact = False
         self._uses_side_thread = False
+        self._post: Callable[[bool], None] | None = None  # while a gradient is being sent
 
     # Requests.
 
@@ -195,7 +196,11 @@ class Worker:
         """Read what a pass may have changed. A card goes on computing meanwhile."""
         await_weights()
         began = _time.now()
-        self._after = checksums(self._reference.groups, self.params)
+        self._after = []
+        for group in self._reference.groups:
+            self._after += group.checksums(self.params)
+            if self._post:
+                self._post(False)
         state = self.state.again()
         if self.device.type == "cpu":
             self.exchange.waited += _time.now() - began
@@ -253,8 +258,12 @@ class Worker:
 
         spans = [group.span for group in self._reference.groups]
         beside = self._uses_side_thread
-        with leaving(self.params, spans, copy_out if beside else encode, post, beside):
-            yield
+        self._post = post
+        try:
+            with leaving(self.params, spans, copy_out if beside else encode, post, beside):
+                yield
+        finally:
+            self._post = None
         exchange.flush()
         gradients.commit()
 

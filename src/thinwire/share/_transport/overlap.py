@@ -152,9 +152,11 @@ def leaving(
         for index in range(len(spans)):
             if index not in sent:
                 send(index)
-        now = dict(
-            zip(sent, side_thread.map_together(fingerprint, list(sent), beside), strict=True)
-        )
+        now = {}
+        fingerprints = side_thread.map_together(fingerprint, list(sent), beside)
+        for index, sums in zip(sent, fingerprints, strict=True):
+            now[index] = sums
+            poll(False)  # a GPU is still in the pass, and the link must not idle
     early = {index: job.result() for index, job in sent.items()}
     poll(True)
     numbers = iter(read_checksums([x for index in sent for x in (*early[index], *now[index])]))
