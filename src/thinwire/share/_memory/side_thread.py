@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
@@ -39,11 +39,12 @@ def start(job: Callable[[], Result], beside: bool) -> Future[Result]:
 
 
 def map_together(
-    function: Callable[[Item], Result], items: Sequence[Item], beside: bool
+    function: Callable[[Item], Result], items: Iterable[Item], beside: bool
 ) -> Iterator[Result]:
     """As `map`. With `beside`, all items are done at once, each by the thread that is free first.
 
-    This is for work that the other hosts of the PC wait for, so that their cores are idle.
+    This is for work that the other hosts of the PC wait for, so that their cores are idle. The items
+    are made first. `function` should call torch rarely, since each call hands the GIL over.
     """
     if not beside:
         return map(function, items)
@@ -63,7 +64,7 @@ def map_together(
         work()
     finally:
         other.result()
-    return map(results.pop, range(len(items)))
+    return map(results.pop, range(len(results)))
 
 
 @functools.cache

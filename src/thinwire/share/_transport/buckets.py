@@ -27,7 +27,8 @@ _BUCKET = 1 << 18
 _SMALL_TENSOR = 4096
 """Values below which copying a tensor costs a CPU less than a call of torch does."""
 
-_LARGE_BUCKETS = 12
+_LARGE_BUCKETS = 6
+"""In shared memory, each costs the hosts about a millisecond of Python in a step."""
 
 GROUP = 1 << 23
 """The most values in a group of several buckets. Coding needs about three copies of them."""
@@ -49,8 +50,14 @@ class Span:
         out: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """The members' tensors as a new vector, or in `out`. None gives zeros."""
+        return torch.cat(self.pieces(tensors, device), out=out)
+
+    def pieces(
+        self, tensors: Sequence[torch.Tensor | None], device: torch.device
+    ) -> list[torch.Tensor]:
+        """The vectors that `flatten` joins."""
         if stretches := _packed_stretches(self, tensors):
-            return torch.cat([moved(stretch, device) for stretch in stretches], out=out)
+            return [moved(stretch, device) for stretch in stretches]
         pairs = zip(tensors, self.sizes, strict=True)
         gaps = [size if x is None else size - x.numel() for x, size in pairs]
         dtype = next((x.dtype for x in tensors if x is not None), self.dtype)
@@ -62,7 +69,7 @@ class Span:
                 pieces.append(moved(flat_data(tensor), device))
             if gap:
                 pieces.append(paddings[gap])
-        return torch.cat(pieces, out=out)
+        return pieces
 
     def split(self, vector: torch.Tensor, start: int = 0) -> list[torch.Tensor]:
         """The reverse of `flatten`, in the vector's memory from `start` on."""
@@ -106,7 +113,9 @@ class Span:
         """
         # On a CPU, a copy of large tensors would cost more than a call for each.
         if device.type == "cpu" and sum(self.sizes) > _SMALL_TENSOR * len(self.sizes):
-            return [_sum_of_words(plain_data(x)) for x in tensors if x is not None]
+            # All views first, since each sum drives torch's own code out of the cache.
+            words = [_as_words(plain_data(x)) for x in tensors if x is not None]
+            return [x.sum(dtype=torch.int32) for x in words]
         vector = self.flatten(tensors, device) if vector is None else vector
         blocks = vector.view(torch.int32).view(len(vector) // codec.BLOCK, 16 * vector.itemsize)
         # With a factor for each place, two tensors that swap their values change the sum.
@@ -168,7 +177,9 @@ def moved(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 def read_checksums(sums: Sequence[torch.Tensor]) -> list[int]:
     """The scalars' values, for one wait. Blocks."""
-    return torch.stack([moved(x, sums[0].device) for x in sums]).tolist() if sums else []
+    if all(x.is_cpu for x in sums):
+        return list(map(int, sums))
+    return torch.stack([moved(x, sums[0].device) for x in sums]).tolist()
 
 
 def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> bool:
@@ -177,11 +188,11 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
     return numbers[: len(before)] != numbers[len(before) :]
 
 
-def _sum_of_words(tensor: torch.Tensor) -> torch.Tensor:
+def _as_words(tensor: torch.Tensor) -> torch.Tensor:
     word = torch.int32 if tensor.element_size() > 2 else torch.int16
     if tensor.element_size() != word.itemsize:
         tensor = as_bytes(tensor)
-    return tensor.view(word).sum(dtype=torch.int32)
+    return tensor.view(word)
 
 
 @dataclass(frozen=True)
@@ -202,11 +213,13 @@ class Group:
         """Where the group is coded."""
         return params[self.span.members[0]].device
 
-    def flatten(
-        self, params: Sequence[torch.Tensor], out: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        """Its parameters' values as a new vector, or in `out`."""
-        return self.span.flatten([params[x] for x in self.span.members], self.device(params), out)
+    def flatten(self, params: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Its parameters' values as a new vector."""
+        return torch.cat(self.pieces(params))
+
+    def pieces(self, params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """The vectors that `flatten` joins."""
+        return self.span.pieces([params[x] for x in self.span.members], self.device(params))
 
     def checksums(
         self, params: Sequence[torch.Tensor], vector: torch.Tensor | None = None

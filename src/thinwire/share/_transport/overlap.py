@@ -135,6 +135,11 @@ def leaving(
         send(index)
         return before
 
+    def send_rest() -> None:
+        for index in range(len(spans)):
+            if index not in sent:
+                send(index)
+
     def reached(index: int, member: int) -> None:
         missing[index].discard(member)
         # The last span has no pass left to hide behind, and at the end it needs no fingerprints.
@@ -149,9 +154,8 @@ def leaving(
                 register = params[member].register_post_accumulate_grad_hook
                 hooks.enter_context(register(lambda _, i=index, m=member: reached(i, m)))
         yield
-        for index in range(len(spans)):
-            if index not in sent:
-                send(index)
+        rest = side_thread.start(send_rest, beside)
+        hooks.callback(rest.result)
         now = {}
         fingerprints = side_thread.map_together(fingerprint, list(sent), beside)
         for index, sums in zip(sent, fingerprints, strict=True):

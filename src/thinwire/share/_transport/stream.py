@@ -13,6 +13,7 @@ from __future__ import annotations
 import cmath
 import functools
 import itertools
+import operator
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -264,7 +265,6 @@ class WeightStream:
         self.version = 0
         self._sums: list[torch.Tensor] = []
         self._summing: Future[list[torch.Tensor]] | None = None
-        self._uses_side_thread = False
         self._versions: list[int] = []
         self.has_trend = False
         self._gap = 0
@@ -283,10 +283,7 @@ class WeightStream:
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""
-        sums = side_thread.map_together(
-            lambda group: group.checksums(params), self.reference.groups, self._uses_side_thread
-        )
-        return do_differ(self._last_sums(), list(itertools.chain.from_iterable(sums)))
+        return do_differ(self._last_sums(), checksums(self.reference.groups, params))
 
     def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
         """The root mean square of each parameter's distance from the reference. Blocks."""
@@ -348,14 +345,13 @@ class WeightStream:
         held: deque[Parcel] = deque()
         lacks_sums = not self._last_sums()
 
-        def read(group: Group) -> torch.Tensor:
+        def copy_of(group: Group) -> Callable[[], torch.Tensor]:
             is_direct = group.span.bits(bits) == 32 and group.device(params).type == "cpu"
             out = shared_empty([sum(group.sizes)], group.span.dtype) if is_direct else None
-            return group.flatten(params, out)
+            return functools.partial(torch.cat, group.pieces(params), out=out)
 
         beside = bits == 32 and hold is not None and side_thread.suits(params)
-        self._uses_side_thread = beside
-        vectors = side_thread.map_together(read, reference.groups, beside)
+        vectors = side_thread.map_together(operator.call, map(copy_of, reference.groups), beside)
         for number, group in enumerate(reference.groups):
             weights = next(vectors)
             if lacks_sums and not beside:
