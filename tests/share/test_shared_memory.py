@@ -122,7 +122,7 @@ def test_a_cpus_late_side_thread_changes_no_weight(share, way):
     assert " again" not in result.output
 
 
-def test_gradients_leave_by_the_side_thread_between_the_sums_of_batch_norm(share):
+def test_the_side_thread_serves_a_model_with_batch_norm(share):
     script = """
         def net():
             layers = [(nn.Linear(96, 96), nn.Tanh(), nn.BatchNorm1d(96)) for _ in range(4)]

@@ -198,18 +198,28 @@ def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkey
     assert not stream.has_changed(params)
 
 
-def test_a_gradient_that_grows_after_the_side_thread_has_sent_it_leaves_again():
+def test_a_gradient_that_grows_after_it_has_left_leaves_again():
     params = [nn.Parameter(torch.randn(256, 256)) for _ in range(2)]
     sent = {}
 
     def send(index):
         sent[index] = params[index].grad.clone()
 
-    with leaving(params, WeightStream(params).reference.spans, send, beside=True):
+    with leaving(params, WeightStream(params).reference.spans, send):
         (params[0] * params[1]).sum().backward()
-        side_thread.start(lambda: None, beside=True).result()
         (params[0] + params[1]).square().sum().backward()
     assert all(torch.equal(sent[index], params[index].grad) for index in range(2))
+
+
+def test_finished_gradients_are_posted_between_the_last_checksums(monkeypatch):
+    params = [nn.Parameter(torch.randn(256, 256)) for _ in range(2)]
+    spans = WeightStream(params).reference.spans
+    events = []
+    monkeypatch.setattr(type(spans[0]), "checksums", lambda *_: events.append("sum") or [])
+    with leaving(params, spans, lambda _: None, lambda _: events.append("post")):
+        (params[0] * params[1]).sum().backward()
+        events.clear()
+    assert events[:4] == ["sum", "post"] * 2
 
 
 @pytest.mark.parametrize("size", [1, 1020, 1021, 1022, 2042, 4084, 70_000])

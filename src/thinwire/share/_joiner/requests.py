@@ -6,7 +6,6 @@ import contextlib
 import copy
 import gc
 import os
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -171,12 +170,10 @@ class Session:
     def _answer(self, message: Message, tensors: list[torch.Tensor]) -> None:
         link = self._link
         assert link is not None
-        posting = threading.Lock()  # the side thread sends gradients beside batch norm's sums
 
         def send(reply: Message, content: Sequence[torch.Tensor]) -> None:
             reply.request = message.request
-            with posting:
-                link.post(*pack(reply, content))
+            link.post(*pack(reply, content))
 
         def stop_if_cancelled() -> None:
             self._read(0.0)

@@ -238,15 +238,12 @@ class Worker:
         exchange = self.exchange
         parcels: deque[Parcel] = deque()
 
-        def encode(number: int) -> None:
+        def encode(*numbers: int) -> None:
             began = _time.now()
-            parcels.append(gradients.encode(number, self.params, scale, bits))
+            one = functools.partial(gradients.encode, params=self.params, scale=scale, bits=bits)
+            parcels.extend(side_thread.map_together(one, numbers, self._uses_side_thread))
             if self.device.type == "cpu":  # a card goes on computing meanwhile
                 exchange.waited += _time.now() - began
-
-        def copy_out(number: int) -> None:
-            for packet in gradients.encode(number, self.params, scale, bits).packets():
-                exchange.send(*packet)
 
         def post(blocks: bool) -> None:
             while parcels and (blocks or parcels[0].has_arrived()):
@@ -257,13 +254,18 @@ class Worker:
                         exchange.held.append(packet)
 
         spans = [group.span for group in self._reference.groups]
-        beside = self._uses_side_thread
-        self._post = post
-        try:
-            with leaving(self.params, spans, copy_out if beside else encode, post, beside):
-                yield
-        finally:
-            self._post = None
+        if self._uses_side_thread:
+            # What leaves early needs two checksums, which take a CPU longer than its copy does.
+            yield
+            encode(*range(len(spans)))
+            post(True)
+        else:
+            self._post = post
+            try:
+                with leaving(self.params, spans, encode, post):
+                    yield
+            finally:
+                self._post = None
         exchange.flush()
         gradients.commit()
 

@@ -43,8 +43,8 @@ def map_together(
 ) -> Iterator[Result]:
     """As `map`. With `beside`, all items are done at once, each by the thread that is free first.
 
-    This is for work that the other hosts of the PC wait for, so that their cores are idle. The items
-    are made first. `function` should call torch rarely, since each call hands the GIL over.
+    This is for work that the other hosts of the PC wait for, so that their cores are idle. The
+    items are made first. `function` should call torch rarely, since each call hands the GIL over.
     """
     if not beside:
         return map(function, items)

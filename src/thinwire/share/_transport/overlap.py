@@ -109,7 +109,6 @@ def leaving(
     spans: Sequence[Span],
     send: Callable[[int], None],
     poll: Callable[[bool], None] = lambda _: None,
-    beside: bool = False,
 ) -> Iterator[None]:
     """Send each span as soon as the block's backward pass has reached all its parameters.
 
@@ -120,52 +119,39 @@ def leaving(
         spans: The sets of parameters that leave together.
         send: Starts to send the span of this number.
         poll: Sends what the device has coded. With True, it waits for all that was started.
-        beside: Whether the side thread calls `send` while the pass goes on.
     """
     missing = [set(span.members) for span in spans]
-    sent: dict[int, Future[list[torch.Tensor]]] = {}
+    sent: dict[int, list[torch.Tensor]] = {}
 
     def fingerprint(index: int) -> list[torch.Tensor]:
         members = [params[member] for member in spans[index].members]
         return spans[index].checksums([param.grad for param in members], members[0].device)
 
-    def send_early(index: int) -> list[torch.Tensor]:
-        # First, so that it also shows a gradient which another stream had yet to write.
-        before = fingerprint(index)
-        send(index)
-        return before
-
-    def send_rest() -> None:
-        for index in range(len(spans)):
-            if index not in sent:
-                send(index)
-
     def reached(index: int, member: int) -> None:
         missing[index].discard(member)
-        # The last span has no pass left to hide behind, and at the end it needs no fingerprints.
-        if not missing[index] and index not in sent and (any(missing) or not beside):
-            sent[index] = side_thread.start(functools.partial(send_early, index), beside)
+        if not missing[index] and index not in sent:
+            # First, so that it also shows a gradient which another stream had yet to write.
+            sent[index] = fingerprint(index)
+            send(index)
         poll(False)
 
     with contextlib.ExitStack() as hooks:
-        hooks.callback(wait, sent.values())  # nothing may leave after the answer
         for index, span in enumerate(spans if len(spans) > 1 else []):
             for member in span.members:
                 register = params[member].register_post_accumulate_grad_hook
                 hooks.enter_context(register(lambda _, i=index, m=member: reached(i, m)))
         yield
-        rest = side_thread.start(send_rest, beside)
-        hooks.callback(rest.result)
-        now = {}
-        fingerprints = side_thread.map_together(fingerprint, list(sent), beside)
-        for index, sums in zip(sent, fingerprints, strict=True):
-            now[index] = sums
-            poll(False)  # a GPU is still in the pass, and the link must not idle
-    early = {index: job.result() for index, job in sent.items()}
-    poll(True)
-    numbers = iter(read_checksums([x for index in sent for x in (*early[index], *now[index])]))
+    for index in range(len(spans)):
+        if index not in sent:
+            send(index)
+    now = {}
     for index in sent:
-        before = list(itertools.islice(numbers, len(early[index])))
+        now[index] = fingerprint(index)
+        poll(False)  # a GPU is still in the pass, and the link must not idle
+    poll(True)
+    numbers = iter(read_checksums([x for index in sent for x in (*sent[index], *now[index])]))
+    for index in sent:
+        before = list(itertools.islice(numbers, len(sent[index])))
         if before != list(itertools.islice(numbers, len(now[index]))):
             send(index)
     poll(True)
