@@ -87,6 +87,24 @@ def test_a_joiner_that_cannot_help_costs_next_to_nothing(share, script, settings
     assert 1 / share(f"{script}\ntrain(Net(8, 4), 200, loading=0.2)", **settings).gain <= 1.03
 
 
+def test_a_slow_checked_pass_does_not_make_an_equal_joiner_seem_faster(share):
+    script = """
+        from thinwire.share._dealing.speeds import Speeds
+        from thinwire.share._pool.checks import Check
+        import dataclasses
+
+        def finish(self, expected, plain=Check.finish):
+            plain(self, dataclasses.replace(expected, seconds=3 * expected.seconds))
+
+        Check.finish = finish
+        Speeds.note_check = lambda *x, f=Speeds.note_check: print("slowness", x[-1]) or f(*x)
+        train(Net(8, 4), 20)
+    """
+    lines = share(script).output.splitlines()
+    slownesses = [float(line.split()[1]) for line in lines if line.startswith("slowness")]
+    assert slownesses == pytest.approx([1, 1], rel=0.1)
+
+
 def test_a_check_that_records_while_the_card_works_does_not_make_a_joiner_seem_slow(share):
     script = """
         from thinwire.share._checking.sketch import SketchBuilder

@@ -428,9 +428,12 @@ class Checks:
         self._replicas.history.unfollowed = None
         if not self._speeds.pace:  # a card's events are read only later
             self._speeds.note_own(check.work, expected.seconds)
+        usual = self._speeds.pace * check.work
         own = expected.seconds
         if not self._replicas.is_on_cpu:  # a card goes on working in the time of recording
-            own = max(own, self._speeds.pace * check.work)
+            own = max(own, usual)
+        # Recording may have slowed this pass, so a faster joiner must beat the usual time too.
+        own = min(own, max(usual, verdict.seconds))
         self._speeds.note_check(replica, max(verdict.seconds, 1e-9) / max(own, 1e-9))
         self._welcome(replica, verdict, expected)
 
